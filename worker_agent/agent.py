@@ -29,22 +29,22 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from coordinator import __version__
-from coordinator.access.guard import Guard
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.client import AsyncClusterClient
-from coordinator.config.settings import ClusterConfig, WorkerSettings
-from coordinator.discovery import make_discovery
-from coordinator.discovery.interface import Discovery, Registration
-from coordinator.discovery.telemetry import ConsulCollector, with_consul_state
-from coordinator.model import NEVER_MS, Clock, SystemClock, WallMs
-from coordinator.runtime.endpoints import local_address, worker_endpoints
-from coordinator.runtime.files import read_if_exists
-from coordinator.runtime.http import HttpServer
-from coordinator.runtime.lock import DirectoryLock
-from coordinator.runtime.threads import in_thread
-from coordinator.runtime.ticks import next_tick
-from coordinator.security import certificates
-from coordinator.security.credentials import Credentials, daemon_credentials
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.discovery import make_discovery
+from coordinator.common.discovery.interface import Discovery, Registration
+from coordinator.common.discovery.telemetry import ConsulCollector, with_consul_state
+from coordinator.common.model import NEVER_MS, Clock, SystemClock, WallMs
+from coordinator.common.runtime.endpoints import local_address, worker_endpoints
+from coordinator.common.runtime.files import read_if_exists
+from coordinator.common.runtime.http import HttpServer
+from coordinator.common.runtime.lock import DirectoryLock
+from coordinator.common.runtime.threads import in_thread
+from coordinator.common.runtime.ticks import next_tick
+from coordinator.common.tls import certificates
+from coordinator.common.tls.credentials import Credentials, daemon_credentials
+from coordinator.features.auth.access.guard import Guard
 from worker_agent.cron.launcher import Launcher, LaunchStats
 from worker_agent.cron.service import LaunchService
 from worker_agent.quotas.service import QuotaService

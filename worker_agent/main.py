@@ -22,14 +22,14 @@ from typing import Any
 import click
 
 from coordinator import __version__
-from coordinator.config.loader import find_daemon_config, load, worker_settings
-from coordinator.config.settings import ClusterConfig, WorkerSettings
-from coordinator.model.errors import CoordinatorError
-from coordinator.runtime import logs, signals
-from coordinator.runtime.open_files import raise_open_file_limit
-from coordinator.runtime.priority import yield_cpu
-from coordinator.runtime.reload import Reloader
-from coordinator.runtime.stalls import StallMonitor
+from coordinator.common.config.loader import find_daemon_config, load, worker_settings
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime import logs, signals
+from coordinator.common.runtime.open_files import raise_open_file_limit
+from coordinator.common.runtime.priority import yield_cpu
+from coordinator.common.runtime.reload import Reloader
+from coordinator.common.runtime.stalls import StallMonitor
 from worker_agent.session.interface import End
 
 EXIT_TIMEOUT_S = 3.0
@@ -123,8 +123,8 @@ def main(
 
 
 def _join(addresses: str, token: str, worker_id: str, directory: Path | None) -> ClusterConfig:
-    from coordinator.client.locator import state_directory
-    from coordinator.enrolment.join import join_cluster
+    from coordinator.common.rpc.locator import state_directory
+    from coordinator.features.auth.enrolment.join import join_cluster
 
     return join_cluster(addresses, token, worker_id, directory or state_directory() / "workers" / worker_id)
 

@@ -14,7 +14,6 @@ from grpc import aio
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
-from coordinator.access.guard import SERVICE_NAME, Guard
 from coordinator.api.v1 import (
     access_pb2_grpc,
     dispatch_pb2,
@@ -30,12 +29,13 @@ from coordinator.api.v1 import (
     task_pb2,
     task_pb2_grpc,
 )
-from coordinator.client.channels import server_options
-from coordinator.config.addresses import join_address, split_address
-from coordinator.model.errors import CoordinatorError
-from coordinator.runtime.grpc_errors import ErrorInterceptor
-from coordinator.runtime.grpc_handlers import Continuation, generic_handlers_only, wrap_handler
-from coordinator.security.credentials import Credentials, add_port
+from coordinator.common.config.addresses import join_address, split_address
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.rpc.channels import server_options
+from coordinator.common.runtime.grpc_errors import ErrorInterceptor
+from coordinator.common.runtime.grpc_handlers import Continuation, generic_handlers_only, wrap_handler
+from coordinator.common.tls.credentials import Credentials, add_port
+from coordinator.features.auth.access.guard import SERVICE_NAME, Guard
 from worker_agent.tasks.dispatcher.service import TaskService
 
 STOP_GRACE_S = 1.0

@@ -8,13 +8,12 @@ from pathlib import Path
 
 import click
 
-from coordinator.access.cli.commands import CERTS_COMMANDS
-from coordinator.cli.formatting import NOTHING
-from coordinator.cli.session import Group, Session, pass_session
-from coordinator.cli.structure import Plain
-from coordinator.cli.table import Column, paragraph, table
-from coordinator.model.errors import ConfigError
-from coordinator.security.certificates import (
+from coordinator.common.console.formatting import NOTHING
+from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.common.console.structure import Plain
+from coordinator.common.console.table import Column, paragraph, table
+from coordinator.common.model.errors import ConfigError
+from coordinator.common.tls.certificates import (
     CA_NAME,
     LEAF_DAYS,
     CertificateInfo,
@@ -26,6 +25,7 @@ from coordinator.security.certificates import (
     describe,
     issue,
 )
+from coordinator.features.auth.access.cli.commands import CERTS_COMMANDS
 
 DIRECTORY_NAME = "certificates"
 DAYS_MAX = 3_650

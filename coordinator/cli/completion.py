@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import click
 from click.shell_completion import CompletionItem, get_completion_class
 
-from coordinator.cli.session import Session
 from coordinator.client import ClusterClient
-from coordinator.model.errors import CoordinatorError
+from coordinator.common.console.session import Session
+from coordinator.common.model.errors import CoordinatorError
 
 COMPLETION_TIMEOUT_S = 0.7
 """Keeps the shell responsive when the cluster is unreachable."""

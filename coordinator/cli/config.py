@@ -6,11 +6,11 @@ from pathlib import Path
 
 import click
 
-from coordinator.cli.session import Group, Session, pass_session
-from coordinator.cli.table import paragraph
-from coordinator.config.loader import find_daemon_config, load
-from coordinator.config.settings import ClusterConfig
-from coordinator.model.errors import ConfigError
+from coordinator.common.config.loader import find_daemon_config, load
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.common.console.table import paragraph
+from coordinator.common.model.errors import ConfigError
 
 
 def summary(path: str, config: ClusterConfig) -> str:

@@ -20,12 +20,13 @@ from rich.text import Text
 
 from coordinator.cli.events import event_text
 from coordinator.cli.nodes import nodes_table
-from coordinator.cli.session import Session, pass_session
 from coordinator.cli.status import status_text
-from coordinator.cli.table import paragraph
 from coordinator.client import LINEARIZABLE, STALE, ClusterClient
-from coordinator.client.locator import quickstart_config, state_directory
-from coordinator.config.loader import CONFIG_NAME, load
+from coordinator.common.config.loader import CONFIG_NAME, load
+from coordinator.common.console.session import Session, pass_session
+from coordinator.common.console.table import paragraph
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.rpc.locator import quickstart_config, state_directory
 from coordinator.dev import check, demo, quickstart
 from coordinator.dev.app import EXAMPLE_APP, Schemas, has_loop_task, inspect_app, submit_example
 from coordinator.dev.consul_agent import DEFAULT_PORTS, ConsulAgent
@@ -33,8 +34,7 @@ from coordinator.dev.daemons import program
 from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
-from coordinator.model.errors import CoordinatorError
-from coordinator.tokens.sign_in import sign_in_link
+from coordinator.features.auth.tokens.sign_in import sign_in_link
 
 REFRESH_S = 1.0
 DASHBOARD_PORT = 7100

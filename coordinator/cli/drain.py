@@ -12,11 +12,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.cli.formatting import local_time
 from coordinator.client import ClusterClient
-from coordinator.cron.codec import job_spec_from_proto, launch_from_proto
-from coordinator.cron.launches.retries import should_retry_loss
-from coordinator.model.errors import RefusalReason, Refused
+from coordinator.common.console.formatting import local_time
+from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.features.cron.codec import job_spec_from_proto, launch_from_proto
+from coordinator.features.cron.launches.retries import should_retry_loss
 
 SETTLE_S = 1.5
 """Launches are committed up to a second early by the leader's clock. The rest allows for clock skew."""

@@ -8,11 +8,11 @@ from itertools import islice
 import click
 
 from coordinator.api.v1 import types_pb2
-from coordinator.cli.formatting import local_time
-from coordinator.cli.session import Command, Session, pass_session
-from coordinator.cli.structure import to_plain
-from coordinator.cli.table import WIDTH, paragraph
-from coordinator.features import FEATURES
+from coordinator.common.console.formatting import local_time
+from coordinator.common.console.session import Command, Session, pass_session
+from coordinator.common.console.structure import to_plain
+from coordinator.common.console.table import WIDTH, paragraph
+from coordinator.common.feature_list import FEATURES
 
 INDENT = "    "
 HEAD_MAX = 60

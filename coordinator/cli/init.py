@@ -12,14 +12,20 @@ from pathlib import Path
 import click
 import yaml
 
-from coordinator.cli.session import Group, Session, pass_session
-from coordinator.config.addresses import check_address, is_loopback, join_address
-from coordinator.config.loader import load, render, validate
-from coordinator.config.settings import ClusterConfig, MasterSettings, PlacementSettings, StateSettings, WorkerSettings
-from coordinator.model.errors import ConfigError, InvalidRequest
-from coordinator.runtime.files import make_private_directory, write_durably
-from coordinator.security.certificates import Role, ca_files, leaf_files
-from coordinator.security.provision import OPERATOR, ensure
+from coordinator.common.config.addresses import check_address, is_loopback, join_address
+from coordinator.common.config.loader import load, render, validate
+from coordinator.common.config.settings import (
+    ClusterConfig,
+    MasterSettings,
+    PlacementSettings,
+    StateSettings,
+    WorkerSettings,
+)
+from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.common.model.errors import ConfigError, InvalidRequest
+from coordinator.common.runtime.files import make_private_directory, write_durably
+from coordinator.common.tls.certificates import Role, ca_files, leaf_files
+from coordinator.common.tls.provision import OPERATOR, ensure
 
 REPLICAS = 3
 MASTER_PORTS = (7101, 7151, 7201)

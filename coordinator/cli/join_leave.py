@@ -16,23 +16,23 @@ import psutil
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.cli.completion import NODE
 from coordinator.cli.drain import DrainMonitor
-from coordinator.cli.formatting import duration, percent
-from coordinator.cli.progress import Progress, wait_until
-from coordinator.cli.session import Command, Session, pass_session
 from coordinator.client import ClusterClient
-from coordinator.client.locator import quickstart_config, state_directory
-from coordinator.config.loader import load, worker_settings
-from coordinator.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.config.loader import load, worker_settings
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.console.formatting import duration, percent
+from coordinator.common.console.progress import Progress, wait_until
+from coordinator.common.console.session import Command, Session, pass_session
+from coordinator.common.discovery.consul_access import load_access
+from coordinator.common.model.errors import Forbidden, IndefiniteError
+from coordinator.common.rpc.locator import quickstart_config, state_directory
+from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.credentials import PLAINTEXT, daemon_credentials
 from coordinator.dev.app import inspect_app
 from coordinator.dev.consul_agent import consul_get
 from coordinator.dev.daemons import last_line
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_worker import LocalWorker, stop_process
-from coordinator.discovery.consul_access import load_access
-from coordinator.model.errors import Forbidden, IndefiniteError
-from coordinator.provisioning.provisioners.local import is_alive
-from coordinator.security.certificates import Role
-from coordinator.security.credentials import PLAINTEXT, daemon_credentials
+from coordinator.features.scaling.provisioning.provisioners.local import is_alive
 
 IN_SERVICE = (types_pb2.NODE_STATE_ACTIVE, types_pb2.NODE_STATE_DRAINING)
 DEREGISTER_TIMEOUT_S = 60.0
@@ -199,7 +199,9 @@ def _local_worker(node: str, directory: Path | None) -> LocalWorker:
 
 def _enrol(session: Session, worker: LocalWorker, masters: str, token: str) -> ClusterConfig:
     """Obtain the worker's certificate and configuration, and connect the session with them."""
-    from coordinator.enrolment.join import join_cluster  # Its imports would slow down every `nodes` command.
+    from coordinator.features.auth.enrolment.join import (
+        join_cluster,  # Its imports would slow down every `nodes` command.
+    )
 
     try:
         config = join_cluster(masters, token, worker.id, worker.directory)

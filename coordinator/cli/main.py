@@ -13,8 +13,8 @@ from pathlib import Path
 import click
 
 import coordinator
-from coordinator.cli.options import output_option
-from coordinator.features import FEATURES, CliCommand, resolve
+from coordinator.common.console.options import output_option
+from coordinator.common.feature_list import FEATURES, CliCommand, resolve
 
 COMMANDS = (
     CliCommand("status", "coordinator.cli.status:status", "Show the cluster's health and a summary of its resources."),
@@ -30,8 +30,8 @@ COMMANDS = (
     CliCommand(
         "masters", "coordinator.cli.masters:masters", "List masters, transfer leadership or replace a lost disk."
     ),
-    CliCommand("backup", "coordinator.cli.backup:backup", "Create or verify a backup."),
-    CliCommand("restore", "coordinator.cli.backup:restore", "Restore a cluster from a backup."),
+    CliCommand("backup", "coordinator.cli.backup.commands:backup", "Create or verify a backup."),
+    CliCommand("restore", "coordinator.cli.backup.commands:restore", "Restore a cluster from a backup."),
     CliCommand("init", "coordinator.cli.init:init", "Create the files for a new production cluster."),
     CliCommand("wait", "coordinator.cli.wait:wait", "Wait until all daemons are up and all shards are replicated."),
     CliCommand("config", "coordinator.cli.config:config", "Check a configuration file."),
@@ -53,8 +53,8 @@ class RootGroup(click.Group):
             formatter.write_dl(sorted((command.name, command.summary) for command in COMMANDS))
 
     def invoke(self, ctx: click.Context) -> object:
-        from coordinator.cli.errors import report_errors
-        from coordinator.cli.session import Session
+        from coordinator.common.console.errors import report_errors
+        from coordinator.common.console.session import Session
 
         with closing(ctx.ensure_object(Session)) as session, report_errors(session):
             return super().invoke(ctx)

@@ -7,10 +7,10 @@ from collections.abc import Iterable
 import click
 
 from coordinator.api.v1 import cluster_pb2
-from coordinator.cli.formatting import NOTHING, age, size
-from coordinator.cli.session import Group, Session, now_unix_ms, pass_session
-from coordinator.cli.table import Column, paragraph, table
-from coordinator.model.clock import format_offset
+from coordinator.common.console.formatting import NOTHING, age, size
+from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
+from coordinator.common.console.table import Column, paragraph, table
+from coordinator.common.model.clock import format_offset
 
 COLUMNS = (
     Column("MASTER"),

@@ -7,11 +7,11 @@ from collections.abc import Iterable
 import click
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.cli.formatting import NOTHING, age, duration, local_time, percent, size, word
-from coordinator.cli.session import Group, Session, now_unix_ms, pass_session
-from coordinator.cli.structure import to_plain
-from coordinator.cli.table import Column, facts, table
-from coordinator.model.errors import RefusalReason, Refused
+from coordinator.common.console.formatting import NOTHING, age, duration, local_time, percent, size, word
+from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
+from coordinator.common.console.structure import to_plain
+from coordinator.common.console.table import Column, facts, table
+from coordinator.common.model.errors import RefusalReason, Refused
 
 COLUMNS = (
     Column("MOVE", right=True),

@@ -10,12 +10,12 @@ import click
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.cli.completion import NODE
 from coordinator.cli.drain import DrainMonitor, get_node, runs_of
-from coordinator.cli.formatting import NOTHING, age, duration, local_time, percent, size, word
 from coordinator.cli.join_leave import join, leave
 from coordinator.cli.moves import planned_moves_table
-from coordinator.cli.progress import Progress, wait_until
-from coordinator.cli.session import Group, Session, now_unix_ms, pass_session
-from coordinator.cli.table import Column, facts, paragraph, table
+from coordinator.common.console.formatting import NOTHING, age, duration, local_time, percent, size, word
+from coordinator.common.console.progress import Progress, wait_until
+from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
+from coordinator.common.console.table import Column, facts, paragraph, table
 
 COLUMNS = (
     Column("NODE"),

@@ -7,13 +7,13 @@ from collections.abc import Iterable
 import click
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.cli.formatting import duration, percent, size
 from coordinator.cli.moves import moves_table, planned_moves_table
-from coordinator.cli.progress import Progress, wait_until
-from coordinator.cli.session import Command, Session, pass_session
-from coordinator.cli.structure import to_plain
-from coordinator.cli.table import Column, paragraph, table
 from coordinator.client import ClusterClient
+from coordinator.common.console.formatting import duration, percent, size
+from coordinator.common.console.progress import Progress, wait_until
+from coordinator.common.console.session import Command, Session, pass_session
+from coordinator.common.console.structure import to_plain
+from coordinator.common.console.table import Column, paragraph, table
 
 LOAD_COLUMNS = (
     Column("NODE"),

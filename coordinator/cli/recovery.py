@@ -8,11 +8,11 @@ import click
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.cli.completion import NODE
-from coordinator.cli.formatting import local_time
-from coordinator.cli.progress import Progress
-from coordinator.cli.session import Group, Session, pass_session
-from coordinator.cli.structure import to_plain
-from coordinator.cli.table import paragraph
+from coordinator.common.console.formatting import local_time
+from coordinator.common.console.progress import Progress
+from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.common.console.structure import to_plain
+from coordinator.common.console.table import paragraph
 
 
 def describe_copy(copy: types_pb2.ShardCopy) -> str:
@@ -68,8 +68,8 @@ def recover(
 
 def _recover_from_backup(session: Session, shard: int, path: Path, *, dry_run: bool, accept_data_loss: bool) -> None:
     # These modules import the state machine, which would slow down every `shards` command.
-    from coordinator.backup.file import read_backup
-    from coordinator.backup.load import load_user_state
+    from coordinator.cli.backup.file import read_backup
+    from coordinator.cli.backup.load import load_user_state
 
     client = session.client()
     with Progress() as progress:

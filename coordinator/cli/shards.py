@@ -9,12 +9,22 @@ import click
 from coordinator.api.v1 import cluster_pb2, session_pb2, types_pb2
 from coordinator.cli.completion import NODE, IntegerType
 from coordinator.cli.drain import get_node
-from coordinator.cli.formatting import NOTHING, age, hash_text, local_time, names, percent, range_text, share, size
 from coordinator.cli.recovery import describe_copy, discard, recover
-from coordinator.cli.session import Group, Session, now_unix_ms, pass_session
-from coordinator.cli.structure import to_plain
-from coordinator.cli.table import Column, facts, table
-from coordinator.model.errors import RefusalReason, Refused
+from coordinator.common.console.formatting import (
+    NOTHING,
+    age,
+    hash_text,
+    local_time,
+    names,
+    percent,
+    range_text,
+    share,
+    size,
+)
+from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
+from coordinator.common.console.structure import to_plain
+from coordinator.common.console.table import Column, facts, table
+from coordinator.common.model.errors import RefusalReason, Refused
 
 COLUMNS = (
     Column("SHARD", right=True),

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import click
 
-from coordinator.cli.formatting import hash_text, size
-from coordinator.cli.session import Group, Session, pass_session
-from coordinator.cli.structure import Plain, hex_fields
-from coordinator.cli.table import GAP, WIDTH, Column, facts, table
-from coordinator.client.state_types import Entry, Scan, UserDescription
-from coordinator.model.errors import RefusalReason, Refused
+from coordinator.common.console.formatting import hash_text, size
+from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.common.console.structure import Plain, hex_fields
+from coordinator.common.console.table import GAP, WIDTH, Column, facts, table
+from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.rpc.state.types import Entry, Scan, UserDescription
 
 COLUMNS = (Column("KEY"), Column("VERSION", right=True), Column("BYTES", right=True), Column("VALUE", wrap=True))
 PAGE_ITEMS_MAX = 1_000

@@ -7,13 +7,13 @@ from collections.abc import Sequence
 import click
 
 from coordinator.api.v1 import cluster_pb2
-from coordinator.cli.formatting import local_time
 from coordinator.cli.masters import masters_table
-from coordinator.cli.session import Command, Session, pass_session
-from coordinator.cli.table import facts, paragraph
-from coordinator.model.errors import CoordinatorError, Expired, IndefiniteError, NoLeader, NotLeader, Overloaded
-from coordinator.tasks.cli.formatting import pool_problems
-from coordinator.tasks.summary import PoolSummary
+from coordinator.common.console.formatting import local_time
+from coordinator.common.console.session import Command, Session, pass_session
+from coordinator.common.console.table import facts, paragraph
+from coordinator.common.model.errors import CoordinatorError, Expired, IndefiniteError, NoLeader, NotLeader, Overloaded
+from coordinator.features.tasks.cli.formatting import pool_problems
+from coordinator.features.tasks.summary import PoolSummary
 
 STALE = cluster_pb2.CONSISTENCY_STALE
 

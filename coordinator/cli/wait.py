@@ -8,10 +8,10 @@ from collections.abc import Iterator, Sequence
 import click
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.cli.errors import explain
-from coordinator.cli.session import Command, Session, pass_session
-from coordinator.client.retry import may_retry
-from coordinator.model.errors import CoordinatorError
+from coordinator.common.console.errors import explain
+from coordinator.common.console.session import Command, Session, pass_session
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.rpc.retry import may_retry
 
 POLL_S = 0.25
 

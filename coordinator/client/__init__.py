@@ -8,9 +8,9 @@
 """
 
 from coordinator.client.client import AsyncClusterClient, ClusterClient, connect, connect_async
-from coordinator.client.masters import LINEARIZABLE, STALE, Consistency
 from coordinator.client.state import AsyncStateClient, StateClient
-from coordinator.client.state_types import (
+from coordinator.common.rpc.masters import LINEARIZABLE, STALE, Consistency
+from coordinator.common.rpc.state.types import (
     Delete,
     Entries,
     Entry,
@@ -22,7 +22,7 @@ from coordinator.client.state_types import (
     Write,
     Written,
 )
-from coordinator.security.credentials import load_credentials
+from coordinator.common.tls.credentials import load_credentials
 
 __all__ = [
     "LINEARIZABLE",

@@ -1,6 +1,6 @@
 """The cluster client, in asyncio and blocking form, and the functions that create one.
 
-Methods raise the exceptions in `coordinator.model.errors`. Mutating methods take a `request_id` and generate one by
+Methods raise the exceptions in `coordinator.common.model.errors`. Mutating methods take a `request_id` and generate one by
 default, so the client's retries never apply a change twice. Pass your own ID to retry safely yourself, for example
 after a crash. The masters deduplicate the newest 65,536 requests for about 10 minutes; a later retry may apply again.
 """
@@ -13,34 +13,34 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack
 from typing import Self
 
-from coordinator.access import client as access
-from coordinator.alerts import client as alerts
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.autoscaling import client as scaling
-from coordinator.bottlenecks import client as bottlenecks
-from coordinator.client import admin
-from coordinator.client.blocking import Blocking, blocking, blocking_iterator
-from coordinator.client.errors import translate_rpc_errors
-from coordinator.client.forks import is_forked
-from coordinator.client.locator import ClusterLocator, StrPath
-from coordinator.client.loop_thread import LoopThread
-from coordinator.client.masters import LINEARIZABLE, Consistency, Link, Masters, new_request_id
-from coordinator.client.retry import may_retry
 from coordinator.client.state import AsyncStateClient, StateClient
-from coordinator.client.state_calls import StateCalls
-from coordinator.client.workers import WorkerLinks
+from coordinator.common.model.errors import CoordinatorError, TimedOut
+from coordinator.common.rpc import admin
+from coordinator.common.rpc.blocking import Blocking, blocking, blocking_iterator
+from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.common.rpc.forks import is_forked
+from coordinator.common.rpc.locator import ClusterLocator, StrPath
+from coordinator.common.rpc.loop_thread import LoopThread
+from coordinator.common.rpc.masters import LINEARIZABLE, Consistency, Link, Masters, new_request_id
+from coordinator.common.rpc.retry import may_retry
+from coordinator.common.rpc.state.calls import StateCalls
+from coordinator.common.rpc.workers import WorkerLinks
+from coordinator.common.tls.credentials import Credentials
+from coordinator.features.auth.access import client as access
+from coordinator.features.auth.enrolment import client as enrolment
+from coordinator.features.auth.tokens import client as tokens
 
 # Import feature clients as modules: they import this package, so their classes may not be defined yet.
-from coordinator.cron import client as cron
-from coordinator.enrolment import client as enrolment
-from coordinator.model.errors import CoordinatorError, TimedOut
-from coordinator.monitoring import client as monitoring
-from coordinator.provisioning import client as provisioning
-from coordinator.quotas import client as quotas
-from coordinator.security.credentials import Credentials
-from coordinator.tasks import client as tasks
-from coordinator.tasks import router
-from coordinator.tokens import client as tokens
+from coordinator.features.cron import client as cron
+from coordinator.features.monitoring import client as monitoring
+from coordinator.features.monitoring.alerts import client as alerts
+from coordinator.features.quotas import client as quotas
+from coordinator.features.scaling.autoscaling import client as scaling
+from coordinator.features.scaling.bottlenecks import client as bottlenecks
+from coordinator.features.scaling.provisioning import client as provisioning
+from coordinator.features.tasks import client as tasks
+from coordinator.features.tasks import router
 
 TIMEOUT_S = 10.0
 

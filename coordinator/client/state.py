@@ -1,7 +1,7 @@
 """The client namespace for user state.
 
 `timeout_s` bounds a call including its retries. Writes carry a request ID, so a retry applies at most once, even across
-a failover. Pass your own ID to retry safely yourself. Methods raise the exceptions in `coordinator.model.errors`:
+a failover. Pass your own ID to retry safely yourself. Methods raise the exceptions in `coordinator.common.model.errors`:
 
     VersionConflict            A key's version differs from the expected one. Nothing changed.
     Refused                    The write would exceed the user's limits. Nothing changed.
@@ -15,13 +15,14 @@ from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from typing import Any
 
 from coordinator.api.v1 import state_pb2, types_pb2
-from coordinator.client.blocking import Blocking, blocking, blocking_iterator
-from coordinator.client.errors import translate_rpc_errors
-from coordinator.client.masters import new_request_id
-from coordinator.client.retry import may_retry
-from coordinator.client.state_batch import Batch
-from coordinator.client.state_calls import StateCalls
-from coordinator.client.state_types import (
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, TimedOut
+from coordinator.common.rpc.blocking import Blocking, blocking, blocking_iterator
+from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.common.rpc.masters import new_request_id
+from coordinator.common.rpc.retry import may_retry
+from coordinator.common.rpc.state.batch import Batch
+from coordinator.common.rpc.state.calls import StateCalls
+from coordinator.common.rpc.state.types import (
     Delete,
     Entries,
     Entry,
@@ -44,8 +45,7 @@ from coordinator.client.state_types import (
     write_message,
     written_of,
 )
-from coordinator.client.workers import WorkerLink
-from coordinator.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, TimedOut
+from coordinator.common.rpc.workers import WorkerLink
 
 
 class AsyncStateClient:
@@ -237,7 +237,7 @@ class AsyncStateClient:
             results = iter(await Batch(self._calls, messages, clock).run(await self._calls.map.table(time_s)))
         return [one if isinstance(one, CoordinatorError) else next(results) for one in encoded]
 
-    # Backups (operator role); `coordinator.backup` builds on these
+    # Backups (operator role); `coordinator.cli.backup` builds on these
 
     async def export_shard(
         self, from_hash: int, *, timeout_s: float | None = None

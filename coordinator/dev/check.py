@@ -15,15 +15,15 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.config.settings import ClusterConfig, PlacementSettings, SessionSettings
-from coordinator.cron.codec import job_spec_to_proto
-from coordinator.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy
+from coordinator.common.config.settings import ClusterConfig, PlacementSettings, SessionSettings
+from coordinator.common.model import key_hash
 from coordinator.dev.app import EXAMPLE_APP
 from coordinator.dev.conversations import USERS, converse_during
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.quickstart import READY_TIMEOUT_S, active_workers, is_replicated, wait_serving, with_example_jobs
-from coordinator.model import key_hash
+from coordinator.features.cron.codec import job_spec_to_proto
+from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy
 
 Location = cluster_pb2.LocateKeysResponse.Location
 

@@ -15,11 +15,11 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from coordinator.config.addresses import split_address
+from coordinator.common.config.addresses import split_address
+from coordinator.common.discovery.consul_access import ConsulAccess
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.errors import LocalError
 from coordinator.dev.ports import free_ports
-from coordinator.discovery.consul_access import ConsulAccess
 
 DEFAULT_PORTS = (8500, 8300, 8301)
 """Consul's standard HTTP, server and gossip ports, where its own tools look for it."""

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import psutil
 
+from coordinator.common.runtime import signals
 from coordinator.dev.errors import LocalError
-from coordinator.runtime import signals
 
 STOP_TIMEOUT_S = 15.0
 """Time allowed for a graceful stop before the daemon is killed. A worker waits at most 5 s for its runs."""

@@ -6,10 +6,10 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from coordinator.common.tls.provision import OPERATOR
 from coordinator.dev.daemons import Daemon, program
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import READY_TIMEOUT_S, LocalCluster, wait_until
-from coordinator.security.provision import OPERATOR
 
 
 class _Dashboard(Daemon):

@@ -8,11 +8,11 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 
-from coordinator.autoscaling.model import Decision
-from coordinator.autoscaling.settings import PoolScalingSettings
 from coordinator.client import ClusterClient
-from coordinator.config.settings import ClusterConfig
-from coordinator.model.errors import CoordinatorError
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.features.scaling.autoscaling.model import Decision
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 POOL = "gpt"
 WORKERS = 2

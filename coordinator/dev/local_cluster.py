@@ -19,15 +19,15 @@ from typing import TypeVar
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.client import ClusterClient
-from coordinator.config.loader import render
-from coordinator.config.settings import ClusterConfig, DiscoverySettings, MasterSettings, WorkerSettings
+from coordinator.common.config.loader import render
+from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, MasterSettings, WorkerSettings
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.files import write_durably
+from coordinator.common.tls.credentials import PLAINTEXT, Credentials, client_credentials
+from coordinator.common.tls.provision import OPERATOR, ensure_cluster
 from coordinator.dev.daemons import STOP_TIMEOUT_S, Daemon
 from coordinator.dev.ports import free_ports
-from coordinator.model.errors import CoordinatorError
-from coordinator.provisioning.provisioners.local import stop_instances
-from coordinator.runtime.files import write_durably
-from coordinator.security.credentials import PLAINTEXT, Credentials, client_credentials
-from coordinator.security.provision import OPERATOR, ensure_cluster
+from coordinator.features.scaling.provisioning.provisioners.local import stop_instances
 
 READY_TIMEOUT_S = 30.0
 POLL_S = 0.05

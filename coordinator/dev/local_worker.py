@@ -15,16 +15,16 @@ from typing import Any
 
 import psutil
 
-from coordinator.config.loader import load, render, validate, worker_settings
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.loader import load, render, validate, worker_settings
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.runtime import signals
+from coordinator.common.runtime.endpoints import worker_endpoints
+from coordinator.common.runtime.files import read_if_exists, write_durably
+from coordinator.common.tls.certificates import Identity, Role, ca_files, issue, leaf_files
+from coordinator.common.tls.provision import has_valid_certificate
 from coordinator.dev.daemons import STOP_TIMEOUT_S, program, running_with
 from coordinator.dev.errors import LocalError
-from coordinator.provisioning.provisioners.local import is_alive
-from coordinator.runtime import signals
-from coordinator.runtime.endpoints import worker_endpoints
-from coordinator.runtime.files import read_if_exists, write_durably
-from coordinator.security.certificates import Identity, Role, ca_files, issue, leaf_files
-from coordinator.security.provision import has_valid_certificate
+from coordinator.features.scaling.provisioning.provisioners.local import is_alive
 
 JOIN_OPTIONS = ("zone", "weight", "grpc_address", "http_address", "app", "pools", "stateless")
 

@@ -15,13 +15,13 @@ from pathlib import Path
 
 from coordinator.api.v1 import types_pb2
 from coordinator.client import ClusterClient
-from coordinator.config.loader import CONFIG_NAME, parse, render
-from coordinator.config.settings import ClusterConfig, DiscoverySettings, MasterSettings
-from coordinator.cron.model import PRIORITY_CLASSES, CronJobSpec
+from coordinator.common.config.loader import CONFIG_NAME, parse, render
+from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, MasterSettings
+from coordinator.common.runtime.files import write_durably
 from coordinator.dev.daemons import running_with
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.runtime.files import write_durably
+from coordinator.features.cron.model import PRIORITY_CLASSES, CronJobSpec
 
 MARKER_NAME = "quickstart.json"
 READY_TIMEOUT_S = 60.0

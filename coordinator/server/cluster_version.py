@@ -10,8 +10,8 @@ import asyncio
 import logging
 
 from coordinator.api.v1 import command_pb2
-from coordinator.machine.machine import supported_version
-from coordinator.model.errors import CoordinatorError
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.core.machine.machine import supported_version
 from coordinator.server.rpc.context import MasterContext
 from coordinator.server.rpc.forward import MasterChannels
 

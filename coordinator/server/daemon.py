@@ -22,28 +22,29 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from coordinator import __version__
-from coordinator.access import guard
-from coordinator.access.server import AccessService
 from coordinator.api.v1 import access_pb2_grpc, cluster_pb2, cluster_pb2_grpc, session_pb2, session_pb2_grpc
-from coordinator.client.channels import server_options
-from coordinator.config.addresses import split_address
-from coordinator.config.loader import master_settings
-from coordinator.config.settings import ClusterConfig
-from coordinator.discovery import make_discovery
-from coordinator.discovery.interface import Registration
-from coordinator.discovery.telemetry import ConsulCollector, with_consul_state
-from coordinator.model import Clock, SystemClock
-from coordinator.model.errors import CoordinatorError
-from coordinator.raft.node import RaftNode
-from coordinator.runtime.endpoints import check_master
-from coordinator.runtime.grpc_errors import ErrorInterceptor
-from coordinator.runtime.grpc_handlers import generic_handlers_only
-from coordinator.runtime.http import HttpServer
-from coordinator.runtime.lock import DirectoryLock
-from coordinator.runtime.stalls import StallMonitor
-from coordinator.runtime.threads import in_thread
-from coordinator.security.certificates import Role
-from coordinator.security.credentials import add_port, daemon_credentials
+from coordinator.common.config.addresses import split_address
+from coordinator.common.config.loader import master_settings
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.discovery import make_discovery
+from coordinator.common.discovery.interface import Registration
+from coordinator.common.discovery.telemetry import ConsulCollector, with_consul_state
+from coordinator.common.model import Clock, SystemClock
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.rpc.channels import server_options
+from coordinator.common.runtime.endpoints import check_master
+from coordinator.common.runtime.grpc_errors import ErrorInterceptor
+from coordinator.common.runtime.grpc_handlers import generic_handlers_only
+from coordinator.common.runtime.http import HttpServer
+from coordinator.common.runtime.lock import DirectoryLock
+from coordinator.common.runtime.stalls import StallMonitor
+from coordinator.common.runtime.threads import in_thread
+from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.credentials import add_port, daemon_credentials
+from coordinator.core.raft.node import RaftNode
+from coordinator.core.serving import MetricsContext, server_parts
+from coordinator.features.auth.access import guard
+from coordinator.features.auth.access.server import AccessService
 from coordinator.server.leader import LeaderDriver
 from coordinator.server.rpc.admission import AdmissionControl
 from coordinator.server.rpc.base import ClusterParts
@@ -55,7 +56,6 @@ from coordinator.server.rpc.sessions import SessionHub, SessionServicer
 from coordinator.server.telemetry import health as health_view
 from coordinator.server.telemetry.event_log import EventLog
 from coordinator.server.telemetry.metrics import MasterMetrics
-from coordinator.serving import MetricsContext, server_parts
 
 WATCH_PERIOD_S = 0.1
 """How often the health service and the discovery registration are checked against the Raft status."""

@@ -1,4 +1,4 @@
-"""Run the controllers of coordinator/control/ while this master is the leader, and perform their I/O.
+"""Run the controllers of coordinator/core/control/ while this master is the leader, and perform their I/O.
 
 Ordering rules:
 - Controllers exist only from a successful barrier in this term until leadership ends. They therefore start from every
@@ -22,22 +22,22 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, assert_never
 
 from coordinator.api.v1 import command_pb2, session_pb2
-from coordinator.client.digests import SHARD_MAP
-from coordinator.control import interface
-from coordinator.control.batches import batches, results_of
-from coordinator.control.leader import LeaderControl
-from coordinator.discovery.interface import Discovery
-from coordinator.machine.machine import refusal_if_disabled
-from coordinator.machine.state import Transition
-from coordinator.model import Monotonic
-from coordinator.model.errors import CoordinatorError
+from coordinator.common.discovery.interface import Discovery
+from coordinator.common.model import Monotonic
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.rpc.digests import SHARD_MAP
+from coordinator.core.control import interface
+from coordinator.core.control.batches import batches, results_of
+from coordinator.core.control.leader import LeaderControl
+from coordinator.core.machine.machine import refusal_if_disabled
+from coordinator.core.machine.state import Transition
+from coordinator.core.serving import server_parts
 from coordinator.server.cluster_version import raise_cluster_version
 from coordinator.server.initial_voters import admit_initial_voters
 from coordinator.server.planner_process import PlannerProcess
 from coordinator.server.rpc.context import LEADER_POLL_S, MasterContext
 from coordinator.server.rpc.forward import MasterChannels
 from coordinator.server.rpc.sessions import SessionHub
-from coordinator.serving import server_parts
 
 _log = logging.getLogger(__name__)
 

@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING
 import click
 
 from coordinator import __version__
-from coordinator.config.loader import find_daemon_config, load, master_settings
-from coordinator.config.settings import ClusterConfig
-from coordinator.model.errors import CoordinatorError
-from coordinator.runtime import logs, signals
-from coordinator.runtime.open_files import raise_open_file_limit
-from coordinator.runtime.reload import Reloader
+from coordinator.common.config.loader import find_daemon_config, load, master_settings
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime import logs, signals
+from coordinator.common.runtime.open_files import raise_open_file_limit
+from coordinator.common.runtime.reload import Reloader
 
 if TYPE_CHECKING:
     from coordinator.server.daemon import Master

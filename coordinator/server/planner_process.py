@@ -23,11 +23,11 @@ from typing import IO, Any, TypeVar
 
 from immutables import Map
 
-from coordinator.config.settings import PlacementSettings
-from coordinator.control.planning import InlinePlanning
-from coordinator.machine.state import State
-from coordinator.model.errors import Overloaded
-from coordinator.placement.planner import Planner
+from coordinator.common.config.settings import PlacementSettings
+from coordinator.common.model.errors import Overloaded
+from coordinator.core.control.planning import InlinePlanning
+from coordinator.core.machine.state import State
+from coordinator.core.placement.planner import Planner
 
 INLINE_ROWS_MAX = 256
 INLINE_WORKERS_MAX = 32

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 from cachetools import LRUCache
 
-from coordinator.model import Clock
-from coordinator.model.errors import CoordinatorError, TimedOut
+from coordinator.common.model import Clock
+from coordinator.common.model.errors import CoordinatorError, TimedOut
 
 REFRESH_S = 2.0
 SLOW_REFRESH_S = 10.0

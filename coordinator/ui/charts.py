@@ -12,9 +12,9 @@ from typing import Any
 
 from coordinator.api.v1.metrics_pb2 import CapacityIndicator
 from coordinator.api.v1.scaling_types_pb2 import ScalingDecision
-from coordinator.autoscaling.model import Decision
-from coordinator.cli.session import now_unix_ms
 from coordinator.client import AsyncClusterClient
+from coordinator.common.console.session import now_unix_ms
+from coordinator.features.scaling.autoscaling.model import Decision
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.routing import View
 

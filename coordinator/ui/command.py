@@ -11,10 +11,10 @@ from contextlib import ExitStack, suppress
 import click
 import psutil
 
-from coordinator.cli.session import Session, pass_session
 from coordinator.client import AsyncClusterClient
-from coordinator.config.addresses import is_loopback
-from coordinator.tokens.sign_in import sign_in_link
+from coordinator.common.config.addresses import is_loopback
+from coordinator.common.console.session import Session, pass_session
+from coordinator.features.auth.tokens.sign_in import sign_in_link
 from coordinator.ui.server import serve
 
 

@@ -11,9 +11,9 @@ import jinja2
 from google.protobuf.message import Message
 
 from coordinator.api.v1.task_pb2 import TaskOutput
-from coordinator.cli import formatting
-from coordinator.monitoring.cli.formatting import format_value
-from coordinator.tasks.model import CLASSES
+from coordinator.common.console import formatting
+from coordinator.features.monitoring.cli.formatting import format_value
+from coordinator.features.tasks.model import CLASSES
 from coordinator.ui.charts import RANGES_S
 
 _WORDS_BY_TONE = {

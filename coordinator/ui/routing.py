@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar
 
 from coordinator.client import AsyncClusterClient
-from coordinator.model.errors import InvalidRequest
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.ui.cache import REFRESH_S, ReadCache, Reading
 from coordinator.ui.security import User
 

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from aiohttp import web
 from cachetools import TTLCache
 
-from coordinator.model.errors import Forbidden, Unauthenticated
-from coordinator.security.authorization import is_allowed
-from coordinator.security.certificates import Role
-from coordinator.tokens.model import Token
-from coordinator.tokens.verifier import TokenVerifier
+from coordinator.common.model.errors import Forbidden, Unauthenticated
+from coordinator.common.tls.authorization import is_allowed
+from coordinator.common.tls.certificates import Role
+from coordinator.features.auth.tokens.model import Token
+from coordinator.features.auth.tokens.verifier import TokenVerifier
 
 API = "/coordinator.api.v1."
 STATUS = "ClusterService/GetStatus"

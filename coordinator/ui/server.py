@@ -16,12 +16,12 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from coordinator.client import AsyncClusterClient
-from coordinator.config.addresses import join_address, split_address
-from coordinator.model import SystemClock
-from coordinator.model.errors import CoordinatorError, Unauthenticated
-from coordinator.runtime.http import STOP_TIMEOUT_S
-from coordinator.security import attribution
-from coordinator.tokens.verifier import TokenVerifier
+from coordinator.common.config.addresses import join_address, split_address
+from coordinator.common.model import SystemClock
+from coordinator.common.model.errors import CoordinatorError, Unauthenticated
+from coordinator.common.runtime.http import STOP_TIMEOUT_S
+from coordinator.common.tls import attribution
+from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.ui.cache import ReadCache, is_outage
 from coordinator.ui.pages import alerts, cron, events, overview, quotas, scaling, tasks, workers
 from coordinator.ui.rendering import create_environment, output_text

@@ -17,9 +17,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from coordinator.client import ClusterClient, connect
-from coordinator.config.settings import LoggingSettings
-from coordinator.model.errors import CoordinatorError
-from coordinator.runtime import logs
+from coordinator.common.config.settings import LoggingSettings
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime import logs
 
 SCRIPT = Path(__file__).with_suffix(".ps1")
 INTERVAL_S = 1.0

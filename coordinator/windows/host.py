@@ -21,8 +21,8 @@ import win32service
 import win32serviceutil
 import winerror
 
-from coordinator.runtime import signals
-from coordinator.runtime.windows import jobs
+from coordinator.common.runtime import signals
+from coordinator.common.runtime.windows import jobs
 from coordinator.windows import manager
 from coordinator.windows.model import LOG_NAME, Service, service_name
 

@@ -13,15 +13,15 @@ from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
-from coordinator.config.loader import load, master_settings, worker_settings
-from coordinator.config.settings import ClusterConfig
-from coordinator.enrolment.join import join_cluster
-from coordinator.model.errors import InvalidRequest
-from coordinator.provisioning.provisioners import local
-from coordinator.runtime.files import make_private_directory
-from coordinator.runtime.windows import acl
-from coordinator.security import credentials
-from coordinator.security.certificates import Role, ca_files, leaf_files
+from coordinator.common.config.loader import load, master_settings, worker_settings
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.runtime.files import make_private_directory
+from coordinator.common.runtime.windows import acl
+from coordinator.common.tls import credentials
+from coordinator.common.tls.certificates import Role, ca_files, leaf_files
+from coordinator.features.auth.enrolment.join import join_cluster
+from coordinator.features.scaling.provisioning.provisioners import local
 from coordinator.windows import counters
 from coordinator.windows.broker.policy import POLICY_VARIABLE, parse_policy
 from coordinator.windows.model import ACCOUNTS, Service, service_name

@@ -20,8 +20,8 @@ import win32con
 import win32service
 import winerror
 
-from coordinator.runtime.windows import acl
-from coordinator.runtime.windows.errors import os_errors
+from coordinator.common.runtime.windows import acl
+from coordinator.common.runtime.windows.errors import os_errors
 from coordinator.windows.model import NAME_PREFIX, Service, service_name
 
 RESTART_DELAYS_MS = (5_000, 10_000, 30_000)

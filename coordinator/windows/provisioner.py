@@ -11,13 +11,13 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from coordinator.provisioning.provisioners.interface import ProvisionerError
-from coordinator.provisioning.provisioners.local import ARGUMENTS, LocalProvisioner
-from coordinator.runtime.files import make_private_directory, replace_file
+from coordinator.common.runtime.files import make_private_directory, replace_file
+from coordinator.features.scaling.provisioning.provisioners.interface import ProvisionerError
+from coordinator.features.scaling.provisioning.provisioners.local import ARGUMENTS, LocalProvisioner
 from coordinator.windows.model import ACCOUNTS, LOG_NAME, Service
 
 if os.name == "nt":
-    from coordinator.runtime.windows import acl
+    from coordinator.common.runtime.windows import acl
     from coordinator.windows import manager
 
 

@@ -14,13 +14,13 @@ import pytest
 
 from coordinator.api.v1.scaling_pb2 import ScalingStatus
 from coordinator.api.v1.scaling_types_pb2 import ScalingDecision
-from coordinator.autoscaling.settings import PoolScalingSettings, ScalingRule, ScalingSettings
-from coordinator.config.environment import CONFIG_VARIABLE
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.environment import CONFIG_VARIABLE
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, make_config, wait_until
 from coordinator.dev.quickstart import save_directory
-from coordinator.provisioning.settings import ProvisionerSettings
-from coordinator.tasks.client import TaskHandle
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule, ScalingSettings
+from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
+from coordinator.features.tasks.client import TaskHandle
 from tests.integration.test_quickstart import ROOT, Running
 from tests.integration.test_task_api import Cli
 

@@ -17,12 +17,12 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, Task
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import BackendUnavailable
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model.errors import BackendUnavailable
-from coordinator.tasks.client import TaskHandle
-from coordinator.tasks.model import DEFAULT_SLOTS
-from coordinator.tasks.settings import PoolSettings, TaskSettings
+from coordinator.features.tasks.client import TaskHandle
+from coordinator.features.tasks.model import DEFAULT_SLOTS
+from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from tests.support.brokers import START_TIMEOUT_S, Broker
 
 TIMEOUT_S = 45.0

@@ -10,8 +10,8 @@ import pytest
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame, StepCheckpoint
-from coordinator.model.errors import BackendUnavailable, NotPrimary, OutcomeUnknown, TaskNotFound
-from coordinator.tasks.settings import QueueSettings, TaskSettings
+from coordinator.common.model.errors import BackendUnavailable, NotPrimary, OutcomeUnknown, TaskNotFound
+from coordinator.features.tasks.settings import QueueSettings, TaskSettings
 from tests.support.brokers import ENCODED_PASSWORD, PASSWORD, Broker, RedisServer
 from tests.support.consul import eventually
 from tests.support.dispatcher import CATALOG, LocalPool, ScriptedExecutor, submission

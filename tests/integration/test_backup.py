@@ -12,15 +12,15 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1 import types_pb2
-from coordinator.backup.file import read_backup
 from coordinator.cli import main as cli_main
+from coordinator.cli.backup.file import read_backup
 from coordinator.client import ClusterClient
-from coordinator.config.settings import ClusterConfig, PlacementSettings
-from coordinator.cron.machine.tables import JOBS
+from coordinator.common.config.settings import ClusterConfig, PlacementSettings
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.core.machine.backup import INDEX_LEAP, Backup
+from coordinator.core.raft.storage.identity import Identity
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.machine.backup import INDEX_LEAP, Backup
-from coordinator.model.errors import InvalidRequest
-from coordinator.raft.storage.identity import Identity
+from coordinator.features.cron.machine.tables import JOBS
 
 SHARDS = PlacementSettings().shards
 

@@ -10,16 +10,16 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1 import state_pb2
-from coordinator.backup.create import back_up_cluster
-from coordinator.backup.file import read_backup
-from coordinator.backup.load import load_user_state
 from coordinator.cli import main as cli_main
+from coordinator.cli.backup.create import back_up_cluster
+from coordinator.cli.backup.file import read_backup
+from coordinator.cli.backup.load import load_user_state
 from coordinator.client import ClusterClient
-from coordinator.client.state_types import Put, Write, Written
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import key_hash
+from coordinator.common.model.errors import CoordinatorError, Refused
+from coordinator.common.rpc.state.types import Put, Write, Written
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model import key_hash
-from coordinator.model.errors import CoordinatorError, Refused
 
 Contents = dict[str, dict[str, bytes]]
 USERS = sorted((f"user{number}" for number in range(40)), key=key_hash)

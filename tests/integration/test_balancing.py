@@ -14,13 +14,13 @@ from typing import Any, cast
 
 import pytest
 
-from coordinator.balancing.algorithms import ALGORITHMS
-from coordinator.balancing.settings import HealthSettings
 from coordinator.cli.main import run
-from coordinator.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
+from coordinator.common.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
 from coordinator.dev.consul_agent import ConsulAgent
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.tasks.settings import PoolSettings
+from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
+from coordinator.features.tasks.balancing.settings import HealthSettings
+from coordinator.features.tasks.settings import PoolSettings
 from tests.support import routing_app
 
 WORKERS = {"w1", "w2", "w3"}

@@ -14,16 +14,16 @@ import psutil
 import pytest
 
 from coordinator.api.v1.bottleneck_pb2 import Bottleneck
-from coordinator.autoscaling.settings import PoolScalingSettings, ScalingSettings
-from coordinator.bottlenecks.settings import BottleneckSettings
 from coordinator.client import ClusterClient
-from coordinator.config.environment import CONFIG_VARIABLE
-from coordinator.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.config.environment import CONFIG_VARIABLE
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.model.errors import QueueFull
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model.errors import QueueFull
-from coordinator.monitoring.settings import MonitoringSettings
-from coordinator.provisioning.settings import ProvisionerSettings
-from coordinator.tasks.model import DEFAULT_POOL
+from coordinator.features.monitoring.settings import MonitoringSettings
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
+from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
+from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
+from coordinator.features.tasks.model import DEFAULT_POOL
 from tests.integration.test_quickstart import ROOT
 from tests.integration.test_task_api import Cli
 from tests.support.pressure_app import CPU_CORES_LIMIT, MEMORY_BYTES_LIMIT

@@ -19,8 +19,8 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.model.errors import CoordinatorError
 from tests.support.chaos import Clients, shown_by
 from tests.support.disk_faults import corrupt_a_log, fill_until_it_ends, start_corrupted
 from tests.support.small_disk import small_disk_or_none

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.config.settings import RaftSettings
+from coordinator.common.config.settings import RaftSettings
+from coordinator.common.model import SystemClock, WallMs
+from coordinator.common.model.errors import Refused
+from coordinator.core.raft import RaftNode
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model import SystemClock, WallMs
-from coordinator.model.errors import Refused
-from coordinator.raft import RaftNode
 from tests.integration.test_raft_metrics import metrics_of
 from tests.support.raft_cluster import IDS, Cluster, until
 from tests.support.raft_machine import MACHINE, command, times

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.config.settings import ConsulSettings
+from coordinator.common.config.settings import ConsulSettings
+from coordinator.common.discovery.consul import ConsulDiscovery
+from coordinator.common.discovery.interface import MasterAddress
 from coordinator.dev.consul_agent import ConsulAgent
 from coordinator.dev.ports import free_ports
-from coordinator.discovery.consul import ConsulDiscovery
-from coordinator.discovery.interface import MasterAddress
 from tests.support.consul import (
     MASTERS,
     asked,

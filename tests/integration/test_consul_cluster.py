@@ -12,15 +12,15 @@ import pytest
 
 from coordinator.api.v1 import types_pb2
 from coordinator.client import ClusterClient
-from coordinator.config.loader import render
-from coordinator.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
-from coordinator.cron.model import CronJobSpec, OverlapPolicy
+from coordinator.common.config.loader import render
+from coordinator.common.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
+from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.provision import ensure
 from coordinator.dev.consul_agent import ConsulAgent
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.ports import free_ports
-from coordinator.security.certificates import Role
-from coordinator.security.provision import ensure
+from coordinator.features.cron.model import CronJobSpec, OverlapPolicy
 
 AWAY_LAUNCHES = 6
 """Length of the Consul outage, in launches of a job that is due every second. This is four times `suspect_s`."""

@@ -10,9 +10,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from coordinator.client import STALE
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.core.raft.storage.files import ADVICE
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.raft.storage.files import ADVICE
 from tests.support.chaos import job
 from tests.support.disk_faults import flip, start, wait_end
 from tests.support.small_disk import fill, small_disk

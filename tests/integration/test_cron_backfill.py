@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from coordinator.cli.main import cli
-from coordinator.cron.schedule.parser import format_wall
+from coordinator.common.model import WallMs
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model import WallMs
+from coordinator.features.cron.schedule.parser import format_wall
 
 
 @pytest.fixture(scope="module")

@@ -21,9 +21,9 @@ import pytest
 
 from coordinator.api.v1 import types_pb2
 from coordinator.client import AsyncClusterClient
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.model.errors import CoordinatorError
 from tests.support.cron_chaos import Expected, check, command, read_sink, stats
 
 SUITE_S = 45.0

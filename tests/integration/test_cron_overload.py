@@ -13,7 +13,7 @@ import pytest
 
 from coordinator.api.v1 import types_pb2
 from coordinator.client import AsyncClusterClient
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from tests.support.cron_chaos import command, read_sink
 

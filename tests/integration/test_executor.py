@@ -18,16 +18,16 @@ from opentelemetry.sdk.trace import TracerProvider
 
 from coordinator.api.v1 import task_pb2
 from coordinator.client import AsyncClusterClient, ClusterClient
-from coordinator.config.loader import load
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.loader import load
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import ManualClock
+from coordinator.common.model.errors import Expired, InvalidArguments
+from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.credentials import daemon_credentials
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model import ManualClock
-from coordinator.model.errors import Expired, InvalidArguments
-from coordinator.security.certificates import Role
-from coordinator.security.credentials import daemon_credentials
-from coordinator.tasks.client import TaskHandle
-from coordinator.tasks.model import marker_key
-from coordinator.tasks.settings import PoolSettings
+from coordinator.features.tasks.client import TaskHandle
+from coordinator.features.tasks.model import marker_key
+from coordinator.features.tasks.settings import PoolSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.unit.worker_agent.sdk.test_sdk import guide_examples
 from worker_agent.process.finder import is_alive

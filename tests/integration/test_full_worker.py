@@ -9,9 +9,9 @@ from pathlib import Path
 
 from coordinator.client import AsyncClusterClient
 from coordinator.client.state import AsyncStateClient
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model.errors import CoordinatorError
 from tests.support.small_disk import fill, small_disk
 
 WORKER_DISK_BYTES = 24 << 20

@@ -18,9 +18,9 @@ from click.testing import CliRunner
 from jsonschema_rs import Draft202012Validator
 
 from coordinator.cli.main import cli
+from coordinator.common.tls.certificates import Role, ca_files, role_dns_name
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.security.certificates import Role, ca_files, role_dns_name
 from tests.support.consul import eventually
 from tests.support.gateway import gateway_address, gateway_cluster
 from worker_agent.tasks import gateway

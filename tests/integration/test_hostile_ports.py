@@ -25,15 +25,15 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, cron_pb2, peer_pb2, session_pb2
-from coordinator.client.channels import MESSAGE_BYTES_MAX, channel_options
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.rpc.channels import MESSAGE_BYTES_MAX, channel_options
+from coordinator.common.tls.certificates import Role, leaf_files
+from coordinator.common.tls.credentials import load, open_channel
+from coordinator.common.tls.provision import ensure
+from coordinator.core.raft.transport.frames import FRAME_BYTES_MAX
+from coordinator.core.raft.transport.link import HELLO_S_MAX
+from coordinator.core.raft.transport.peers import UNIDENTIFIED_MAX
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.raft.transport.frames import FRAME_BYTES_MAX
-from coordinator.raft.transport.link import HELLO_S_MAX
-from coordinator.raft.transport.peers import UNIDENTIFIED_MAX
-from coordinator.security.certificates import Role, leaf_files
-from coordinator.security.credentials import load, open_channel
-from coordinator.security.provision import ensure
 from tests.support.peer_port import hello
 
 GROWTH_BYTES_MAX = 96 << 20

@@ -10,8 +10,8 @@ from urllib.request import Request, urlopen
 import psutil
 import pytest
 
+from coordinator.common.runtime.priority import BACKGROUND_NICE
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.runtime.priority import BACKGROUND_NICE
 from tests.support.gateway import gateway_address, gateway_cluster
 
 POLLS = "GetAccessPolicy|GetCatalog|GetQuotaPolicy|SyncTokens"

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.config.settings import ClusterConfig, SecuritySettings
+from coordinator.common.config.settings import ClusterConfig, SecuritySettings
+from coordinator.common.model.errors import NoLeader
+from coordinator.core.raft.protocol.consensus import Consensus
+from coordinator.core.raft.protocol.voter_identity import VoterIdentity
 from coordinator.dev.local_cluster import make_config
-from coordinator.model.errors import NoLeader
-from coordinator.raft.protocol.consensus import Consensus
-from coordinator.raft.protocol.voter_identity import VoterIdentity
 from coordinator.server.daemon import Master
 
 DEADLINE_S = 20.0

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1 import types_pb2
-from coordinator.cli.formatting import local_time
-from coordinator.config.settings import ClusterConfig
-from coordinator.cron.codec import job_spec_to_proto
-from coordinator.cron.model import CronJobSpec, OverlapPolicy, RetryPolicy
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.console.formatting import local_time
+from coordinator.common.model.errors import Refused
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model.errors import Refused
+from coordinator.features.cron.codec import job_spec_to_proto
+from coordinator.features.cron.model import CronJobSpec, OverlapPolicy, RetryPolicy
 
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 RUN = """

@@ -10,13 +10,13 @@ import pytest
 from coordinator.api.v1 import cluster_pb2, cron_pb2
 from coordinator.api.v1.cluster_pb2_grpc import BatchServiceStub
 from coordinator.api.v1.cron_pb2_grpc import CronServiceStub
-from coordinator.client.errors import translate_rpc_errors
-from coordinator.client.masters import Masters
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import InvalidRequest, Overloaded, Refused
+from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.common.rpc.masters import Masters
+from coordinator.common.tls.certificates import Identity, Role, issue
+from coordinator.common.tls.credentials import load_credentials
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.model.errors import InvalidRequest, Overloaded, Refused
-from coordinator.security.certificates import Identity, Role, issue
-from coordinator.security.credentials import load_credentials
 from tools.benchmarks.raft.ours import job_id, job_spec
 
 JOBS = 100

@@ -21,11 +21,11 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.client import STALE, ClusterClient
-from coordinator.config.settings import MasterSettings, PlacementSettings
+from coordinator.common.config.settings import MasterSettings, PlacementSettings
+from coordinator.common.model.errors import InvalidRequest, NoLeader, RefusalReason, Refused, TimedOut
+from coordinator.common.tls import tls
+from coordinator.common.tls.certificates import Role
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model.errors import InvalidRequest, NoLeader, RefusalReason, Refused, TimedOut
-from coordinator.security import tls
-from coordinator.security.certificates import Role
 
 SHARDS = PlacementSettings().shards
 

@@ -12,15 +12,15 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from coordinator.client import ClusterClient
-from coordinator.config.environment import CONFIG_VARIABLE
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.environment import CONFIG_VARIABLE
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model.errors import InvalidRequest
-from coordinator.monitoring.expression import parse
-from coordinator.monitoring.frames import pack
-from coordinator.monitoring.history import HOUR_MS, MINUTE_MS, History
-from coordinator.monitoring.monitor import HISTORY_FILE
-from coordinator.monitoring.settings import MonitoringSettings
+from coordinator.features.monitoring.expression import parse
+from coordinator.features.monitoring.frames import pack
+from coordinator.features.monitoring.history import HOUR_MS, MINUTE_MS, History
+from coordinator.features.monitoring.monitor import HISTORY_FILE
+from coordinator.features.monitoring.settings import MonitoringSettings
 from tests.integration.test_readme import ROOT
 from tests.integration.test_task_api import Cli
 

@@ -13,10 +13,10 @@ import pytest
 
 from coordinator.api.v1 import types_pb2
 from coordinator.client import ClusterClient
-from coordinator.client.state_types import Put, Read, Write
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.rpc.state.types import Put, Read, Write
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model.errors import CoordinatorError
 from tools.benchmarks.migration.pauses import unserved_ms
 
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))

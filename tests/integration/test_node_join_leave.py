@@ -14,7 +14,7 @@ import pytest
 from coordinator.api.v1 import types_pb2
 from coordinator.cli.join_leave import consul_lists
 from coordinator.cli.main import run
-from coordinator.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
+from coordinator.common.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
 from coordinator.dev.consul_agent import ConsulAgent
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from coordinator.client import ClusterClient
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.model.errors import CoordinatorError
 
 USERS = [f"user-{number}" for number in range(20)]
 

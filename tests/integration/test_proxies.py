@@ -12,8 +12,8 @@ import aiohttp
 import pytest
 
 from coordinator.cli.drain import DrainMonitor
+from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.dev.local_cluster import READY_TIMEOUT_S, LocalCluster, wait_until
-from coordinator.security.certificates import Role, leaf_files
 from tests.support.consul import eventually
 from tests.support.gateway import gateway_address, gateway_cluster
 from tests.support.programs import require_program

@@ -11,7 +11,7 @@ import pytest
 
 from coordinator.api.v1 import types_pb2
 from coordinator.client import ClusterClient
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))

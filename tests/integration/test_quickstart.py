@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.config.loader import load
+from coordinator.common.config.loader import load
 from coordinator.dev.check import STEPS
 from coordinator.dev.conversations import verify_history
 from coordinator.dev.daemons import running_with

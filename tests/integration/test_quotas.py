@@ -17,13 +17,13 @@ import pytest
 from coordinator.api.v1.quota_pb2 import ApplyQuotaRequest, QuotaOperation, ReserveQuota
 from coordinator.cli.main import run
 from coordinator.client import AsyncClusterClient, ClusterClient
-from coordinator.client.workers import WorkerLinks
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import QuotaTooSmall, Refused, TaskFailed
+from coordinator.common.rpc.workers import WorkerLinks
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model.errors import QuotaTooSmall, Refused, TaskFailed
-from coordinator.quotas.client import AsyncQuotasClient
-from coordinator.quotas.model import LEDGER_KEY
-from coordinator.tasks.settings import PoolSettings
+from coordinator.features.quotas.client import AsyncQuotasClient
+from coordinator.features.quotas.model import LEDGER_KEY
+from coordinator.features.tasks.settings import PoolSettings
 from tests.support.gateway import gateway_address
 
 TIMEOUT_S = 40

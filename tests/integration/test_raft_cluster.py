@@ -15,10 +15,9 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1 import command_pb2, peer_pb2
-from coordinator.config.settings import RaftSettings
-from coordinator.machine.state import Transition
-from coordinator.model import ManualClock
-from coordinator.model.errors import (
+from coordinator.common.config.settings import RaftSettings
+from coordinator.common.model import ManualClock
+from coordinator.common.model.errors import (
     ConfigError,
     CoordinatorError,
     CorruptData,
@@ -30,9 +29,10 @@ from coordinator.model.errors import (
     Refused,
     TimedOut,
 )
-from coordinator.raft import ApplyFailed, Machine
-from coordinator.raft.storage.files import DiskFailed
-from coordinator.raft.transport.frames import FRAME_BYTES_MAX, pack
+from coordinator.core.machine.state import Transition
+from coordinator.core.raft import ApplyFailed, Machine
+from coordinator.core.raft.storage.files import DiskFailed
+from coordinator.core.raft.transport.frames import FRAME_BYTES_MAX, pack
 from tests.support.raft_cluster import CLUSTER_NAME, cluster, until
 from tests.support.raft_machine import POISON, applied, command, times
 

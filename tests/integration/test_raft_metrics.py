@@ -8,9 +8,9 @@ from pathlib import Path
 
 from prometheus_client import CollectorRegistry, generate_latest
 
-from coordinator.config.settings import RaftSettings
-from coordinator.raft import RaftNode
-from coordinator.raft.stats import DurationHistogram, message_type
+from coordinator.common.config.settings import RaftSettings
+from coordinator.core.raft import RaftNode
+from coordinator.core.raft.stats import DurationHistogram, message_type
 from coordinator.server.telemetry import raft_metrics
 from coordinator.server.telemetry.raft_metrics import RaftMetrics
 from tests.support.raft_cluster import cluster, until

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.client.locator import CERTIFICATES_VARIABLE, quickstart_config
-from coordinator.config.environment import CONFIG_VARIABLE
+from coordinator.common.config.environment import CONFIG_VARIABLE
+from coordinator.common.rpc.locator import CERTIFICATES_VARIABLE, quickstart_config
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.quickstart import wait_serving
 

@@ -13,10 +13,10 @@ import pytest
 from coordinator.api.v1 import cluster_pb2
 from coordinator.cli import main as cli_main
 from coordinator.client import STALE
-from coordinator.config.loader import render
+from coordinator.common.config.loader import render
+from coordinator.common.model.errors import IndefiniteError, NoLeader, Refused
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.ports import free_ports
-from coordinator.model.errors import IndefiniteError, NoLeader, Refused
 
 
 @contextmanager

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.common.model.errors import Refused
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model.errors import Refused
 from tests.support.release_master import JOB, NEW_VERSION
 
 WAIT_S = 30.0

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.client import ClusterClient
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from worker_agent.storage.interface import Digest
 from worker_agent.storage.store import ShardStore

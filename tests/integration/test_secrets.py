@@ -12,12 +12,12 @@ import pytest
 
 from coordinator.api.v1 import types_pb2
 from coordinator.client import ClusterClient
+from coordinator.common.model.errors import Forbidden
+from coordinator.common.tls.certificates import Role, leaf_files
+from coordinator.common.tls.credentials import load
+from coordinator.common.tls.provision import ensure
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model.errors import Forbidden
-from coordinator.security.certificates import Role, leaf_files
-from coordinator.security.credentials import load
-from coordinator.security.provision import ensure
 
 pytestmark = pytest.mark.skipif(os.name != "posix", reason="needs sh and file modes")
 SECRET = "inline-hunter2"

@@ -14,10 +14,10 @@ from grpc import aio
 
 from coordinator.api.v1 import session_pb2, session_pb2_grpc, types_pb2
 from coordinator.client import AsyncClusterClient
-from coordinator.client.channels import channel_options
-from coordinator.config.settings import ClusterConfig, SecuritySettings
+from coordinator.common.config.settings import ClusterConfig, SecuritySettings
+from coordinator.common.rpc.channels import channel_options
+from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.dev.local_cluster import make_config
-from coordinator.runtime.loop_budget import LoopBudget
 from coordinator.server.daemon import Master
 from coordinator.server.rpc.sessions import OUTGOING_MAX, Session
 

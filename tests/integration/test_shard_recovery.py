@@ -13,9 +13,9 @@ import pytest
 
 from coordinator.api.v1 import types_pb2
 from coordinator.cli import main as cli_main
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model.errors import CoordinatorError
 
 
 class Scenario:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from coordinator.client import STALE
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from tests.support.chaos import job
 

@@ -15,14 +15,14 @@ import pytest
 from coordinator.api.v1 import task_pb2, types_pb2
 from coordinator.cli import main
 from coordinator.client import ClusterClient, connect_async
-from coordinator.config.environment import CONFIG_VARIABLE
-from coordinator.config.loader import parse, render
-from coordinator.config.settings import ClusterConfig
-from coordinator.cron.codec import job_spec_to_proto
-from coordinator.cron.model import CronJobSpec
+from coordinator.common.config.environment import CONFIG_VARIABLE
+from coordinator.common.config.loader import parse, render
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import errors
 from coordinator.dev.local_cluster import LocalCluster, make_config, wait_until
-from coordinator.model import errors
-from coordinator.tasks.client import TaskHandle
+from coordinator.features.cron.codec import job_spec_to_proto
+from coordinator.features.cron.model import CronJobSpec
+from coordinator.features.tasks.client import TaskHandle
 from tests.integration.test_readme import ROOT, blocks, run
 
 GUIDE = ROOT / "coordinator" / "tasks" / "README.md"

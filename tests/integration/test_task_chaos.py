@@ -12,11 +12,11 @@ import pytest
 
 from coordinator.api.v1 import task_pb2
 from coordinator.client import AsyncClusterClient
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.tasks.model import partition_key
-from coordinator.tasks.router import task_result
-from coordinator.tasks.settings import PoolSettings, QueueSettings, TaskSettings
+from coordinator.features.tasks.model import partition_key
+from coordinator.features.tasks.router import task_result
+from coordinator.features.tasks.settings import PoolSettings, QueueSettings, TaskSettings
 
 USERS = [f"user{number}" for number in range(12)]
 ROUND = 6

@@ -17,13 +17,11 @@ import pytest
 from grpc import aio
 
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.client.channels import channel_options
-from coordinator.config.settings import ClusterConfig, SecuritySettings
-from coordinator.dev.daemons import program
-from coordinator.dev.local_cluster import READY_TIMEOUT_S, LocalCluster, wait_until
-from coordinator.security import tls
-from coordinator.security.authorization import allowed_roles, is_allowed
-from coordinator.security.certificates import (
+from coordinator.common.config.settings import ClusterConfig, SecuritySettings
+from coordinator.common.rpc.channels import channel_options
+from coordinator.common.tls import tls
+from coordinator.common.tls.authorization import allowed_roles, is_allowed
+from coordinator.common.tls.certificates import (
     CertificateFiles,
     Identity,
     Role,
@@ -32,8 +30,10 @@ from coordinator.security.certificates import (
     leaf_files,
     role_dns_name,
 )
-from coordinator.security.credentials import Credentials, open_channel
-from coordinator.security.provision import ensure
+from coordinator.common.tls.credentials import Credentials, open_channel
+from coordinator.common.tls.provision import ensure
+from coordinator.dev.daemons import program
+from coordinator.dev.local_cluster import READY_TIMEOUT_S, LocalCluster, wait_until
 from tests.support.peer_port import hello
 
 NOW = datetime.datetime.now(datetime.UTC)
@@ -246,7 +246,7 @@ def sibling(cluster: LocalCluster, tmp_path: Path) -> Credentials:
 def issue_for_other_cluster(directory: Path, identity: Identity) -> CertificateFiles:
     """Issue a certificate for another cluster, bypassing the check in `issue`."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("coordinator.security.certificates._ca_cluster", lambda certificate: identity.cluster)
+        patch.setattr("coordinator.common.tls.certificates._ca_cluster", lambda certificate: identity.cluster)
         return issue(directory, identity, NOW)
 
 

@@ -16,10 +16,10 @@ import pytest
 from coordinator.api.v1 import types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.client.state import AsyncStateClient
-from coordinator.client.state_types import Delete, Put, Read, Request, Write
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.rpc.state.types import Delete, Put, Read, Request, Write
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model.errors import CoordinatorError
 
 USERS_MAX = 1_200
 """The limit in the specification, which is also the default."""

@@ -20,10 +20,16 @@ from grpc_reflection.v1alpha import reflection_pb2
 
 from coordinator import __version__
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.config.loader import render
-from coordinator.config.settings import ClusterConfig, MasterSettings, SecuritySettings, SessionSettings, WorkerSettings
-from coordinator.model.errors import CoordinatorError
-from coordinator.runtime.lock import DirectoryLocked
+from coordinator.common.config.loader import render
+from coordinator.common.config.settings import (
+    ClusterConfig,
+    MasterSettings,
+    SecuritySettings,
+    SessionSettings,
+    WorkerSettings,
+)
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.lock import DirectoryLocked
 from tests.support.fake_leader import WAIT_S, FakeMaster, FakeSession
 from worker_agent.agent import WorkerAgent
 from worker_agent.session.assignments import decode

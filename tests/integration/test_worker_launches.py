@@ -12,7 +12,7 @@ import pytest
 from grpc import aio
 
 from coordinator.api.v1 import launch_pb2, launch_pb2_grpc, session_pb2, types_pb2
-from coordinator.model.clock import monotonic_s
+from coordinator.common.model.clock import monotonic_s
 from tests.integration.test_worker_agent import running, write_config
 from tests.support.fake_leader import WAIT_S, FakeMaster, FakeSession
 from worker_agent.process.finder import is_alive, wait_for_exit

@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordinator.config.settings import RaftSettings
-from coordinator.model import ManualClock
-from coordinator.raft.protocol.clocks import Clocks
+from coordinator.common.config.settings import RaftSettings
+from coordinator.common.model import ManualClock
+from coordinator.core.raft.protocol.clocks import Clocks
 
 SETTINGS = RaftSettings()
 MAX_S = SETTINGS.clock_offset_max_s

@@ -6,9 +6,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
-from coordinator.control.assignment import AssignmentIndex, build_assignment
-from coordinator.control.timers import Timers
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
+from coordinator.core.control.assignment import AssignmentIndex, build_assignment
+from coordinator.core.control.timers import Timers
 from tests.support.machine_driver import MachineDriver
 
 WORKERS = ("w1", "w2", "w3", "w4")

@@ -10,12 +10,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.api.v1 import command_pb2
-from coordinator.cron.codec import job_spec_to_proto
-from coordinator.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged
-from coordinator.cron.model import CatchUpPolicy, CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
-from coordinator.machine.codec import settings_to_proto
-from coordinator.machine.state import Change
-from coordinator.model import WallMs
+from coordinator.common.model import WallMs
+from coordinator.common.model.codec import settings_to_proto
+from coordinator.core.machine.state import Change
+from coordinator.features.cron.codec import job_spec_to_proto
+from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged
+from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
 from tests.support.cron_harness import START_MS, CronHarness, every_second, report_of
 
 SCHEDULES = ("* * * * * *", "*/1 * * * * *", "0-59 * * * * *", "@every 1s")

@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame, TaskAssignment
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.tasks.model import FINAL_STATES
+from coordinator.features.tasks.model import FINAL_STATES
 from tests.support.dispatch_machine import MachineDriver
 from tests.support.dispatcher import hello, result_frame
 from worker_agent.tasks.dispatcher.lifecycle import RUNNING, SUCCEEDED

@@ -8,13 +8,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.cron.machine.tables import LAUNCH_TIMES, LAUNCHES, LaunchChanged
-from coordinator.cron.model import LaunchState
-from coordinator.machine.machine import apply
-from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.machine.state import State
-from coordinator.machine.validate import validate, validate_step
-from coordinator.model import WallMs
+from coordinator.common.model import WallMs
+from coordinator.core.machine.machine import apply
+from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
+from coordinator.core.machine.state import State
+from coordinator.core.machine.validate import validate, validate_step
+from coordinator.features.cron.machine.tables import LAUNCH_TIMES, LAUNCHES, LaunchChanged
+from coordinator.features.cron.model import LaunchState
 from tests.support.machine_driver import START_MS
 
 NAMES = ["a", "b", "c", "d"]

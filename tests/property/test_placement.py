@@ -8,13 +8,13 @@ from math import ceil, floor
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordinator.config.settings import PlacementSettings
-from coordinator.cron.machine.tables import JOBS
-from coordinator.cron.placement import place_jobs
-from coordinator.machine.state import State
-from coordinator.model import HASH_SPACE, MoveKind, Node, NodeState, WallMs
-from coordinator.placement import PlannedMove, Planner, Ring, RingMember
-from coordinator.placement.shares import band_around, fair_shares
+from coordinator.common.config.settings import PlacementSettings
+from coordinator.common.model import HASH_SPACE, MoveKind, Node, NodeState, WallMs
+from coordinator.core.machine.state import State
+from coordinator.core.placement import PlannedMove, Planner, Ring, RingMember
+from coordinator.core.placement.shares import band_around, fair_shares
+from coordinator.features.cron.machine.tables import JOBS
+from coordinator.features.cron.placement import place_jobs
 from tests.support.placement_cluster import (
     NOW_MS,
     assigned,

@@ -16,13 +16,13 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.machine.state import State
-from coordinator.model import WallMs
-from coordinator.model.errors import CorruptData
-from coordinator.raft.protocol.entry import is_command, payload_of, stamp, time_of
-from coordinator.raft.storage.files import ADVICE, SNAPSHOT_NAME
-from coordinator.raft.storage.journal import Entry, Journal
-from coordinator.raft.storage.snapshot import Snapshot, SnapshotStore, encode_file
+from coordinator.common.model import WallMs
+from coordinator.common.model.errors import CorruptData
+from coordinator.core.machine.state import State
+from coordinator.core.raft.protocol.entry import is_command, payload_of, stamp, time_of
+from coordinator.core.raft.storage.files import ADVICE, SNAPSHOT_NAME
+from coordinator.core.raft.storage.journal import Entry, Journal
+from coordinator.core.raft.storage.snapshot import Snapshot, SnapshotStore, encode_file
 from tests.support.raft_machine import MACHINE, applied, command
 from tests.support.raft_network import InlineExecutor
 

@@ -22,12 +22,12 @@ from hypothesis.strategies import SearchStrategy
 from pysyncobj import FAIL_REASON
 
 from coordinator.api.v1 import command_pb2, peer_pb2
-from coordinator.machine.machine import apply_bytes
-from coordinator.machine.state import State
-from coordinator.model import WallMs
-from coordinator.model.errors import CorruptData, UpgradeRequired
-from coordinator.raft.protocol.entry import stamp
-from coordinator.raft.transport.frames import (
+from coordinator.common.model import WallMs
+from coordinator.common.model.errors import CorruptData, UpgradeRequired
+from coordinator.core.machine.machine import apply_bytes
+from coordinator.core.machine.state import State
+from coordinator.core.raft.protocol.entry import stamp
+from coordinator.core.raft.transport.frames import (
     FRAME_BYTES_MAX,
     HELLO_BYTES_MAX,
     FrameSplitter,
@@ -144,7 +144,7 @@ def directories(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Iterator[P
     """Yield fresh directories with fsync disabled, since these tests do not simulate power loss."""
     patch = pytest.MonkeyPatch()
     patch.setattr(os, "fsync", lambda descriptor: None)
-    patch.setattr("coordinator.raft.storage.journal._fdatasync", lambda descriptor: None)
+    patch.setattr("coordinator.core.raft.storage.journal._fdatasync", lambda descriptor: None)
     base = tmp_path_factory.mktemp("masters")
     numbered = (base / str(number) for number in itertools.count())
 

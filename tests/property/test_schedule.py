@@ -8,8 +8,8 @@ from zoneinfo import ZoneInfo
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordinator.cron.schedule.parser import Schedule
-from coordinator.model import WallMs
+from coordinator.common.model import WallMs
+from coordinator.features.cron.schedule.parser import Schedule
 
 MINUTE_MS = 60_000
 ZONES = (

@@ -12,7 +12,7 @@ from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import HASH_SPACE, WallMs
+from coordinator.common.model import HASH_SPACE, WallMs
 from tests.support.model_store import ModelStore, merge_models, split_model
 from worker_agent.storage.codec import CURSOR_END
 from worker_agent.storage.interface import LogRecord

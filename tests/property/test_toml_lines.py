@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.config.toml import KeyPath, key_lines
+from coordinator.common.config.toml import KeyPath, key_lines
 
 TEXT = st.text(st.sampled_from("ab\"'\\#[]{}=,.\n\t é"), max_size=12)
 NAMES = st.one_of(st.text("abAB09_-", min_size=1, max_size=6), TEXT)

@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-from coordinator.model.errors import CoordinatorError
+from coordinator.common.model.errors import CoordinatorError
 
 if TYPE_CHECKING:
     from tests.sim.raft.net import Endpoint, Listener, Network

@@ -21,9 +21,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, assert_never
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
-from coordinator.machine.codec import settings_to_proto
-from coordinator.machine.state import State
-from coordinator.model import Move, MoveKind, MovePhase, Shard
+from coordinator.common.model import Move, MoveKind, MovePhase, Shard
+from coordinator.common.model.codec import settings_to_proto
+from coordinator.core.machine.state import State
 from tests.sim.cluster.faults import TIMES, Plan
 from tests.sim.cluster.world import RESTORED_S_MAX, World
 from tests.sim.raft import faults

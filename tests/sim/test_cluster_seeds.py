@@ -20,8 +20,8 @@ from types import SimpleNamespace
 import pytest
 
 from coordinator.api.v1 import command_pb2
-from coordinator.control.shards.moves import MoveControl
-from coordinator.model import Monotonic, Move, MovePhase, Shard
+from coordinator.common.model import Monotonic, Move, MovePhase, Shard
+from coordinator.core.control.shards.moves import MoveControl
 from tests.sim.cluster.faults import TIMES, Plan
 from tests.sim.cluster.world import RESTORED_S_MAX, run_seed
 from tests.sim.raft import faults

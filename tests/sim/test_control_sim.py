@@ -10,11 +10,11 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.v1 import command_pb2
-from coordinator.config.settings import ClusterConfig, MoveSettings, PlacementSettings, SessionSettings
-from coordinator.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES
-from coordinator.cron.model import CronJobSpec, LaunchState
-from coordinator.cron.settings import CronSettings
-from coordinator.model import NodeState
+from coordinator.common.config.settings import ClusterConfig, MoveSettings, PlacementSettings, SessionSettings
+from coordinator.common.model import NodeState
+from coordinator.features.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES
+from coordinator.features.cron.model import CronJobSpec, LaunchState
+from coordinator.features.cron.settings import CronSettings
 from tests.sim.control.world import Faults, World
 
 CONFIG = ClusterConfig(

@@ -17,15 +17,23 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from coordinator.control import interface
-from coordinator.cron.actions import SendLaunch
-from coordinator.cron.launches import tracked_attempt as launch_watch
-from coordinator.cron.launches import tracker
-from coordinator.cron.machine import jobs as machine_cron
-from coordinator.cron.machine import pause
-from coordinator.cron.machine.tables import JOBS, put_job
-from coordinator.cron.model import CatchUpPolicy, CronJob, CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
-from coordinator.machine.draft import Draft
+from coordinator.core.control import interface
+from coordinator.core.machine.draft import Draft
+from coordinator.features.cron.actions import SendLaunch
+from coordinator.features.cron.launches import tracked_attempt as launch_watch
+from coordinator.features.cron.launches import tracker
+from coordinator.features.cron.machine import jobs as machine_cron
+from coordinator.features.cron.machine import pause
+from coordinator.features.cron.machine.tables import JOBS, put_job
+from coordinator.features.cron.model import (
+    CatchUpPolicy,
+    CronJob,
+    CronJobSpec,
+    Launch,
+    LaunchState,
+    OverlapPolicy,
+    RetryPolicy,
+)
 from tests.sim.cron import worker
 from tests.sim.cron.faults import LEADER_MOMENTS, WORKER_MOMENTS, Plan, run_seed
 from tests.sim.cron.leader import Leader
@@ -181,7 +189,7 @@ def _decide_twice(monkeypatch: pytest.MonkeyPatch) -> None:
         if known is None or replace(job, decided_until_ms=known.decided_until_ms) != known:
             put_job(draft, job)
 
-    monkeypatch.setattr("coordinator.cron.machine.launches.put_job", put)
+    monkeypatch.setattr("coordinator.features.cron.machine.launches.put_job", put)
 
 
 def _lose_by_suspicion(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,7 +20,7 @@ from itertools import cycle, islice, product
 
 import pytest
 
-from coordinator.model import MovePhase
+from coordinator.common.model import MovePhase
 from tests.sim.interrupted_move import Cut, Shape, play
 
 AWAY_S = (0.3, 3.0)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from coordinator.control.damping import SLOWDOWN
-from coordinator.model import NodeState
+from coordinator.common.model import NodeState
+from coordinator.core.control.damping import SLOWDOWN
 from tests.sim.control.world import World
 from tests.sim.test_control_sim import CONFIG, start_cluster
 

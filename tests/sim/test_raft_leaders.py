@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2
-from coordinator.machine.state import State
-from coordinator.model.errors import CoordinatorError
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.core.machine.state import State
 from tests.sim.raft.directed import run, running
 from tests.sim.raft.master import Master
 from tests.sim.raft.world import LIVE_S_MAX, World

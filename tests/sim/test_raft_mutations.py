@@ -41,11 +41,11 @@ import pytest
 from pysyncobj.node import Node
 
 from coordinator.api.v1 import command_pb2
-from coordinator.raft.protocol.consensus import Consensus
-from coordinator.raft.protocol.elections import Protections
-from coordinator.raft.protocol.proposals import Proposals
-from coordinator.raft.storage.segment import Segment
-from coordinator.raft.transport.frames import Message
+from coordinator.core.raft.protocol.consensus import Consensus
+from coordinator.core.raft.protocol.elections import Protections
+from coordinator.core.raft.protocol.proposals import Proposals
+from coordinator.core.raft.storage.segment import Segment
+from coordinator.core.raft.transport.frames import Message
 from tests.sim.raft.checks import WatchedJournal
 from tests.sim.raft.disk import Disk, installed
 from tests.sim.raft.faults import Plan

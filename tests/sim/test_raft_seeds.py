@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
-from coordinator.raft import RaftNode
-from coordinator.raft.protocol.consensus import Consensus
-from coordinator.raft.protocol.elections import Elections
-from coordinator.raft.storage.journal import Journal
-from coordinator.raft.transport.link import Link
-from coordinator.raft.transport.peers import PeerTransport
+from coordinator.core.raft import RaftNode
+from coordinator.core.raft.protocol.consensus import Consensus
+from coordinator.core.raft.protocol.elections import Elections
+from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.transport.link import Link
+from coordinator.core.raft.transport.peers import PeerTransport
 from tests.sim.raft.disk import DiskFile
 from tests.sim.raft.world import run_seed
 from tests.sim.seeds import assert_decides_everything, digest, of_the_suite, run_campaign

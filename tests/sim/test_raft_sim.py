@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from pysyncobj import FAIL_REASON
 
-from coordinator.config.settings import RaftSettings
+from coordinator.common.config.settings import RaftSettings
 from tests.support.raft_machine import applied, times
 from tests.support.raft_network import Network, network
 

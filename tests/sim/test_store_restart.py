@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.model import HASH_SPACE
+from coordinator.common.model import HASH_SPACE
 from tests.sim.cluster.disk import Disk, install_disks
 from tests.sim.raft.disk import Ended
 from worker_agent.storage.store import ShardStore, create_store

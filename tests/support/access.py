@@ -13,11 +13,11 @@ from cryptography import x509
 from google.protobuf.message import Message
 
 from coordinator.cli.main import cli
-from coordinator.config.addresses import split_address
+from coordinator.common.config.addresses import split_address
+from coordinator.common.tls import tls
+from coordinator.common.tls.certificates import Identity, Role, issue, role_dns_name
+from coordinator.common.tls.credentials import Credentials
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.security import tls
-from coordinator.security.certificates import Identity, Role, issue, role_dns_name
-from coordinator.security.credentials import Credentials
 
 WAIT_S = 30.0
 

@@ -15,9 +15,9 @@ from typing import Any
 from aiosmtpd import handlers
 from aiosmtpd.controller import Controller
 
+from coordinator.common.tls.certificates import Role, leaf_files
+from coordinator.common.tls.provision import ensure
 from coordinator.dev.ports import free_ports
-from coordinator.security.certificates import Role, leaf_files
-from coordinator.security.provision import ensure
 
 SECRET = "hunter2"
 

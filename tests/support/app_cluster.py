@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import READY_TIMEOUT_S, LocalCluster, wait_until
 
 EXAMPLE_APP = "worker_agent.examples.agent:app"

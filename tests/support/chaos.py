@@ -23,11 +23,11 @@ from grpc import aio
 
 from coordinator.api.v1 import session_pb2, session_pb2_grpc, types_pb2
 from coordinator.client import LINEARIZABLE, STALE, AsyncClusterClient, Consistency
-from coordinator.client.channels import channel_options
+from coordinator.common.model.errors import CoordinatorError, DefiniteError, Refused
+from coordinator.common.rpc.channels import channel_options
+from coordinator.common.tls.certificates import Identity, Role, issue
+from coordinator.common.tls.credentials import Credentials, open_channel
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.model.errors import CoordinatorError, DefiniteError, Refused
-from coordinator.security.certificates import Identity, Role, issue
-from coordinator.security.credentials import Credentials, open_channel
 from tests.sim.linearizability import Operation, find_violation
 
 WINDOW_S = 15.0

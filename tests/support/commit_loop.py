@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
-from coordinator.model import HASH_SPACE
+from coordinator.common.model import HASH_SPACE
 from tests.unit.worker_agent.storage.test_store import record
 from worker_agent.replication.interface import AppendRecords, ApplyLog, StoreDone, StoreFailed, StoreOperation
 from worker_agent.storage.commit_loop import LOG_BYTES, CommitLoop

@@ -12,10 +12,10 @@ from typing import Any
 
 from aiohttp import web
 
-from coordinator.config.settings import ConsulSettings, MasterSettings
+from coordinator.common.config.settings import ConsulSettings, MasterSettings
+from coordinator.common.discovery.consul import ConsulDiscovery
+from coordinator.common.discovery.interface import Registration
 from coordinator.dev.consul_agent import ConsulAgent
-from coordinator.discovery.consul import ConsulDiscovery
-from coordinator.discovery.interface import Registration
 
 DEADLINE_S = 20.0
 POLL_S = 0.05

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TypeVar
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
-from coordinator.control import interface
-from coordinator.control.shards.reports import Reports
-from coordinator.model import Monotonic, WallMs
-from coordinator.model.errors import CoordinatorError
+from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.core.control import interface
+from coordinator.core.control.shards.reports import Reports
 from tests.support.machine_driver import MachineDriver
 
 ActionType = TypeVar("ActionType")

@@ -7,7 +7,9 @@ from collections.abc import Callable
 from typing import Any
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
-from coordinator.control.interface import (
+from coordinator.common.model import ManualClock, Monotonic, WallMs
+from coordinator.common.model.errors import OutcomeUnknown
+from coordinator.core.control.interface import (
     Action,
     Applied,
     Event,
@@ -21,18 +23,16 @@ from coordinator.control.interface import (
     Step,
     Tokens,
 )
-from coordinator.control.timers import Batcher
-from coordinator.cron.actions import SendLaunch, StopLaunch
-from coordinator.cron.codec import job_spec_to_proto
-from coordinator.cron.machine.tables import LAUNCH_TIMES, LAUNCHES
-from coordinator.cron.model import CronJobSpec, Launch, LaunchState
-from coordinator.cron.scheduler.controller import CronControl
-from coordinator.cron.settings import CronSettings
-from coordinator.machine.machine import apply
-from coordinator.machine.state import Change, State
-from coordinator.machine.validate import validate, validate_step
-from coordinator.model import ManualClock, Monotonic, WallMs
-from coordinator.model.errors import OutcomeUnknown
+from coordinator.core.control.timers import Batcher
+from coordinator.core.machine.machine import apply
+from coordinator.core.machine.state import Change, State
+from coordinator.core.machine.validate import validate, validate_step
+from coordinator.features.cron.actions import SendLaunch, StopLaunch
+from coordinator.features.cron.codec import job_spec_to_proto
+from coordinator.features.cron.machine.tables import LAUNCH_TIMES, LAUNCHES
+from coordinator.features.cron.model import CronJobSpec, Launch, LaunchState
+from coordinator.features.cron.scheduler.controller import CronControl
+from coordinator.features.cron.settings import CronSettings
 
 START_MS = 1_767_268_800_000
 """2026-01-01T12:00:00Z."""

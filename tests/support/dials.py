@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
-from coordinator.config.addresses import split_address
+from coordinator.common.config.addresses import split_address
 
 QUIET_S = 2.0
 """Longer than a channel's interval between attempts."""

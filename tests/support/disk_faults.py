@@ -12,8 +12,8 @@ import shutil
 from pathlib import Path
 
 from coordinator.client import ClusterClient
+from coordinator.core.raft.storage.files import ADVICE
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.raft.storage.files import ADVICE
 from tests.support.small_disk import fill
 
 DISK_S_MAX = 30.0

@@ -9,9 +9,9 @@ from typing import Any, TypeVar
 
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame, TaskAssignment
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.model.clock import ManualClock
-from coordinator.tasks.model import FINAL_STATES
-from coordinator.tasks.settings import PoolSettings, TaskSettings
+from coordinator.common.model.clock import ManualClock
+from coordinator.features.tasks.model import FINAL_STATES
+from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from tests.support.dispatcher import CATALOG, PARTITION, POOL, hello, result_frame, submission
 from worker_agent.tasks.dispatcher.admission import admit
 from worker_agent.tasks.dispatcher.machine import DispatchMachine

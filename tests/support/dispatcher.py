@@ -9,12 +9,12 @@ from typing import Any, Self
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame, TaskAssignment
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
-from coordinator.client.errors import error_of_detail
-from coordinator.config.settings import ClusterConfig
-from coordinator.model import Clock, SystemClock
-from coordinator.model.errors import CoordinatorError, NotPrimary, OutcomeUnknown
-from coordinator.tasks import model
-from coordinator.tasks.settings import TaskSettings
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import Clock, SystemClock
+from coordinator.common.model.errors import CoordinatorError, NotPrimary, OutcomeUnknown
+from coordinator.common.rpc.errors import error_of_detail
+from coordinator.features.tasks import model
+from coordinator.features.tasks.settings import TaskSettings
 from tests.support.fake_state import FakeHost, FakeShard, Rows
 from worker_agent.tasks.backends.embedded import EmbeddedStore
 from worker_agent.tasks.dispatcher import queries

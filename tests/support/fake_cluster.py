@@ -11,9 +11,9 @@ from typing import Any
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.client import AsyncClusterClient, AsyncStateClient
-from coordinator.config.settings import StateSettings
-from coordinator.model import HASH_SPACE
-from coordinator.model.errors import CoordinatorError
+from coordinator.common.config.settings import StateSettings
+from coordinator.common.model import HASH_SPACE
+from coordinator.common.model.errors import CoordinatorError
 from tests.support.fake_state import FakeHost, FakeShard, FakeWorker, Rows, fake_workers
 from tests.support.scripted_masters import ScriptedMaster, masters
 

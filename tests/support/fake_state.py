@@ -11,11 +11,11 @@ from copy import deepcopy
 from grpc import aio
 
 from coordinator.api.v1 import replication_pb2, state_pb2
-from coordinator.client.channels import server_options
-from coordinator.config.settings import StateSettings
-from coordinator.model import HASH_SPACE, key_hash
-from coordinator.model.errors import CoordinatorError, CorruptData, NotPrimary
-from coordinator.runtime.grpc_errors import ErrorInterceptor
+from coordinator.common.config.settings import StateSettings
+from coordinator.common.model import HASH_SPACE, key_hash
+from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPrimary
+from coordinator.common.rpc.channels import server_options
+from coordinator.common.runtime.grpc_errors import ErrorInterceptor
 from worker_agent.state.interface import Elsewhere, Endpoint, HostedShard
 from worker_agent.state.operations import NO_HINT, Started
 from worker_agent.state.routing import ShardHint

@@ -11,8 +11,8 @@ import sys
 from pathlib import Path
 
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.config.settings import WorkerSettings
-from coordinator.model import Monotonic, SystemClock
+from coordinator.common.config.settings import WorkerSettings
+from coordinator.common.model import Monotonic, SystemClock
 from worker_agent.cron.launcher import Launcher
 from worker_agent.cron.output import LaunchKey
 

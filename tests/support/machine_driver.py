@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.cron.machine.launches import AHEAD_MS_MAX
-from coordinator.machine.machine import apply
-from coordinator.machine.state import State, Transition
-from coordinator.machine.validate import validate, validate_step
-from coordinator.model import Shard, WallMs
+from coordinator.common.model import Shard, WallMs
+from coordinator.core.machine.machine import apply
+from coordinator.core.machine.state import State, Transition
+from coordinator.core.machine.validate import validate, validate_step
+from coordinator.features.cron.machine.launches import AHEAD_MS_MAX
 
 START_MS = WallMs(1_700_000_000_000)
 

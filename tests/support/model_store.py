@@ -16,7 +16,7 @@ from typing import Self
 import immutables
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model.errors import CorruptData
+from coordinator.common.model.errors import CorruptData
 from tests.support.chunk_rows import Row, pack_rows, unpack_rows
 from worker_agent.storage.codec import (
     CURSOR_END,

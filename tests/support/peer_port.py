@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordinator.api.v1 import peer_pb2
-from coordinator.raft.transport.frames import PROTOCOL_VERSION, pack
+from coordinator.core.raft.transport.frames import PROTOCOL_VERSION, pack
 
 
 def hello(from_id: str, to_id: str, cluster_name: str) -> bytes:

@@ -8,13 +8,23 @@ from dataclasses import replace
 
 from immutables import Map
 
-from coordinator.config.settings import PlacementSettings
-from coordinator.cron.machine.tables import JOBS
-from coordinator.cron.model import CronJob, CronJobSpec
-from coordinator.cron.placement import place_jobs
-from coordinator.machine.state import State
-from coordinator.model import HASH_SPACE, ClusterSettings, Move, MoveKind, MovePhase, Node, NodeState, Shard, WallMs
-from coordinator.placement import Plan, PlannedMove, Planner
+from coordinator.common.config.settings import PlacementSettings
+from coordinator.common.model import (
+    HASH_SPACE,
+    ClusterSettings,
+    Move,
+    MoveKind,
+    MovePhase,
+    Node,
+    NodeState,
+    Shard,
+    WallMs,
+)
+from coordinator.core.machine.state import State
+from coordinator.core.placement import Plan, PlannedMove, Planner
+from coordinator.features.cron.machine.tables import JOBS
+from coordinator.features.cron.model import CronJob, CronJobSpec
+from coordinator.features.cron.placement import place_jobs
 
 NOW_MS = WallMs(1_700_000_000_000)
 

@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from coordinator.config.settings import MasterSettings, RaftSettings
+from coordinator.common.config.settings import MasterSettings, RaftSettings
+from coordinator.common.model import Clock, SystemClock
+from coordinator.core.raft import Machine, RaftNode
 from coordinator.dev.ports import free_ports
-from coordinator.model import Clock, SystemClock
-from coordinator.raft import Machine, RaftNode
 from tests.support.raft_machine import MACHINE
 
 IDS = ("m1", "m2", "m3")

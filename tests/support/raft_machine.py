@@ -8,10 +8,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from coordinator.api.v1 import command_pb2
-from coordinator.machine.state import State, Transition
-from coordinator.model import WallMs
-from coordinator.model.errors import CorruptData
-from coordinator.raft import Machine
+from coordinator.common.model import WallMs
+from coordinator.common.model.errors import CorruptData
+from coordinator.core.machine.state import State, Transition
+from coordinator.core.raft import Machine
 
 POISON = "raise"
 """A command with this cause makes `apply` raise, which a real state machine must never do."""

@@ -19,14 +19,14 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from coordinator.api.v1 import command_pb2
-from coordinator.config.settings import RaftSettings
-from coordinator.model import ManualClock
-from coordinator.raft.protocol.consensus import Consensus
-from coordinator.raft.protocol.elections import Protections
-from coordinator.raft.protocol.voters import Membership
-from coordinator.raft.storage.journal import Journal
-from coordinator.raft.storage.snapshot import SnapshotStore
-from coordinator.raft.transport.frames import Message, pack, parse, to_frame, to_message
+from coordinator.common.config.settings import RaftSettings
+from coordinator.common.model import ManualClock
+from coordinator.core.raft.protocol.consensus import Consensus
+from coordinator.core.raft.protocol.elections import Protections
+from coordinator.core.raft.protocol.voters import Membership
+from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.storage.snapshot import SnapshotStore
+from coordinator.core.raft.transport.frames import Message, pack, parse, to_frame, to_message
 from tests.support.raft_machine import MACHINE, command
 
 STEP_S = 0.01

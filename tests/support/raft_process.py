@@ -14,10 +14,10 @@ import json
 import sys
 from pathlib import Path
 
-from coordinator.config.settings import MasterSettings, RaftSettings
-from coordinator.model import SystemClock
-from coordinator.model.errors import CoordinatorError
-from coordinator.raft import RaftNode
+from coordinator.common.config.settings import MasterSettings, RaftSettings
+from coordinator.common.model import SystemClock
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.core.raft import RaftNode
 from tests.support.raft_machine import MACHINE, applied, command
 
 

@@ -8,16 +8,16 @@ import sys
 from contextlib import suppress
 from dataclasses import replace
 
-from coordinator import features
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.control.feature import ControlPart, LeaderContext, Subscription
-from coordinator.control.interface import Event, ProposalEnded, Propose, Step
-from coordinator.cron.machine import jobs, part
-from coordinator.machine.feature import MachinePart
-from coordinator.model import Monotonic, WallMs
-from coordinator.model.errors import CoordinatorError
+from coordinator.common import feature_list as features
+from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.core.control.feature import ControlPart, LeaderContext, Subscription
+from coordinator.core.control.interface import Event, ProposalEnded, Propose, Step
+from coordinator.core.machine.feature import MachinePart
+from coordinator.core.serving import Master, ServerPart
+from coordinator.features.cron.machine import jobs, part
 from coordinator.server.main import main
-from coordinator.serving import Master, ServerPart
 
 NEW_VERSION = 1_000
 JOB = "yearly"

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
 from tests.sim.replica.store import SimStore, payload_of
 from tests.support.model_store import ModelStore
 from worker_agent.replication.core import Protections

@@ -5,7 +5,7 @@ import os
 import time
 from pathlib import Path
 
-from coordinator.balancing.algorithms import ALGORITHMS
+from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
 from worker_agent import App
 
 FAULTS_VARIABLE = "ROUTING_APP_FAULTS"

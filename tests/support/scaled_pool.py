@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from coordinator.autoscaling.autoscaler import Autoscaler, Observation
-from coordinator.autoscaling.limits import Fleet
-from coordinator.autoscaling.model import Decision, PoolScale
-from coordinator.autoscaling.settings import PoolScalingSettings
+from coordinator.features.scaling.autoscaling.autoscaler import Autoscaler, Observation
+from coordinator.features.scaling.autoscaling.limits import Fleet
+from coordinator.features.scaling.autoscaling.model import Decision, PoolScale
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
 START_MS = 1_700_000_000_000
 

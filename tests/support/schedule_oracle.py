@@ -1,6 +1,6 @@
 """A brute-force oracle for cron due times that checks every second or minute of real time.
 
-It is independent of coordinator/control/, with its own field parser and its own statement of the rules for clock
+It is independent of coordinator/core/control/, with its own field parser and its own statement of the rules for clock
 changes. A fixed-time job is due at the first real instant when the clock reaches or skips a matching local time that it
 has not reached or skipped before. An interval job is due at every real instant whose local time matches.
 """

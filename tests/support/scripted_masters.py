@@ -11,8 +11,8 @@ import grpc
 from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2
-from coordinator.client.channels import server_options
-from coordinator.runtime.grpc_errors import ErrorInterceptor
+from coordinator.common.rpc.channels import server_options
+from coordinator.common.runtime.grpc_errors import ErrorInterceptor
 
 Answer = Any
 Script = Callable[[Any], Answer]

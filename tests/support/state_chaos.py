@@ -17,9 +17,9 @@ import time
 from dataclasses import dataclass, field
 
 from coordinator.client import AsyncClusterClient
-from coordinator.client.state_types import Put
-from coordinator.model.errors import CoordinatorError, DefiniteError
-from coordinator.security.credentials import Credentials
+from coordinator.common.model.errors import CoordinatorError, DefiniteError
+from coordinator.common.rpc.state.types import Put
+from coordinator.common.tls.credentials import Credentials
 from tests.sim.linearizability import Operation, find_violation
 
 WINDOW_S = 5.0

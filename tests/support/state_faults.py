@@ -15,9 +15,9 @@ from dataclasses import replace
 
 from coordinator.api.v1 import types_pb2
 from coordinator.client import AsyncClusterClient
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout, wait_until
-from coordinator.model.errors import CoordinatorError
 
 WHOLE_S_MAX = 45.0
 """Time allowed after the last fault for every shard to be fully replicated again."""

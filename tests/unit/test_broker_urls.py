@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.config.loader import load, render
+from coordinator.common.config.loader import load, render
+from coordinator.common.model.errors import BackendUnavailable, ConfigError
 from coordinator.dev.local_cluster import make_config
-from coordinator.model.errors import BackendUnavailable, ConfigError
 from worker_agent.tasks.backends.brokers import make_backlog
 
 VARIABLE = "CLUSTER__TASKS__QUEUES__HIGH"

@@ -16,9 +16,9 @@ import win32api
 import win32con
 import win32security
 
+from coordinator.common.model.errors import Forbidden, InvalidRequest, Unreachable
+from coordinator.common.runtime.windows import acl
 from coordinator.dev.local_cluster import wait_until
-from coordinator.model.errors import Forbidden, InvalidRequest, Unreachable
-from coordinator.runtime.windows import acl
 from coordinator.windows.broker import pipe
 from coordinator.windows.broker.client import Broker, BrokerFailed
 from tests.windows.support import WAIT_S, installed

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 import win32service
 
-from coordinator.autoscaling.settings import PoolScalingSettings
 from coordinator.cli.main import run
 from coordinator.client import ClusterClient
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.app import EXAMPLE_APP
 from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.windows import counters, manager
 from coordinator.windows.model import LOG_NAME
 from tests.windows.support import WAIT_S, clusterctl, installed, needs_real_windows

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1.access_pb2 import AuditRecord
-from coordinator.model.clock import monotonic_s
-from coordinator.runtime.files import make_private_directory, write_durably
-from coordinator.runtime.windows import acl
-from coordinator.security import audit
-from coordinator.security.certificates import ca_files, create_ca
+from coordinator.common.model.clock import monotonic_s
+from coordinator.common.runtime.files import make_private_directory, write_durably
+from coordinator.common.runtime.windows import acl
+from coordinator.common.tls import audit
+from coordinator.common.tls.certificates import ca_files, create_ca
 from tests.unit.coordinator.raft.test_snapshot import LateExecutor, make_store, snapshot_at, write
 from worker_agent.process import watchdog_main
 

@@ -9,8 +9,8 @@ import psutil
 import pytest
 import win32service
 
+from coordinator.common.runtime.files import read_if_exists
 from coordinator.dev.local_cluster import wait_until
-from coordinator.runtime.files import read_if_exists
 from coordinator.windows import host, manager
 from coordinator.windows.model import LOG_NAME, Service
 from tests.windows.support import WAIT_S, clusterctl, needs_real_windows, wait_gone
@@ -18,7 +18,7 @@ from tests.windows.support import WAIT_S, clusterctl, needs_real_windows, wait_g
 ID = "host-test"
 STUBBORN = """
 import asyncio, os
-from coordinator.runtime import signals
+from coordinator.common.runtime import signals
 async def main():
     for number in (1, 15):
         signals.add_handler(number, lambda number: print("signal", number, flush=True))

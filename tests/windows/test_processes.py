@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1.session_pb2 import LaunchReport
-from coordinator.model.clock import SystemClock
-from coordinator.runtime import signals
+from coordinator.common.model.clock import SystemClock
+from coordinator.common.runtime import signals
 from tests.unit.worker_agent.cron.test_launcher import FAILED, SETTINGS, Desk, script
 from tests.windows.support import needs_real_windows, wait_gone
 from worker_agent.process.child import RunProcess
@@ -39,7 +39,7 @@ asyncio.run(main())
 """
 LISTENER = """
 import asyncio
-from coordinator.runtime import signals
+from coordinator.common.runtime import signals
 async def main():
     received = asyncio.Queue()
     for number in (1, 15):

@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
 from tools.benchmarks.result import Emit, Params, emit_quantiles
 from tools.benchmarks.state.load import Ledger, Timetable, fill, read_all, value_of
 from tools.benchmarks.state.redis_cluster import RedisSystem

@@ -29,10 +29,10 @@ from types import ModuleType
 from immutables import Map
 from xxhash import xxh3_64_intdigest
 
-from coordinator.config.settings import PlacementSettings
-from coordinator.machine.state import State
-from coordinator.model import HASH_SPACE, MoveKind, Node, NodeState, Shard, WallMs
-from coordinator.placement import Plan, Planner, Ring, RingMember, ShardMap
+from coordinator.common.config.settings import PlacementSettings
+from coordinator.common.model import HASH_SPACE, MoveKind, Node, NodeState, Shard, WallMs
+from coordinator.core.machine.state import State
+from coordinator.core.placement import Plan, Planner, Ring, RingMember, ShardMap
 from tools.benchmarks.result import OURS, Emit, Params
 
 CASES = ((10, 256), (10, 4_096), (100, 1_600), (100, 16_384), (1_000, 16_384), (1_000, 65_536))

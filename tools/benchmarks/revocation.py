@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from coordinator.client import ClusterClient
-from coordinator.client.channels import channel_options
+from coordinator.common.rpc.channels import channel_options
+from coordinator.common.tls.certificates import Identity, Role, issue
+from coordinator.common.tls.credentials import Credentials, open_channel
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.security.certificates import Identity, Role, issue
-from coordinator.security.credentials import Credentials, open_channel
 from tools.benchmarks.result import OURS, Emit
 
 ROUNDS = 8

@@ -19,17 +19,17 @@ from immutables import Map
 from playwright.async_api import Page, async_playwright
 from prometheus_client.parser import text_string_to_metric_families
 
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import ClusterSettings, Node, NodeState, Shard, SystemClock
+from coordinator.core.machine.state import State
+from coordinator.core.placement import Planner, ShardMap
 from coordinator.dev.app import EXAMPLE_APP
 from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.quickstart import with_example_jobs
-from coordinator.machine.state import State
-from coordinator.model import ClusterSettings, Node, NodeState, Shard, SystemClock
-from coordinator.placement import Planner, ShardMap
-from coordinator.quotas.model import LEDGER_KEY
-from coordinator.tasks.client import TaskRequest
-from coordinator.tasks.model import partition_key
+from coordinator.features.quotas.model import LEDGER_KEY
+from coordinator.features.tasks.client import TaskRequest
+from coordinator.features.tasks.model import partition_key
 from coordinator.ui.cache import REFRESH_S
 from tools.benchmarks.cron.fake_workers import FakeWorkers
 from tools.benchmarks.result import OURS, Emit

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from fractions import Fraction
 from typing import Any
 
-from coordinator.config.reader import format_choices
-from coordinator.config.schema import Option, list_options, name_field
-from coordinator.config.settings import ClusterConfig
-from coordinator.config.toml import format_value
-from coordinator.model.options import Range
+from coordinator.common.config.reader import format_choices
+from coordinator.common.config.schema import Option, list_options, name_field
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.config.toml import format_value
+from coordinator.common.model.options import Range
 
 
 def update_reference(text: str) -> str:

@@ -25,8 +25,8 @@ SETTINGS = Path("/etc/fleet-coordinator")
 ID_VARIABLES = {"master": "COORDINATOR_ID", "worker": "WORKER_AGENT_ID"}
 START_TIMEOUT_S = 90.0
 IMPORT_DAEMONS = (
-    "import coordinator.server.daemon, coordinator.serving, worker_agent.agent, pydantic_settings;"
-    "coordinator.serving.server_parts()"
+    "import coordinator.server.daemon, coordinator.core.serving, worker_agent.agent, pydantic_settings;"
+    "coordinator.core.serving.server_parts()"
 )
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import TypeAlias
 
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.cron.schedule.parser import format_wall
-from coordinator.model import WallMs
+from coordinator.common.model import WallMs
+from coordinator.features.cron.schedule.parser import format_wall
 from worker_agent.cron.output import LaunchKey
 from worker_agent.process import exec_limited
 from worker_agent.process.child import describe_exit

@@ -39,8 +39,8 @@ from typing import BinaryIO, assert_never
 from google.protobuf.message import DecodeError
 
 from coordinator.api.v1 import session_pb2
-from coordinator.model.errors import CorruptData
-from coordinator.runtime.files import PRIVATE_FILE_MODE, write_durably
+from coordinator.common.model.errors import CorruptData
+from coordinator.common.runtime.files import PRIVATE_FILE_MODE, write_durably
 
 FILE_NAME = "launches.jsonl"
 TOKENS_KEPT = 2_000

@@ -36,10 +36,10 @@ from pathlib import Path
 from typing import Any
 
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.config.settings import WorkerSettings
-from coordinator.model import Clock, Monotonic
-from coordinator.runtime.threads import in_thread
-from coordinator.tasks.client import AsyncTasksClient
+from coordinator.common.config.settings import WorkerSettings
+from coordinator.common.model import Clock, Monotonic
+from coordinator.common.runtime.threads import in_thread
+from coordinator.features.tasks.client import AsyncTasksClient
 from worker_agent.cron.command import (
     build_arguments,
     build_environment,

@@ -29,7 +29,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from coordinator.runtime.files import PRIVATE_FILE_MODE
+from coordinator.common.runtime.files import PRIVATE_FILE_MODE
 
 DIRECTORY_NAME = "runs"
 BLOCK_BYTES = 4_096

@@ -20,7 +20,7 @@ import logging
 from collections.abc import Callable
 
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.model import Clock
+from coordinator.common.model import Clock
 from worker_agent.cron.command import token_of
 from worker_agent.cron.journal import Begin, Change, CommitQueue, Finish
 

@@ -9,9 +9,9 @@ from typing import Any
 from grpc import aio
 
 from coordinator.api.v1 import launch_pb2, launch_pb2_grpc
-from coordinator.cron.schedule.parser import format_wall
-from coordinator.model import WallMs
-from coordinator.model.errors import CoordinatorError, RefusalReason, Refused
+from coordinator.common.model import WallMs
+from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
+from coordinator.features.cron.schedule.parser import format_wall
 from worker_agent.cron.launcher import Launcher
 from worker_agent.cron.output import LaunchKey
 

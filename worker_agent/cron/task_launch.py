@@ -12,11 +12,11 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from coordinator.api.v1 import session_pb2, task_pb2, types_pb2
-from coordinator.client.retry import may_retry
-from coordinator.model.errors import CoordinatorError
-from coordinator.model.options import parse_json_object
-from coordinator.tasks.client import AsyncTaskHandle, AsyncTasksClient
-from coordinator.tasks.model import state_name
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.options import parse_json_object
+from coordinator.common.rpc.retry import may_retry
+from coordinator.features.tasks.client import AsyncTaskHandle, AsyncTasksClient
+from coordinator.features.tasks.model import state_name
 
 RETRY_S = 1.0
 _LAUNCH_STATES = {

@@ -27,7 +27,7 @@ from worker_agent.process.finder import RunFinder, signal_all, wait_for_exit
 from worker_agent.process.watchdog_main import RUN_ID_VARIABLE
 
 if sys.platform == "win32":
-    from coordinator.runtime.windows import jobs
+    from coordinator.common.runtime.windows import jobs
 
 READ_BYTES_MAX = 65_536
 """The default capacity of a Linux pipe."""

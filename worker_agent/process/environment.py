@@ -2,7 +2,7 @@
 
 import os
 
-from coordinator.tasks.model import QUEUES
+from coordinator.features.tasks.model import QUEUES
 
 SECRET_VARIABLES = (
     "WORKER_AGENT_TOKEN",

@@ -120,7 +120,7 @@ def execute(command: list[str], options: dict[str, str]) -> int:
     if sys.platform == "win32":
         import subprocess
 
-        from coordinator.runtime.windows import jobs
+        from coordinator.common.runtime.windows import jobs
 
         job = jobs.Job()
         job.set_limits(memory_bytes=int(options.get("memory", 0)), cpu_s=float(options.get("cpu", 0)))

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 import psutil
 
-from coordinator.runtime.threads import in_thread
+from coordinator.common.runtime.threads import in_thread
 from worker_agent.process.watchdog_main import RUN_ID_VARIABLE
 
 KILL_S_MAX = 10.0

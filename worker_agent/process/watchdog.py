@@ -15,7 +15,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
 from worker_agent.process import watchdog_main
 from worker_agent.session.machine import NO_LEASE
 

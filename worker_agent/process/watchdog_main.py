@@ -6,7 +6,7 @@ The agent starts this script in a separate session and writes one message per li
 
     begin RUN_ID     a run with this id in its environment is about to start
     end RUN_ID       all processes of the run have exited
-    lease SECONDS    the lease expiry time, on the machine's monotonic clock (`coordinator.model.clock`)
+    lease SECONDS    the lease expiry time, on the machine's monotonic clock (`coordinator.common.model.clock`)
     bye              the agent is stopping and has no runs left
 
 Dead agent (kill -9, out of memory): the input ends without "bye". Runs may continue until the lease expires, because
@@ -39,7 +39,7 @@ if sys.platform == "win32":
 
     import win32pipe
 
-    from coordinator.runtime.windows.jobs import Job
+    from coordinator.common.runtime.windows.jobs import Job
 
 HAS_PROC = sys.platform == "linux"
 RUN_ID_VARIABLE = "LAUNCH_RUN_ID"

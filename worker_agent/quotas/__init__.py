@@ -1,1 +1,1 @@
-"""The quota ledger, and its use by an instance. See coordinator/quotas/README.md."""
+"""The quota ledger, and its use by an instance. See coordinator/features/quotas/README.md."""

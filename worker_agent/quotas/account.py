@@ -13,8 +13,8 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import NamedTuple
 
-from coordinator.quotas.model import CONSUMABLES, GAUGES
-from coordinator.quotas.policy import Amounts, Subject
+from coordinator.features.quotas.model import CONSUMABLES, GAUGES
+from coordinator.features.quotas.policy import Amounts, Subject
 
 DAY_MS = 86_400_000
 HELD_RETRY_MS = 500

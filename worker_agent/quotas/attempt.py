@@ -8,9 +8,9 @@ from contextlib import suppress
 from typing import TypeVar
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
-from coordinator.client.retry import may_retry
-from coordinator.model.errors import CoordinatorError, QuotaExceeded
-from coordinator.tasks.model import CLASSES
+from coordinator.common.model.errors import CoordinatorError, QuotaExceeded
+from coordinator.common.rpc.retry import may_retry
+from coordinator.features.tasks.model import CLASSES
 from worker_agent.quotas.instance import InstanceQuotas
 
 T = TypeVar("T")

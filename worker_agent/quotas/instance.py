@@ -11,11 +11,11 @@ import math
 from collections.abc import Callable
 
 from coordinator.api.v1.quota_pb2 import QuotaDecision, QuotaOperation, RenewQuota, ReserveQuota
-from coordinator.model import Clock
-from coordinator.model.errors import CoordinatorError, QuotaExceeded, QuotaTooSmall
-from coordinator.quotas.client import AsyncQuotasClient
-from coordinator.quotas.model import TASK_RESOURCES, TTL_S_MAX
-from coordinator.quotas.policy import Amounts, Subject
+from coordinator.common.model import Clock
+from coordinator.common.model.errors import CoordinatorError, QuotaExceeded, QuotaTooSmall
+from coordinator.features.quotas.client import AsyncQuotasClient
+from coordinator.features.quotas.model import TASK_RESOURCES, TTL_S_MAX
+from coordinator.features.quotas.policy import Amounts, Subject
 
 TTL_LEASES = 3
 """A reservation lives for this many task leases, and is renewed once per lease."""

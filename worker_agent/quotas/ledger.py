@@ -22,8 +22,8 @@ from typing import NamedTuple
 
 from coordinator.api.v1 import quota_pb2
 from coordinator.api.v1.quota_pb2 import GetQuotaUsageRequest, QuotaDecision, QuotaOperation, ReserveQuota
-from coordinator.model import check_key
-from coordinator.model.errors import (
+from coordinator.common.model import check_key
+from coordinator.common.model.errors import (
     CoordinatorError,
     InvalidRequest,
     Overloaded,
@@ -31,10 +31,10 @@ from coordinator.model.errors import (
     RefusalReason,
     Refused,
 )
-from coordinator.quotas import model
-from coordinator.quotas.model import format_amount
-from coordinator.quotas.policy import PRIORITY_MULTIPLIERS, Amounts, Policy, Subject
-from coordinator.runtime.grpc_errors import encode_error
+from coordinator.common.runtime.grpc_errors import encode_error
+from coordinator.features.quotas import model
+from coordinator.features.quotas.model import format_amount
+from coordinator.features.quotas.policy import PRIORITY_MULTIPLIERS, Amounts, Policy, Subject
 from worker_agent.quotas.account import DAY_MS, DIGITS, Account, Shortage
 
 ACCOUNTS, STATE = "account/", "state/"

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import psutil
 
-from coordinator.model import key_hash
+from coordinator.common.model import key_hash
 from worker_agent.process.child import RunProcess
 
 

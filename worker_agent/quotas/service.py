@@ -21,12 +21,12 @@ from coordinator.api.v1.quota_pb2 import (
     QuotaOperation,
 )
 from coordinator.api.v1.quota_pb2_grpc import QuotaServiceServicer
-from coordinator.model import Clock
-from coordinator.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, Overloaded
-from coordinator.quotas.client import AsyncQuotasClient
-from coordinator.quotas.model import LEDGER_KEY, OPERATIONS_MAX
-from coordinator.runtime.grpc_errors import log_internal_error
-from coordinator.runtime.grpc_handlers import Context
+from coordinator.common.model import Clock
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, Overloaded
+from coordinator.common.runtime.grpc_errors import log_internal_error
+from coordinator.common.runtime.grpc_handlers import Context
+from coordinator.features.quotas.client import AsyncQuotasClient
+from coordinator.features.quotas.model import LEDGER_KEY, OPERATIONS_MAX
 from worker_agent.quotas.ledger import ACCOUNTS, STATE, Ledger
 from worker_agent.state.interface import ShardHost
 from worker_agent.tasks.backends.embedded import EmbeddedStore, locate_primary

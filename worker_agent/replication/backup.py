@@ -17,7 +17,7 @@ import math
 from itertools import dropwhile
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
 from worker_agent.replication.core import Core
 from worker_agent.replication.interface import (
     AppendRecords,

@@ -15,9 +15,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import Monotonic
-from coordinator.model.errors import CorruptData
-from coordinator.model.shard import Fork
+from coordinator.common.model import Monotonic
+from coordinator.common.model.errors import CorruptData
+from coordinator.common.model.shard import Fork
 from worker_agent.replication.interface import (
     AppendRecords,
     ApplyLog,

@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import Monotonic, WallMs
+from coordinator.common.model import Monotonic, WallMs
 from worker_agent.replication.core import LONG_AGO
 from worker_agent.replication.interface import ReplicaSettings
 from worker_agent.replication.messages import record_bytes, to_us

@@ -29,7 +29,7 @@ lease, and the same fraction is subtracted for the time since the ack.
 from __future__ import annotations
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
 from worker_agent.replication.core import LONG_AGO, NEVER, Core
 from worker_agent.replication.follower import Follower
 from worker_agent.replication.interface import ShardView

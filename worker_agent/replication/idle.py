@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable
 
 from coordinator.api.v1.replication_pb2 import LeasesRenewed, RenewLeases, ShardMessage
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
 from worker_agent.replication.interface import ReplicaSettings
 from worker_agent.replication.messages import to_us
 from worker_agent.replication.primary import Primary

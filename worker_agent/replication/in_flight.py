@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from coordinator.model.errors import CoordinatorError, OutcomeUnknown
+from coordinator.common.model.errors import CoordinatorError, OutcomeUnknown
 from worker_agent.replication.core import Core
 from worker_agent.replication.interface import Settle
 

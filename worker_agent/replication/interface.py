@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import NEVER_MS, Monotonic, WallMs
-from coordinator.model.errors import CoordinatorError
-from coordinator.model.shard import Fork, Recovery
+from coordinator.common.model import NEVER_MS, Monotonic, WallMs
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.shard import Fork, Recovery
 from worker_agent.storage.interface import CopyChunk, Digest, LogRecord, StorePosition
 
 # Re-exported storage types.

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from xxhash import xxh3_64_intdigest
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import Monotonic, WallMs
+from coordinator.common.model import Monotonic, WallMs
 from worker_agent.replication.interface import ReplicaRole, ShardView
 from worker_agent.storage.interface import CopyChunk, Digest, LogRecord, StorePosition
 

@@ -10,7 +10,7 @@ import asyncio
 from collections import Counter, deque
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.client.outbox import PART_BYTES, Outbox
+from coordinator.common.rpc.outbox import PART_BYTES, Outbox
 
 ShardMessage = replication_pb2.ShardMessage
 

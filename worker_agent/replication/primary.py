@@ -21,8 +21,8 @@ import enum
 from collections import deque
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import Monotonic
-from coordinator.model.errors import CoordinatorError, NotPrimary, Overloaded
+from coordinator.common.model import Monotonic
+from coordinator.common.model.errors import CoordinatorError, NotPrimary, Overloaded
 from worker_agent.replication.core import NEVER, Core
 from worker_agent.replication.follower import Phase, Tail
 from worker_agent.replication.handoff import HandoffPreparation, handoff_message, send_handoff

@@ -27,8 +27,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import Monotonic
-from coordinator.model.errors import CoordinatorError, CorruptData, NotPrimary, OutcomeUnknown
+from coordinator.common.model import Monotonic
+from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPrimary, OutcomeUnknown
 from worker_agent.replication.backup import Backup
 from worker_agent.replication.core import LONG_AGO, Core, Protections
 from worker_agent.replication.follower import CopyProgress, Follower

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
 from worker_agent.replication.core import LONG_AGO, Core
 from worker_agent.replication.follower import COPY_CHUNKS_MAX, Copy, Follower, Phase, Tail, fit_message
 from worker_agent.replication.interface import ReadChunk, ReadLog, ShardView, StoreDone

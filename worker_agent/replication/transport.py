@@ -7,7 +7,7 @@
 Messages of one shard stay in order. Queued messages are dropped when a stream closes, and `on_lost` is called before
 the next stream carries anything. A peer's new stream replaces its old one, since the peer has restarted or reconnected.
 
-Queued messages are batched into frames, which grow as the peer falls behind (coordinator/client/outbox.py).
+Queued messages are batched into frames, which grow as the peer falls behind (coordinator/common/rpc/outbox.py).
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from typing import Any
 from grpc import aio
 
 from coordinator.api.v1 import replication_pb2, replication_pb2_grpc
-from coordinator.client.channels import channel_options
-from coordinator.model.errors import Forbidden, InvalidRequest
-from coordinator.runtime.backoff import backoff_s
-from coordinator.security.certificates import Role
-from coordinator.security.credentials import Credentials, open_channel
-from coordinator.security.interceptor import caller_of
+from coordinator.common.model.errors import Forbidden, InvalidRequest
+from coordinator.common.rpc.channels import channel_options
+from coordinator.common.runtime.backoff import backoff_s
+from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.credentials import Credentials, open_channel
+from coordinator.common.tls.interceptor import caller_of
 from worker_agent.replication.outbox import PeerOutbox
 
 PROTOCOL_VERSION = 1

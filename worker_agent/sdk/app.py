@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, TypedDict, TypeVar, Unpack, overload
 
 from coordinator.api.v1.catalog_pb2 import PipelineDefinition, TaskDefinition
-from coordinator.model.options import DAY_S, check_id
-from coordinator.tasks import model
+from coordinator.common.model.options import DAY_S, check_id
+from coordinator.features.tasks import model
 from worker_agent.sdk.handler import Handler
 
 F = TypeVar("F", bound=Callable[..., Any])

@@ -12,9 +12,9 @@ from contextvars import ContextVar
 from functools import cached_property
 from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar, overload
 
-from coordinator.model.errors import InvalidRequest
-from coordinator.model.keys import SYSTEM_PREFIX, check_key
-from coordinator.tasks.model import STEPS_BYTES_MAX, parse_priority
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
+from coordinator.features.tasks.model import STEPS_BYTES_MAX, parse_priority
 from worker_agent.sdk.browser.api import BlockingBrowser, Browser
 from worker_agent.sdk.browser.pool import BrowserPool
 from worker_agent.sdk.cache.api import Cache

@@ -8,7 +8,7 @@ import os
 import sys
 from pathlib import Path
 
-from coordinator.model.errors import ConfigError
+from coordinator.common.model.errors import ConfigError
 from worker_agent.sdk.loader import load_app
 
 

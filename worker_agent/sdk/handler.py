@@ -12,7 +12,7 @@ import pydantic
 from pydantic.fields import FieldInfo
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
-from coordinator.model.errors import InvalidArguments
+from coordinator.common.model.errors import InvalidArguments
 from worker_agent.sdk.context import BlockingContext, Context
 
 _CONFIG = pydantic.ConfigDict(extra="forbid", val_json_bytes="base64", ser_json_bytes="base64")

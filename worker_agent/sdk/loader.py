@@ -9,7 +9,7 @@ from operator import attrgetter
 from pathlib import Path
 
 import coordinator
-from coordinator.model.errors import ConfigError
+from coordinator.common.model.errors import ConfigError
 from worker_agent.sdk.app import App
 from worker_agent.sdk.runner import describe_error
 

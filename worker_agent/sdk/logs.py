@@ -7,7 +7,7 @@ import sys
 from contextvars import ContextVar
 from typing import Any, TextIO
 
-from coordinator.tasks.model import LOG_CHARS_MAX
+from coordinator.features.tasks.model import LOG_CHARS_MAX
 
 
 class AttemptLog:

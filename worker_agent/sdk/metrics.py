@@ -1,6 +1,6 @@
 """Record metrics in a handler process. The worker collects them about once per second.
 
-Recording is thread-safe and does no I/O. The names are defined in coordinator/monitoring/registry.py.
+Recording is thread-safe and does no I/O. The names are defined in coordinator/features/monitoring/registry.py.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from coordinator.monitoring.registry import find_metric
+from coordinator.features.monitoring.registry import find_metric
 
 current_pool: ContextVar[str] = ContextVar("current_pool", default="")
 """The pool of the running task."""

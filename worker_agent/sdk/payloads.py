@@ -5,7 +5,7 @@ from functools import partial
 
 from pydantic_core import to_jsonable_python
 
-from coordinator.model.errors import InvalidRequest, PayloadTooLarge
+from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 
 _ENCODER = json.JSONEncoder(
     ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=partial(to_jsonable_python, bytes_mode="base64")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from coordinator.model.errors import InvalidRequest
-from coordinator.quotas.model import check_amount
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.quotas.model import check_amount
 from worker_agent.sdk.errors import Throttled
 
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol, Self, TypeVar, cast
 
-from coordinator.config.sdk import BrowserSettings, CacheSettings, LlmSettings
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.sdk import BrowserSettings, CacheSettings, LlmSettings
+from coordinator.common.config.settings import ClusterConfig
 
 
 @dataclass(frozen=True)

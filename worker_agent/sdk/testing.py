@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
-from coordinator.config.settings import ClusterConfig
-from coordinator.model.errors import InvalidRequest, TaskFailed, UnknownTask
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import InvalidRequest, TaskFailed, UnknownTask
 from worker_agent.sdk.app import App
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.context import Invocation

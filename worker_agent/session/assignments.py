@@ -21,8 +21,8 @@ from dataclasses import dataclass
 from google.protobuf.message import DecodeError
 
 from coordinator.api.v1 import session_pb2
-from coordinator.machine.codec import fork_from_proto, recovery_from_proto
-from coordinator.model.errors import CorruptData
+from coordinator.common.model.codec import fork_from_proto, recovery_from_proto
+from coordinator.common.model.errors import CorruptData
 from worker_agent.replication.interface import ReplicaRole, ShardView
 
 MAGIC = b"WASSIGN1"

@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Any, Protocol, assert_never
 
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.client.digests import LeaderDigests
-from coordinator.discovery.interface import Discovery
-from coordinator.model import Clock, Monotonic
-from coordinator.runtime.files import write_durably
-from coordinator.runtime.threads import in_thread
-from coordinator.security.credentials import Credentials
+from coordinator.common.discovery.interface import Discovery
+from coordinator.common.model import Clock, Monotonic
+from coordinator.common.rpc.digests import LeaderDigests
+from coordinator.common.runtime.files import write_durably
+from coordinator.common.runtime.threads import in_thread
+from coordinator.common.tls.credentials import Credentials
 from worker_agent.cron.command import token_of
 from worker_agent.replication.interface import ShardView
 from worker_agent.session import interface

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from coordinator.api.v1 import session_pb2
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
 
 
 class Phase(enum.Enum):

@@ -43,8 +43,8 @@ from dataclasses import replace
 from typing import assert_never
 
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.model import Monotonic
-from coordinator.runtime.backoff import backoff_s
+from coordinator.common.model import Monotonic
+from coordinator.common.runtime.backoff import backoff_s
 from worker_agent.session.interface import (
     AbortRuns,
     Ack,

@@ -14,11 +14,11 @@ import grpc
 from grpc import aio
 
 from coordinator.api.v1 import session_pb2, session_pb2_grpc
-from coordinator.client.channels import FIXED_WINDOW
-from coordinator.runtime.send_queue import SendQueue
-from coordinator.runtime.threads import in_thread
-from coordinator.security.credentials import Credentials, open_channel
-from coordinator.security.diagnosis import tls_problem
+from coordinator.common.rpc.channels import FIXED_WINDOW
+from coordinator.common.runtime.send_queue import SendQueue
+from coordinator.common.runtime.threads import in_thread
+from coordinator.common.tls.credentials import Credentials, open_channel
+from coordinator.common.tls.diagnosis import tls_problem
 
 MESSAGE_BYTES_MAX = 64 << 20
 """An assignment of 65,536 shards is about 8 MiB; gRPC's default limit is 4 MiB."""

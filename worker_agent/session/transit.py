@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 
 from coordinator.api.v1 import session_pb2
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
 
 WINDOW_S = 1.0
 """The minimum covers the last one to two windows. If this machine's clock pauses, runs start early by that amount until

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 from coordinator.api.v1 import replication_pb2, session_pb2
-from coordinator.config.settings import ClusterConfig
-from coordinator.model import Clock, Monotonic
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import Clock, Monotonic
 from worker_agent.replication.idle import IdleShards
 from worker_agent.replication.interface import ReplicaSettings
 from worker_agent.shards.handoff_times import HandoffTimes

@@ -28,9 +28,9 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from pathlib import Path
 
 from coordinator.api.v1 import replication_pb2, session_pb2
-from coordinator.config.settings import StateSettings
-from coordinator.model import Clock, Monotonic
-from coordinator.runtime.threads import in_thread
+from coordinator.common.config.settings import StateSettings
+from coordinator.common.model import Clock, Monotonic
+from coordinator.common.runtime.threads import in_thread
 from worker_agent.replication.idle import IdleShards
 from worker_agent.replication.interface import (
     PeerConnected,

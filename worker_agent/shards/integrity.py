@@ -18,8 +18,8 @@ from functools import partial
 from typing import TypeVar
 
 from coordinator.api.v1 import session_pb2
-from coordinator.model import Monotonic
-from coordinator.model.errors import CorruptData
+from coordinator.common.model import Monotonic
+from coordinator.common.model.errors import CorruptData
 from worker_agent.storage.files import ADVICE
 from worker_agent.storage.queue import StoreQueue
 from worker_agent.storage.scan import SCRUB_BYTES, SCRUB_ROWS, is_past_rows

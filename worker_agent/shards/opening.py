@@ -17,8 +17,8 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from coordinator.model.errors import CoordinatorError, CorruptData
-from coordinator.runtime.backoff import backoff_s
+from coordinator.common.model.errors import CoordinatorError, CorruptData
+from coordinator.common.runtime.backoff import backoff_s
 from worker_agent.replication.interface import ReplicaRole, ShardView
 from worker_agent.storage.retention import REPLACED, move_store
 from worker_agent.storage.split_merge import merge_stores, split_store

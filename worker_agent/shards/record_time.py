@@ -9,7 +9,7 @@ observed. It may fall behind the wall clock after a failover or restart, which o
 
 from __future__ import annotations
 
-from coordinator.model import Monotonic, WallMs
+from coordinator.common.model import Monotonic, WallMs
 
 
 class RecordTime:

@@ -1,7 +1,7 @@
 """List the stores that this worker no longer uses, and carry out the leader's decisions about them.
 
 Invariant: a copy is deleted only if the leader named it exactly as it was last listed, and no shard has used it since.
-The policy is in coordinator/control/shards/copies.py.
+The policy is in coordinator/core/control/shards/copies.py.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from pathlib import Path
 
 from coordinator.api.v1 import session_pb2
 from coordinator.api.v1.types_pb2 import ShardCopy
-from coordinator.model import Clock, Monotonic
-from coordinator.model.errors import CoordinatorError
-from coordinator.runtime.threads import in_thread
+from coordinator.common.model import Clock, Monotonic
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.threads import in_thread
 from worker_agent.storage.files import SUFFIX
 from worker_agent.storage.retention import REPLACED, SET_ASIDE, delete_retained, inspect_store, move_store
 

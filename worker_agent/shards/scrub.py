@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from coordinator.model import Clock
+from coordinator.common.model import Clock
 from worker_agent.shards.integrity import ScrubStats
 from worker_agent.storage.scan import SCRUB_ROWS
 

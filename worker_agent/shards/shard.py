@@ -15,9 +15,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from coordinator.api.v1 import replication_pb2, session_pb2, types_pb2
-from coordinator.machine.codec import fork_to_proto
-from coordinator.model import Monotonic
-from coordinator.model.errors import CoordinatorError, CorruptData, NotPrimary, OutcomeUnknown
+from coordinator.common.model import Monotonic
+from coordinator.common.model.codec import fork_to_proto
+from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPrimary, OutcomeUnknown
 from worker_agent.replication import interface
 from worker_agent.replication.interface import Progress, ReplicaRole, ReportReplica, ShardView, StoreDone, StoreFailed
 from worker_agent.replication.replica import Replica

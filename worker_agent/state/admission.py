@@ -12,8 +12,8 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 
-from coordinator.model.errors import Expired, Overloaded
-from coordinator.runtime.rates import RecentRate
+from coordinator.common.model.errors import Expired, Overloaded
+from coordinator.common.runtime.rates import RecentRate
 
 TIME_SLICE_S = 0.01
 QUEUED_MAX = 256

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from coordinator.api.v1 import replication_pb2, state_pb2
-from coordinator.model import HASH_SPACE, check_key, key_hash
-from coordinator.model.errors import CorruptData, InvalidRequest, NotPrimary, RefusalReason, Refused
-from coordinator.model.keys import SYSTEM_PREFIX
+from coordinator.common.model import HASH_SPACE, check_key, key_hash
+from coordinator.common.model.errors import CorruptData, InvalidRequest, NotPrimary, RefusalReason, Refused
+from coordinator.common.model.keys import SYSTEM_PREFIX
 from worker_agent.state import writes
 from worker_agent.state.interface import HostedShard
 from worker_agent.storage.interface import Reader

@@ -24,9 +24,9 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from coordinator.api.v1 import state_pb2
-from coordinator.config.settings import StateSettings
-from coordinator.model import key_hash
-from coordinator.model.errors import (
+from coordinator.common.config.settings import StateSettings
+from coordinator.common.model import key_hash
+from coordinator.common.model.errors import (
     CoordinatorError,
     CorruptData,
     Expired,

@@ -10,7 +10,7 @@ from collections.abc import Awaitable
 from dataclasses import dataclass
 from typing import Protocol
 
-from coordinator.model.errors import CorruptData
+from coordinator.common.model.errors import CorruptData
 from worker_agent.storage.interface import Reader
 
 

@@ -18,9 +18,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
-from coordinator.client.errors import CLOSED, translate_rpc_errors
-from coordinator.client.workers import WorkerLink, WorkerLinks
-from coordinator.model.errors import (
+from coordinator.common.model.errors import (
     CoordinatorError,
     Expired,
     IndefiniteError,
@@ -30,6 +28,8 @@ from coordinator.model.errors import (
     Unreachable,
     VersionConflict,
 )
+from coordinator.common.rpc.errors import CLOSED, translate_rpc_errors
+from coordinator.common.rpc.workers import WorkerLink, WorkerLinks
 from worker_agent.state.interface import Elsewhere, Endpoint, HostedShard, ShardHost
 
 ASSIGNMENT_WAIT_S = 1.0

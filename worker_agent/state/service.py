@@ -14,13 +14,13 @@ from typing import Any
 from grpc import aio
 
 from coordinator.api.v1 import state_pb2, state_pb2_grpc
-from coordinator.client.workers import SHARD_METADATA, WorkerLinks
-from coordinator.config.settings import StateSettings
-from coordinator.model.errors import InvalidRequest, Overloaded, TimedOut
-from coordinator.runtime.grpc_handlers import generic_handlers_only
-from coordinator.security.certificates import Role
-from coordinator.security.credentials import Credentials
-from coordinator.security.interceptor import caller_of
+from coordinator.common.config.settings import StateSettings
+from coordinator.common.model.errors import InvalidRequest, Overloaded, TimedOut
+from coordinator.common.rpc.workers import SHARD_METADATA, WorkerLinks
+from coordinator.common.runtime.grpc_handlers import generic_handlers_only
+from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.credentials import Credentials
+from coordinator.common.tls.interceptor import caller_of
 from worker_agent.state.core import StateCore
 from worker_agent.state.interface import ShardHost
 from worker_agent.state.operations import (

@@ -21,10 +21,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from coordinator.api.v1 import replication_pb2, state_pb2
-from coordinator.config.settings import StateSettings
-from coordinator.model import KEY_BYTES_MAX, check_key
-from coordinator.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused, VersionConflict
-from coordinator.model.keys import CACHE_PREFIX, SYSTEM_PREFIX
+from coordinator.common.config.settings import StateSettings
+from coordinator.common.model import KEY_BYTES_MAX, check_key
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused, VersionConflict
+from coordinator.common.model.keys import CACHE_PREFIX, SYSTEM_PREFIX
 from worker_agent.storage.interface import Reader, StateItem
 
 MUTATIONS_MAX = 1_000

@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import key_hash
+from coordinator.common.model import key_hash
 from worker_agent.storage.codec import add_digests, row_digest
 from worker_agent.storage.files import corruption_error
 from worker_agent.storage.interface import Digest, LogRecord, StateItem, StorePosition, StoreStats, UserSize

@@ -15,7 +15,7 @@ from zlib import crc32
 
 from xxhash import xxh3_64_intdigest
 
-from coordinator.model.keys import HASH_SPACE
+from coordinator.common.model.keys import HASH_SPACE
 from worker_agent.storage.interface import LogRecord
 
 TABLE_ENTRIES = 1

@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from coordinator.runtime.files import PRIVATE_FILE_MODE, read_if_exists, sync_directory
+from coordinator.common.runtime.files import PRIVATE_FILE_MODE, read_if_exists, sync_directory
 from worker_agent.storage.interface import LogRecord, StoreFull
 
 COMMIT_LOG_NAME = "commit.log"

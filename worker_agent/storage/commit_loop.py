@@ -25,8 +25,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from coordinator.model.errors import CoordinatorError
-from coordinator.runtime.threads import in_thread
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.threads import in_thread
 from worker_agent.storage.commit_log import COMMIT_LOG_NAME, CommitLog, Entry, encode_frame, read_entries
 from worker_agent.storage.files import link_commit_log, store_path
 from worker_agent.storage.interface import StoreFull

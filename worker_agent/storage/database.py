@@ -39,8 +39,8 @@ from zlib import crc32
 
 from google.protobuf.message import DecodeError
 
-from coordinator.model.keys import HASH_SPACE
-from coordinator.runtime.files import PRIVATE_FILE_MODE
+from coordinator.common.model.keys import HASH_SPACE
+from coordinator.common.runtime.files import PRIVATE_FILE_MODE
 from worker_agent.storage.codec import size_proof, to_stored, user_hash
 from worker_agent.storage.files import corruption_error, sidecar_path
 from worker_agent.storage.interface import LogRecord, StoreFull

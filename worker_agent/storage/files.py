@@ -31,9 +31,9 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple
 from zlib import crc32
 
-from coordinator.model.errors import CorruptData, DefiniteError
-from coordinator.runtime.files import replace_file, sync_directory, write_durably
-from coordinator.runtime.lock import lock_file
+from coordinator.common.model.errors import CorruptData, DefiniteError
+from coordinator.common.runtime.files import replace_file, sync_directory, write_durably
+from coordinator.common.runtime.lock import lock_file
 
 ADVICE = "the replica will be rebuilt from another copy"
 """Appended to corruption errors."""

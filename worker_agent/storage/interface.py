@@ -11,8 +11,8 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Protocol
 
-from coordinator.model import WallMs
-from coordinator.model.errors import CoordinatorError
+from coordinator.common.model import WallMs
+from coordinator.common.model.errors import CoordinatorError
 
 
 @dataclass(frozen=True, slots=True)

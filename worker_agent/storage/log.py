@@ -10,7 +10,7 @@ import sqlite3
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from coordinator.model import WallMs
+from coordinator.common.model import WallMs
 from worker_agent.storage.codec import record_crc
 from worker_agent.storage.database import execute_batched
 from worker_agent.storage.files import corruption_error

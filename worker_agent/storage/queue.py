@@ -23,7 +23,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar, assert_never, cast
 
-from coordinator.model.errors import CoordinatorError, CorruptData
+from coordinator.common.model.errors import CoordinatorError, CorruptData
 from worker_agent.replication import interface
 from worker_agent.replication.interface import StoreDone, StoreFailed
 from worker_agent.storage.buffer import WriteBuffer, is_small_batch

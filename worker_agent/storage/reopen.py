@@ -13,7 +13,7 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from coordinator.runtime.files import PRIVATE_FILE_MODE, replace_file, sync_directory
+from coordinator.common.runtime.files import PRIVATE_FILE_MODE, replace_file, sync_directory
 from worker_agent.storage.commit_log import Entry
 from worker_agent.storage.database import translate_errors
 from worker_agent.storage.files import sidecar_path

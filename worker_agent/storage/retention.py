@@ -16,9 +16,9 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from coordinator.api.v1.types_pb2 import ShardCopy
-from coordinator.model import HASH_SPACE
-from coordinator.model.errors import CorruptData
-from coordinator.runtime.files import make_private_directory, sync_directory
+from coordinator.common.model import HASH_SPACE
+from coordinator.common.model.errors import CorruptData
+from coordinator.common.runtime.files import make_private_directory, sync_directory
 from worker_agent.storage.database import connect_reader, translate_errors
 from worker_agent.storage.files import publish, set_aside, sidecar_path
 from worker_agent.storage.interface import StorePosition

@@ -30,8 +30,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model.errors import CoordinatorError
-from coordinator.runtime.files import sync_directory
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.files import sync_directory
 from worker_agent.storage.chunks import open_chunk, read_chunk
 from worker_agent.storage.codec import CURSOR_END, from_stored
 from worker_agent.storage.commit_log import Entry, read_entries, select_replay

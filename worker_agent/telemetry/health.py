@@ -23,9 +23,9 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from coordinator.api.v1 import session_pb2
-from coordinator.balancing.health import Verdict, combine, verdict_for
-from coordinator.model import WallMs
-from coordinator.runtime.http import Health
+from coordinator.common.model import WallMs
+from coordinator.common.runtime.http import Health
+from coordinator.features.tasks.balancing.health import Verdict, combine, verdict_for
 from worker_agent.replication.interface import ReplicaRole
 from worker_agent.session.interface import Phase
 from worker_agent.shards.handoff_times import HandoffTimes

@@ -9,11 +9,11 @@ from typing import Protocol
 
 import aiohttp
 
-from coordinator.balancing.health import Check, Verdict, layers
-from coordinator.balancing.settings import HealthSettings
-from coordinator.config.addresses import split_address
-from coordinator.discovery.interface import LayerCheck
-from coordinator.runtime.ticks import next_tick
+from coordinator.common.config.addresses import split_address
+from coordinator.common.discovery.interface import LayerCheck
+from coordinator.common.runtime.ticks import next_tick
+from coordinator.features.tasks.balancing.health import Check, Verdict, layers
+from coordinator.features.tasks.balancing.settings import HealthSettings
 
 WORKER_PATH = "/health/worker"
 """The worker's health without its application."""

@@ -13,9 +13,9 @@ from contextlib import suppress
 from typing import Any
 
 from coordinator.api.v1 import types_pb2
-from coordinator.balancing.health import combine, verdict_for
 from coordinator.client import AsyncClusterClient
-from coordinator.model.errors import CoordinatorError
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.features.tasks.balancing.health import combine, verdict_for
 from worker_agent.telemetry.health import WorkerStatus
 
 CHECK_INTERVAL_S_MIN = 1.0

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from coordinator.monitoring.registry import METRICS, Subject
-from coordinator.monitoring.samples import EventWindow, Sample
+from coordinator.features.monitoring.registry import METRICS, Subject
+from coordinator.features.monitoring.samples import EventWindow, Sample
 
 THIS_NODE = Subject("node")
 

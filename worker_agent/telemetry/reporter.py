@@ -13,9 +13,9 @@ from pathlib import Path
 
 from coordinator.api.v1.metrics_pb2 import PartitionSamples
 from coordinator.api.v1.session_pb2 import Heartbeat
-from coordinator.model import Clock
-from coordinator.model.options import DAY_S
-from coordinator.runtime.threads import in_thread
+from coordinator.common.model import Clock
+from coordinator.common.model.options import DAY_S
+from coordinator.common.runtime.threads import in_thread
 from worker_agent.sdk.metrics import CollectionCounter
 from worker_agent.telemetry.recorded import THIS_NODE, RecordedMetrics
 from worker_agent.telemetry.resources import ResourceSampler

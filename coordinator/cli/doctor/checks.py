@@ -12,10 +12,10 @@ from typing import Literal
 
 from coordinator import __version__
 from coordinator.cli.doctor.survey import ClockSample, Daemon, Survey
-from coordinator.config.addresses import is_loopback
-from coordinator.model.clock import format_offset
-from coordinator.model.formatting import format_names
-from coordinator.security.certificates import RENEWAL_WINDOW, Role
+from coordinator.common.config.addresses import is_loopback
+from coordinator.common.model.clock import format_offset
+from coordinator.common.model.formatting import format_names
+from coordinator.common.tls.certificates import RENEWAL_WINDOW, Role
 
 DISK_PERCENT_WARNING = 85
 DISK_PERCENT_FAILED = 95

@@ -6,8 +6,8 @@ import click
 
 from coordinator.cli.doctor.checks import evaluate
 from coordinator.cli.doctor.survey import take_survey
-from coordinator.cli.session import Command, Session, pass_session
-from coordinator.cli.table import Column, table
+from coordinator.common.console.session import Command, Session, pass_session
+from coordinator.common.console.table import Column, table
 
 COLUMNS = (Column("CHECK"), Column("RESULT"), Column("DETAIL", wrap=True))
 

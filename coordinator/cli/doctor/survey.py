@@ -13,18 +13,18 @@ from functools import partial
 from urllib.parse import urlsplit
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.cli.session import Session
 from coordinator.client import ClusterClient
-from coordinator.client.masters import LINEARIZABLE, STALE
-from coordinator.config.addresses import join_address, split_address
-from coordinator.config.settings import ClusterConfig, RaftSettings
-from coordinator.model.errors import CoordinatorError, Forbidden, Unreachable
-from coordinator.runtime.http import TIME_HEADER
-from coordinator.security.certificates import Identity, Role, describe, id_dns_name, role_dns_name
-from coordinator.security.credentials import Credentials
-from coordinator.security.tls import reason_of
-from coordinator.tasks.model import QUEUES
-from coordinator.tasks.summary import QueueSummary
+from coordinator.common.config.addresses import join_address, split_address
+from coordinator.common.config.settings import ClusterConfig, RaftSettings
+from coordinator.common.console.session import Session
+from coordinator.common.model.errors import CoordinatorError, Forbidden, Unreachable
+from coordinator.common.rpc.masters import LINEARIZABLE, STALE
+from coordinator.common.runtime.http import TIME_HEADER
+from coordinator.common.tls.certificates import Identity, Role, describe, id_dns_name, role_dns_name
+from coordinator.common.tls.credentials import Credentials
+from coordinator.common.tls.tls import reason_of
+from coordinator.features.tasks.model import QUEUES
+from coordinator.features.tasks.summary import QueueSummary
 
 PROBES_MAX = 32
 """Concurrent probes. With the default timeout, 100 silent daemons take about 40 s."""

@@ -18,9 +18,9 @@ from typing import Any
 import grpc
 from grpc import aio
 
-from coordinator.model.errors import Expired, Overloaded
-from coordinator.runtime.grpc_handlers import Context, Continuation, RpcFunction, method_name, wrap_handler
-from coordinator.runtime.rates import RecentRate
+from coordinator.common.model.errors import Expired, Overloaded
+from coordinator.common.runtime.grpc_handlers import Context, Continuation, RpcFunction, method_name, wrap_handler
+from coordinator.common.runtime.rates import RecentRate
 from coordinator.server.rpc.context import RESPONSE_RESERVE_S
 
 CALLS_MAX = 1_024

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.control.shards.stats import CopyProgress
-from coordinator.discovery.interface import Discovery
-from coordinator.model.errors import RefusalReason, Refused
-from coordinator.placement.plan import PlannedMove
+from coordinator.common.discovery.interface import Discovery
+from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.core.control.shards.stats import CopyProgress
+from coordinator.core.placement.plan import PlannedMove
 from coordinator.server.leader import LeaderDriver
 from coordinator.server.rpc.admission import AdmissionControl
 from coordinator.server.rpc.context import MasterContext

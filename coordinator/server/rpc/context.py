@@ -16,12 +16,9 @@ from typing import Any, TypeVar
 from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, session_pb2
-from coordinator.config.settings import ClusterConfig, MasterSettings
-from coordinator.control.batches import batches, results_of
-from coordinator.machine.machine import refusal_if_disabled
-from coordinator.machine.state import State
-from coordinator.model import NEVER_MS, Clock, WallMs
-from coordinator.model.errors import (
+from coordinator.common.config.settings import ClusterConfig, MasterSettings
+from coordinator.common.model import NEVER_MS, Clock, WallMs
+from coordinator.common.model.errors import (
     CoordinatorError,
     DefiniteError,
     Expired,
@@ -31,11 +28,14 @@ from coordinator.model.errors import (
     RefusalReason,
     Refused,
 )
-from coordinator.raft.node import RaftNode
-from coordinator.raft.protocol.proposals import check_size
-from coordinator.runtime.loop_budget import LoopBudget
-from coordinator.security.credentials import Credentials
-from coordinator.serving import Call, Master
+from coordinator.common.runtime.loop_budget import LoopBudget
+from coordinator.common.tls.credentials import Credentials
+from coordinator.core.control.batches import batches, results_of
+from coordinator.core.machine.machine import refusal_if_disabled
+from coordinator.core.machine.state import State
+from coordinator.core.raft.node import RaftNode
+from coordinator.core.raft.protocol.proposals import check_size
+from coordinator.core.serving import Call, Master
 
 T = TypeVar("T")
 

@@ -17,13 +17,13 @@ import grpc
 from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc
-from coordinator.client.channels import channel_options
-from coordinator.client.errors import error_of
-from coordinator.config.settings import ClusterConfig
-from coordinator.model.errors import CoordinatorError, NoLeader, NotLeader, OutcomeUnknown, Unreachable
-from coordinator.security.credentials import Credentials, open_channel
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import CoordinatorError, NoLeader, NotLeader, OutcomeUnknown, Unreachable
+from coordinator.common.rpc.channels import channel_options
+from coordinator.common.rpc.errors import error_of
+from coordinator.common.tls.credentials import Credentials, open_channel
+from coordinator.core.serving import Call
 from coordinator.server.rpc.context import LEADER_POLL_S, LEADER_WAIT_S, MasterContext, time_left_s
-from coordinator.serving import Call
 
 FORWARDED_METADATA = "coordinator-forwarded"
 MASTER_TIMEOUT_S = 1.0

@@ -12,14 +12,14 @@ from collections.abc import AsyncIterator, Callable
 
 from coordinator import __version__
 from coordinator.api.v1 import cluster_pb2, command_pb2, snapshot_pb2
-from coordinator.config.addresses import check_address
-from coordinator.machine.backup import encode_backup
-from coordinator.model import AdmittedMaster
-from coordinator.model.errors import InvalidRequest, Overloaded, RefusalReason, Refused
-from coordinator.raft.interface import encode_throttled
+from coordinator.common.config.addresses import check_address
+from coordinator.common.model import AdmittedMaster
+from coordinator.common.model.errors import InvalidRequest, Overloaded, RefusalReason, Refused
+from coordinator.core.machine.backup import encode_backup
+from coordinator.core.raft.interface import encode_throttled
+from coordinator.core.serving import Call
 from coordinator.server.rpc.base import ClusterParts
 from coordinator.server.rpc.context import LEADER_POLL_S, time_left_s
-from coordinator.serving import Call
 
 CHUNK_BYTES = 256 << 10
 BACKUPS_MAX = 2

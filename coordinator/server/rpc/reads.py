@@ -11,21 +11,27 @@ from collections.abc import AsyncIterator
 
 from coordinator import __version__
 from coordinator.api.v1 import cluster_pb2, session_pb2
-from coordinator.config.loader import shared_digest
-from coordinator.control.shards.stats import CorruptCopy
-from coordinator.machine.codec import event_to_proto, move_to_proto, node_to_proto, settings_to_proto, shard_to_proto
-from coordinator.machine.machine import supported_version
-from coordinator.machine.shard_index import shards_naming
-from coordinator.machine.state import State
-from coordinator.model import Node, Shard, key_hash
-from coordinator.model.errors import CoordinatorError, InvalidRequest
-from coordinator.placement import Planner, ShardMap
-from coordinator.placement.plan import Plan
-from coordinator.raft.protocol.clocks import ClockStatus
+from coordinator.common.config.loader import shared_digest
+from coordinator.common.model import Node, Shard, key_hash
+from coordinator.common.model.codec import (
+    event_to_proto,
+    move_to_proto,
+    node_to_proto,
+    settings_to_proto,
+    shard_to_proto,
+)
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.core.control.shards.stats import CorruptCopy
+from coordinator.core.machine.machine import supported_version
+from coordinator.core.machine.shard_index import shards_naming
+from coordinator.core.machine.state import State
+from coordinator.core.placement import Planner, ShardMap
+from coordinator.core.placement.plan import Plan
+from coordinator.core.raft.protocol.clocks import ClockStatus
+from coordinator.core.serving import Call, server_parts
 from coordinator.server.rpc.base import ClusterParts, not_found, planned_move_to_proto, progress_to_proto
 from coordinator.server.rpc.shard_listing import ShardListing
 from coordinator.server.telemetry.status import StatusInputs, fill_status
-from coordinator.serving import Call, server_parts
 
 KEYS_MAX = 10_000
 CLOCK_MS_MAX = 1 << 60

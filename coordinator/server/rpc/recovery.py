@@ -7,13 +7,13 @@ import uuid
 from collections.abc import Callable
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, types_pb2
-from coordinator.control.shards.copies import CopyControl
-from coordinator.machine.moves import precondition
-from coordinator.model import Shard
-from coordinator.model.errors import InvalidRequest, NoLeader, TimedOut
+from coordinator.common.model import Shard
+from coordinator.common.model.errors import InvalidRequest, NoLeader, TimedOut
+from coordinator.core.control.shards.copies import CopyControl
+from coordinator.core.machine.moves import precondition
+from coordinator.core.serving import Call
 from coordinator.server.rpc.base import ClusterParts, not_found
 from coordinator.server.rpc.context import time_left_s
-from coordinator.serving import Call
 
 POLL_S = 0.05
 

@@ -22,11 +22,11 @@ from typing import Any
 from grpc import aio
 
 from coordinator.api.v1 import session_pb2, session_pb2_grpc
-from coordinator.control import interface
-from coordinator.model.errors import Forbidden, InvalidRequest, Overloaded
-from coordinator.runtime.loop_budget import LoopBudget
-from coordinator.runtime.send_queue import SendQueue
-from coordinator.security.interceptor import caller_of
+from coordinator.common.model.errors import Forbidden, InvalidRequest, Overloaded
+from coordinator.common.runtime.loop_budget import LoopBudget
+from coordinator.common.runtime.send_queue import SendQueue
+from coordinator.common.tls.interceptor import caller_of
+from coordinator.core.control import interface
 
 PROTOCOL_VERSION = 1
 OUTGOING_MAX = 4_096

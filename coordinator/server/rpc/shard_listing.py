@@ -8,9 +8,9 @@ from operator import attrgetter
 from immutables import Map
 
 from coordinator.api.v1 import cluster_pb2
-from coordinator.machine.codec import shard_to_proto
-from coordinator.model import Shard
-from coordinator.runtime.loop_budget import LoopBudget
+from coordinator.common.model import Shard
+from coordinator.common.model.codec import shard_to_proto
+from coordinator.common.runtime.loop_budget import LoopBudget
 
 
 class ShardListing:

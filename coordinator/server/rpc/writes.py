@@ -11,13 +11,13 @@ import asyncio
 import uuid
 
 from coordinator.api.v1 import cluster_pb2, command_pb2
-from coordinator.machine.codec import settings_to_proto
-from coordinator.model import MovePhase
-from coordinator.model.errors import RefusalReason, Refused, TimedOut
-from coordinator.placement import Planner
+from coordinator.common.model import MovePhase
+from coordinator.common.model.codec import settings_to_proto
+from coordinator.common.model.errors import RefusalReason, Refused, TimedOut
+from coordinator.core.placement import Planner
+from coordinator.core.serving import Call, server_parts
 from coordinator.server.rpc.base import ClusterParts, not_found, planned_move_to_proto
 from coordinator.server.rpc.context import time_left_s
-from coordinator.serving import Call, server_parts
 
 LINEARIZABLE = cluster_pb2.CONSISTENCY_LINEARIZABLE
 MOVE_POLL_S = 0.02

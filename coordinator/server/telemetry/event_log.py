@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 
-from coordinator.machine.state import Transition
-from coordinator.model import LogRecord
-from coordinator.model.errors import Overloaded
-from coordinator.raft.node import RaftNode
+from coordinator.common.model import LogRecord
+from coordinator.common.model.errors import Overloaded
+from coordinator.core.machine.state import Transition
+from coordinator.core.raft.node import RaftNode
 
 LATEST_DEFAULT = 100
 RECORDS_PER_MESSAGE_MAX = 500

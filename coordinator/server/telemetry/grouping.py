@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Container, Iterable, Sequence
 
-from coordinator.model.formatting import format_names
+from coordinator.common.model.formatting import format_names
 
 _WORD = re.compile(r"http://\S+|[\w.-]*\w")
 _BLOCKED_REPAIR = re.compile(r"needs? \d+ more cop(?:y|ies): (.*)")

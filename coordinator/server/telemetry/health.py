@@ -14,10 +14,10 @@ from typing import Any
 import psutil
 
 from coordinator import __version__
-from coordinator.machine.state import State
-from coordinator.model import WallMs
-from coordinator.raft import RaftStatus
-from coordinator.serving import server_parts
+from coordinator.common.model import WallMs
+from coordinator.core.machine.state import State
+from coordinator.core.raft import RaftStatus
+from coordinator.core.serving import server_parts
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,10 +16,10 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
-from coordinator.machine.shard_summary import summarize_shards, unserved_primaries
-from coordinator.machine.state import Transition
-from coordinator.model import NodeState
-from coordinator.raft.node import RaftNode
+from coordinator.common.model import NodeState
+from coordinator.core.machine.shard_summary import summarize_shards, unserved_primaries
+from coordinator.core.machine.state import Transition
+from coordinator.core.raft.node import RaftNode
 from coordinator.server.rpc.sessions import SessionHub
 from coordinator.server.telemetry.raft_metrics import RaftMetrics
 from coordinator.server.telemetry.status import is_under_replicated

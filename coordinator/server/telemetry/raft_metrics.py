@@ -37,9 +37,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from coordinator.raft.node import RaftNode
-from coordinator.raft.protocol.clocks import ClockStats
-from coordinator.raft.stats import RaftStats
+from coordinator.core.raft.node import RaftNode
+from coordinator.core.raft.protocol.clocks import ClockStats
+from coordinator.core.raft.stats import RaftStats
 
 PREFIX = "coordinator_"
 

@@ -11,17 +11,17 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from coordinator.api.v1 import cluster_pb2, session_pb2, types_pb2
-from coordinator.control.shards.stats import CorruptCopy
-from coordinator.machine.shard_summary import shards_with_problems, summarize_shards
-from coordinator.machine.state import State
-from coordinator.model import Node, NodeState, Shard, WallMs
-from coordinator.model.clock import format_offset
-from coordinator.model.formatting import NAMES_SHOWN, format_duration, format_names
-from coordinator.placement.plan import Plan
-from coordinator.raft.protocol.clocks import ADVICE
-from coordinator.security.certificates import RENEWAL_WINDOW
+from coordinator.common.model import Node, NodeState, Shard, WallMs
+from coordinator.common.model.clock import format_offset
+from coordinator.common.model.formatting import NAMES_SHOWN, format_duration, format_names
+from coordinator.common.tls.certificates import RENEWAL_WINDOW
+from coordinator.core.control.shards.stats import CorruptCopy
+from coordinator.core.machine.shard_summary import shards_with_problems, summarize_shards
+from coordinator.core.machine.state import State
+from coordinator.core.placement.plan import Plan
+from coordinator.core.raft.protocol.clocks import ADVICE
+from coordinator.core.serving import server_parts
 from coordinator.server.telemetry.grouping import group_by_cause, merge_replica_loss
-from coordinator.serving import server_parts
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ from collections import defaultdict
 
 from coordinator.api.v1.types_pb2 import Launch
 from coordinator.client import AsyncClusterClient
-from coordinator.model.errors import CoordinatorError, RefusalReason, Refused
+from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
 from coordinator.ui.charts import range_ms
 from coordinator.ui.routing import Action, Context, Done, Page, View, gather
 

@@ -8,8 +8,8 @@ from itertools import chain
 
 from coordinator.api.v1.types_pb2 import Event
 from coordinator.client import STALE
-from coordinator.monitoring.capacity import INDICATORS
-from coordinator.tasks.cli.formatting import pool_problems
+from coordinator.features.monitoring.capacity import INDICATORS
+from coordinator.features.tasks.cli.formatting import pool_problems
 from coordinator.ui.charts import indicator_figure, read_history
 from coordinator.ui.pages.events import EVENTS_READ, latest_events
 from coordinator.ui.routing import Context, Page, View, gather

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from coordinator.quotas.cli.commands import TOP_COUNTERS, rule_settings, scope_label
-from coordinator.quotas.model import LIMITS
+from coordinator.features.quotas.cli.commands import TOP_COUNTERS, rule_settings, scope_label
+from coordinator.features.quotas.model import LIMITS
 from coordinator.ui.routing import Context, Page, View, gather
 
 

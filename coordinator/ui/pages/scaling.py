@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.monitoring.capacity import PEAK_FACTOR
+from coordinator.features.monitoring.capacity import PEAK_FACTOR
 from coordinator.ui.charts import FORECAST_AHEAD_MS, range_ms, read_history, scaling_figure
 from coordinator.ui.routing import Action, Context, Done, Page, View, gather
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 
+from coordinator.common.model.errors import InvalidArguments, RefusalReason, Refused
 from coordinator.dev.app import example_arguments
-from coordinator.model.errors import InvalidArguments, RefusalReason, Refused
-from coordinator.tasks.model import find_definition, state_name
-from coordinator.tasks.summary import QueueSummary
+from coordinator.features.tasks.model import find_definition, state_name
+from coordinator.features.tasks.summary import QueueSummary
 from coordinator.ui.routing import Action, Context, Done, Page, View, gather
 
 SUBMIT = "TaskService/SubmitTasks"

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from coordinator.api.v1.types_pb2 import NODE_STATE_ACTIVE, NODE_STATE_LEFT
-from coordinator.balancing.cli.health import CHECK_LABELS, LAYERS, health_report
 from coordinator.cli.moves import copy_text
 from coordinator.client import AsyncClusterClient
+from coordinator.features.tasks.balancing.cli.health import CHECK_LABELS, LAYERS, health_report
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.ring import owner_paths
 from coordinator.ui.routing import Action, Context, Done, Page, View, gather

@@ -8,7 +8,7 @@ from typing import Literal
 
 from pydantic import ValidationError
 
-from coordinator.model.errors import Forbidden, IndefiniteError, InvalidRequest, Unreachable
+from coordinator.common.model.errors import Forbidden, IndefiniteError, InvalidRequest, Unreachable
 from coordinator.windows.broker.policy import COMMAND_TIMEOUT_S, Operation, Request, Response, describe_problems
 
 

@@ -18,9 +18,9 @@ import win32api
 import win32con
 import win32file
 
-from coordinator.model.errors import Forbidden
-from coordinator.runtime.windows import jobs
-from coordinator.runtime.windows.errors import os_errors
+from coordinator.common.model.errors import Forbidden
+from coordinator.common.runtime.windows import jobs
+from coordinator.common.runtime.windows.errors import os_errors
 from coordinator.windows.broker.policy import (
     COMMAND_TIMEOUT_S,
     DATA_BYTES_MAX,

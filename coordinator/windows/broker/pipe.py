@@ -15,8 +15,8 @@ import win32pipe
 import win32security
 import winerror
 
-from coordinator.runtime.windows import acl
-from coordinator.runtime.windows.errors import os_errors
+from coordinator.common.runtime.windows import acl
+from coordinator.common.runtime.windows.errors import os_errors
 from coordinator.windows.broker.policy import DATA_BYTES_MAX
 
 MESSAGE_BYTES_MAX = 2 * DATA_BYTES_MAX

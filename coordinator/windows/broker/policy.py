@@ -12,7 +12,7 @@ from typing import Annotated, Literal, assert_never
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
-from coordinator.model.errors import ConfigError, Forbidden
+from coordinator.common.model.errors import ConfigError, Forbidden
 
 POLICY_VARIABLE = "BROKER_POLICY"
 DATA_BYTES_MAX = 1 << 20

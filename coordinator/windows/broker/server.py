@@ -20,10 +20,10 @@ from pathlib import Path
 import psutil
 from pydantic import ValidationError
 
-from coordinator.config.settings import LoggingSettings
-from coordinator.model.errors import Forbidden
-from coordinator.runtime import logs, signals
-from coordinator.runtime.windows import acl
+from coordinator.common.config.settings import LoggingSettings
+from coordinator.common.model.errors import Forbidden
+from coordinator.common.runtime import logs, signals
+from coordinator.common.runtime.windows import acl
 from coordinator.windows.broker import pipe
 from coordinator.windows.broker.operations import perform
 from coordinator.windows.broker.policy import POLICY_VARIABLE, Policy, Request, Response

@@ -10,9 +10,9 @@ from typing import Any
 
 import click
 
-from coordinator.cli.session import Group, Session, pass_session
-from coordinator.cli.table import Column, table
-from coordinator.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.common.console.table import Column, table
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest
 from coordinator.windows.model import ACCOUNTS, LOG_NAME, needs_password, service_name
 
 if os.name == "nt":

@@ -16,19 +16,19 @@ from typing import Any
 import pytest
 from grpc import aio
 
-from coordinator.access.guard import POLICY_FILE
 from coordinator.api.v1 import catalog_pb2, cluster_pb2, enrolment_pb2, replication_pb2, state_pb2
 from coordinator.api.v1.access_pb2 import AccessPolicy
 from coordinator.client import ClusterClient
-from coordinator.config.loader import render
+from coordinator.common.config.loader import render
+from coordinator.common.model.errors import Forbidden, InvalidRequest, Refused
+from coordinator.common.model.keys import CACHE_PREFIX
+from coordinator.common.tls.certificates import Role, leaf_files
+from coordinator.common.tls.credentials import Credentials, load, open_channel
+from coordinator.common.tls.policy import Policy
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.enrolment.join import join_cluster
-from coordinator.model.errors import Forbidden, InvalidRequest, Refused
-from coordinator.model.keys import CACHE_PREFIX
-from coordinator.security.certificates import Role, leaf_files
-from coordinator.security.credentials import Credentials, load, open_channel
-from coordinator.security.policy import Policy
-from coordinator.tasks.model import MARKER_PREFIX
+from coordinator.features.auth.access.guard import POLICY_FILE
+from coordinator.features.auth.enrolment.join import join_cluster
+from coordinator.features.tasks.model import MARKER_PREFIX
 from tests.support.access import WAIT_S, address_of, certify, clusterctl, error_of, served_certificate
 
 WRITE = state_pb2.WriteRequest(user="ann", mutations=[state_pb2.Mutation(key="k", put=b"v")])

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from coordinator.client import ClusterClient
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import CoordinatorError, Forbidden, Unreachable
+from coordinator.common.tls.certificates import Role
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.enrolment.join import join_cluster
-from coordinator.model.errors import CoordinatorError, Forbidden, Unreachable
-from coordinator.security.certificates import Role
+from coordinator.features.auth.enrolment.join import join_cluster
 from tests.support.access import WAIT_S, certify, clusterctl, served_certificate
 from tests.support.gateway import gateway_address
 

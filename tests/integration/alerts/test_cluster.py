@@ -9,12 +9,12 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.alerts.settings import AlertSettings, ChannelSettings
 from coordinator.api.v1.alert_types_pb2 import AlertRule
 from coordinator.cli.main import run
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model.errors import InvalidRequest
+from coordinator.features.monitoring.alerts.settings import AlertSettings, ChannelSettings
 from tests.support.alert_servers import SECRET, Webhook
 
 WAIT_S = 40

@@ -12,12 +12,12 @@ import pytest
 import requests
 import yaml
 
-from coordinator.alerts.prometheus import rule_groups
 from coordinator.api.v1.alert_types_pb2 import AlertRule
 from coordinator.cli.main import run
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import wait_until
 from coordinator.dev.ports import free_ports
+from coordinator.features.monitoring.alerts.prometheus import rule_groups
 from tests.support.alert_cases import CASES, CONSTANTS
 from tests.support.app_cluster import app_cluster
 from tests.support.programs import PROMETHEUS, require_program

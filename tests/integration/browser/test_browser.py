@@ -15,9 +15,9 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from playwright.async_api import Page
 
-from coordinator.config.sdk import BrowserSettings
-from coordinator.config.settings import ClusterConfig
-from coordinator.model.errors import ConfigError
+from coordinator.common.config.sdk import BrowserSettings
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import ConfigError
 from tests.support.app_cluster import app_cluster
 from tests.support.raft_cluster import until
 from worker_agent import App, BlockingContext

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from coordinator.config.sdk import CacheSettings
-from coordinator.config.settings import ClusterConfig
-from coordinator.model.errors import ConfigError, InvalidRequest
+from coordinator.common.config.sdk import CacheSettings
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import ConfigError, InvalidRequest
 from tests.integration.cache.app import app
 from tests.support.app_cluster import app_cluster
 from tests.support.brokers import RedisServer

@@ -12,9 +12,9 @@ from typing import Any
 import psutil
 import pytest
 
-from coordinator.config.sdk import CacheSettings
-from coordinator.config.settings import ClusterConfig
-from coordinator.model.clock import ManualClock
+from coordinator.common.config.sdk import CacheSettings
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.clock import ManualClock
 from tests.support.brokers import RedisServer
 from tests.support.postgres import PostgresServer
 from tests.support.raft_cluster import until

@@ -13,10 +13,10 @@ import pytest
 import yaml
 
 from coordinator.cli.main import run
-from coordinator.config.loader import load
+from coordinator.common.config.loader import load
 from coordinator.dev.local_cluster import wait_until
-from coordinator.provisioning.provisioners.interface import Scope
-from coordinator.provisioning.provisioners.kubernetes import KubernetesProvisioner
+from coordinator.features.scaling.provisioning.provisioners.interface import Scope
+from coordinator.features.scaling.provisioning.provisioners.kubernetes import KubernetesProvisioner
 from tests.integration.deploy.hosts import WAIT_S, Host, Network, Volume
 from tests.integration.deploy.image import DEPLOY, apply_image
 from tests.integration.deploy.load import running_load

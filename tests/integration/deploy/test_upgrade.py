@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.cli.main import run
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.quickstart import wait_serving

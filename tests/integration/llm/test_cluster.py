@@ -7,7 +7,7 @@ import pytest
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from coordinator.client import ClusterClient
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import wait_until
 from tests.support.app_cluster import app_cluster
 from tests.support.llm import TOKENS, Provider, failure

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.config.loader import load
+from coordinator.common.config.loader import load
+from coordinator.common.tls.provision import ensure_cluster
 from coordinator.dev.daemons import program
-from coordinator.security.provision import ensure_cluster
 
 pytestmark = pytest.mark.full
 

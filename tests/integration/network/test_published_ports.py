@@ -22,14 +22,15 @@ from click.testing import CliRunner
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from coordinator.cli.main import cli
-from coordinator.client import channels, connect
-from coordinator.client.workers import WorkerLinks
-from coordinator.config.loader import load
+from coordinator.client import connect
+from coordinator.common.config.loader import load
+from coordinator.common.rpc import channels
+from coordinator.common.rpc.workers import WorkerLinks
+from coordinator.common.tls.credentials import load_credentials
+from coordinator.common.tls.provision import ensure_cluster
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import READY_TIMEOUT_S, wait_until
 from coordinator.dev.ports import free_ports
-from coordinator.security.credentials import load_credentials
-from coordinator.security.provision import ensure_cluster
 from tests.support.app_cluster import EXAMPLE_APP
 from tests.support.brokers import frozen
 from tests.support.programs import require_program
@@ -38,7 +39,7 @@ from tools.dev.conda_package import CondaPackage
 FORKING_PROGRAM = """
 import asyncio, os, psutil, signal
 from coordinator.client import connect_async
-from coordinator.model.errors import InvalidRequest
+from coordinator.common.model.errors import InvalidRequest
 
 async def use(client):
     for call in (client.status, client.pools.list, lambda: client.state.put("ann", "key", b"value")):

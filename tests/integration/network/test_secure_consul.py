@@ -17,13 +17,13 @@ import pytest
 from click.testing import CliRunner
 
 from coordinator.cli.main import cli
-from coordinator.config.settings import ConsulSettings, DiscoverySettings, PlacementSettings
+from coordinator.common.config.settings import ConsulSettings, DiscoverySettings, PlacementSettings
+from coordinator.common.discovery.consul_access import load_access
+from coordinator.common.discovery.consul_client import ConsulClient
 from coordinator.dev.consul_agent import ConsulAgent, consul_get
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.ports import free_ports
-from coordinator.discovery.consul_access import load_access
-from coordinator.discovery.consul_client import ConsulClient
 from tests.support.consul import discovery_at, eventually, health_server, worker
 
 ROOT_TOKEN = str(uuid.uuid4())

@@ -14,19 +14,19 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from coordinator.alerts.settings import ChannelSettings
 from coordinator.api.v1.enrolment_pb2 import JoinResponse
 from coordinator.cli.main import run
-from coordinator.config.settings import ClusterConfig, WorkerSettings
-from coordinator.cron.model import CronJobSpec
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.model.errors import Forbidden, InvalidRequest, Unauthenticated
+from coordinator.common.tls.certificates import Identity, Role, certificate_identity, create_signing_request
+from coordinator.common.tls.provision import ensure
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.local_worker import LocalWorker
-from coordinator.enrolment.join import join_cluster, verify_response
-from coordinator.enrolment.token import JoinToken
-from coordinator.model.errors import Forbidden, InvalidRequest, Unauthenticated
-from coordinator.security.certificates import Identity, Role, certificate_identity, create_signing_request
-from coordinator.security.provision import ensure
+from coordinator.features.auth.enrolment.join import join_cluster, verify_response
+from coordinator.features.auth.enrolment.token import JoinToken
+from coordinator.features.cron.model import CronJobSpec
+from coordinator.features.monitoring.alerts.settings import ChannelSettings
 from tools.dev.bootstrap import clusterctl_arguments
 
 SECRET = (("KEY", "only-for-masters"),)

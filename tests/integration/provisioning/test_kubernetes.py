@@ -8,11 +8,16 @@ from typing import Any
 
 import pytest
 
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import wait_until
-from coordinator.provisioning.provisioners import kubernetes
-from coordinator.provisioning.provisioners.interface import Provisioner, ProvisionerError, Scope, make_provisioner
-from coordinator.provisioning.settings import ProvisionerSettings
+from coordinator.features.scaling.provisioning.provisioners import kubernetes
+from coordinator.features.scaling.provisioning.provisioners.interface import (
+    Provisioner,
+    ProvisionerError,
+    Scope,
+    make_provisioner,
+)
+from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from tests.support.kubernetes_api import KubernetesApi
 
 PERMISSIONS = {"pods": ["create", "list", "delete"], "secrets": ["create"], "podtemplates": ["get"]}

@@ -8,12 +8,12 @@ from dataclasses import replace
 import psutil
 import pytest
 
-from coordinator.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from coordinator.cli.main import run
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.provisioning.model import Phase
-from coordinator.provisioning.provisioners.local import find_processes
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
+from coordinator.features.scaling.provisioning.model import Phase
+from coordinator.features.scaling.provisioning.provisioners.local import find_processes
 from tests.support.app_cluster import app_cluster
 
 pytestmark = pytest.mark.full

@@ -15,15 +15,15 @@ import pytest_asyncio
 from playwright.async_api import Browser, Locator, Page, async_playwright, expect
 
 from coordinator.api.v1.alert_types_pb2 import AlertRule
-from coordinator.autoscaling.settings import PoolScalingSettings
-from coordinator.bottlenecks.settings import BottleneckSettings
 from coordinator.client import ClusterClient
-from coordinator.config.settings import ClusterConfig
-from coordinator.cron.model import CronJobSpec
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import Refused
 from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.model.errors import Refused
-from coordinator.tokens.sign_in import sign_in_link
+from coordinator.features.auth.tokens.sign_in import sign_in_link
+from coordinator.features.cron.model import CronJobSpec
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
+from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
 from tests.support.app_cluster import app_cluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
 from coordinator.api.v1 import session_pb2, state_pb2, types_pb2
-from coordinator.client.digests import LeaderDigests
-from coordinator.config.settings import MasterSettings, StateSettings
-from coordinator.discovery.embedded import EmbeddedDiscovery
-from coordinator.model import Monotonic
-from coordinator.runtime.files import read_if_exists
+from coordinator.common.config.settings import MasterSettings, StateSettings
+from coordinator.common.discovery.embedded import EmbeddedDiscovery
+from coordinator.common.model import Monotonic
+from coordinator.common.rpc.digests import LeaderDigests
+from coordinator.common.runtime.files import read_if_exists
 from tests.sim.cluster.transports import ForwardingLinks, PeerTransport
 from worker_agent.agent import ASSIGNMENT_FILE, HANDOFF_TIMEOUT_S, STORES_DIRECTORY
 from worker_agent.session.assignments import AssignmentTracker, decode

@@ -14,9 +14,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import state_pb2
-from coordinator.machine.state import State
-from coordinator.model import Shard, key_hash
-from coordinator.model.errors import VersionConflict
+from coordinator.common.model import Shard, key_hash
+from coordinator.common.model.errors import VersionConflict
+from coordinator.core.machine.state import State
 from tests.sim.cluster.transports import decode_error
 from tests.sim.linearizability import Operation
 from tests.sim.replica import clients

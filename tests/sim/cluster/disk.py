@@ -23,7 +23,7 @@ from typing import Any
 
 import pytest
 
-from coordinator.runtime import files
+from coordinator.common.runtime import files
 from tests.sim.raft.disk import Ended
 from worker_agent.session import driver
 from worker_agent.storage import commit_log, queue, split_merge, store

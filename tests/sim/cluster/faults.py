@@ -15,10 +15,10 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.machine.codec import settings_to_proto
-from coordinator.machine.state import State
-from coordinator.model import MoveKind, Shard
-from coordinator.model.errors import CoordinatorError, CorruptData
+from coordinator.common.model import MoveKind, Shard
+from coordinator.common.model.codec import settings_to_proto
+from coordinator.common.model.errors import CoordinatorError, CorruptData
+from coordinator.core.machine.state import State
 from tests.sim.raft import faults
 from tests.sim.replica import faults as replica_faults
 from tests.sim.replica.faults import DURATIONS_S, _between

@@ -13,12 +13,12 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, assert_never
 
 from coordinator.api.v1 import command_pb2, session_pb2
-from coordinator.control import interface
-from coordinator.control.batches import batches, results_of
-from coordinator.control.leader import LeaderControl
-from coordinator.machine.state import Transition
-from coordinator.model import Monotonic
-from coordinator.model.errors import CoordinatorError
+from coordinator.common.model import Monotonic
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.core.control import interface
+from coordinator.core.control.batches import batches, results_of
+from coordinator.core.control.leader import LeaderControl
+from coordinator.core.machine.state import Transition
 from coordinator.server.leader import BARRIER_TIMEOUT_S, WAKE_DELAY_S_MIN
 from coordinator.server.rpc.sessions import Session, SessionHub, _to_event
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
-from coordinator.machine.state import Transition
-from coordinator.raft import RaftNode
-from coordinator.raft.protocol.consensus import Consensus
+from coordinator.core.machine.state import Transition
+from coordinator.core.raft import RaftNode
+from coordinator.core.raft.protocol.consensus import Consensus
 from tests.sim.cluster.leader import Leader
 from tests.sim.raft import master
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from coordinator.api.v1 import cluster_pb2, session_pb2, state_pb2
 from coordinator.api.v1.replication_pb2 import ShardMessage
-from coordinator.client.errors import error_of_detail
-from coordinator.model.errors import CoordinatorError, TimedOut, Unreachable
+from coordinator.common.model.errors import CoordinatorError, TimedOut, Unreachable
+from coordinator.common.rpc.errors import error_of_detail
 from tests.sim.cluster.leader import ACCEPTED
 from tests.sim.replica.net import Stream
 from worker_agent.shards.host import Shards

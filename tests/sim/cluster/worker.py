@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from coordinator.api.v1 import state_pb2
-from coordinator.model import Monotonic, WallMs
-from coordinator.model.errors import CoordinatorError
+from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.errors import CoordinatorError
 from tests.sim.cluster.agent import Agent
 from tests.sim.cluster.disk import Disk
 from tests.sim.cluster.transports import PeerTransport

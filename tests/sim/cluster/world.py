@@ -20,13 +20,19 @@ from typing import Any, cast
 from zlib import crc32
 
 from coordinator.api.v1 import command_pb2
-from coordinator.config.settings import ClusterConfig, MoveSettings, PlacementSettings, RaftSettings, SessionSettings
-from coordinator.control.proposals import BACKOFF_S_MAX
-from coordinator.control.shards.balance import WAITING_S
-from coordinator.machine.state import State
-from coordinator.machine.validate import validate, validate_step
-from coordinator.model import NodeState, Shard, key_hash
-from coordinator.raft.storage import snapshot
+from coordinator.common.config.settings import (
+    ClusterConfig,
+    MoveSettings,
+    PlacementSettings,
+    RaftSettings,
+    SessionSettings,
+)
+from coordinator.common.model import NodeState, Shard, key_hash
+from coordinator.core.control.proposals import BACKOFF_S_MAX
+from coordinator.core.control.shards.balance import WAITING_S
+from coordinator.core.machine.state import State
+from coordinator.core.machine.validate import validate, validate_step
+from coordinator.core.raft.storage import snapshot
 from tests.sim.cluster.checks import Checks
 from tests.sim.cluster.clients import Client, Table
 from tests.sim.cluster.faults import TIMES, Faults, Plan

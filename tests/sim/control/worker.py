@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.control import interface
+from coordinator.core.control import interface
 
 if TYPE_CHECKING:
     from tests.sim.control.world import World

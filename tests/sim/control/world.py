@@ -16,16 +16,16 @@ from functools import partial
 from typing import Any, assert_never
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
-from coordinator.config.settings import ClusterConfig
-from coordinator.control import interface
-from coordinator.control.leader import LeaderControl
-from coordinator.cron.machine.tables import JOBS
-from coordinator.machine.machine import apply
-from coordinator.machine.state import State
-from coordinator.machine.validate import validate, validate_step
-from coordinator.model import Monotonic, WallMs
-from coordinator.model.errors import NoLeader, OutcomeUnknown
-from coordinator.placement.planner import Planner
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.errors import NoLeader, OutcomeUnknown
+from coordinator.core.control import interface
+from coordinator.core.control.leader import LeaderControl
+from coordinator.core.machine.machine import apply
+from coordinator.core.machine.state import State
+from coordinator.core.machine.validate import validate, validate_step
+from coordinator.core.placement.planner import Planner
+from coordinator.features.cron.machine.tables import JOBS
 from tests.sim.control.worker import FakeWorker
 
 START_WALL_MS = 1_700_000_000_000

@@ -7,11 +7,11 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 
-from coordinator.config import loader
-from coordinator.config.settings import ClusterConfig, SessionSettings
-from coordinator.cron.codec import job_spec_from_proto, job_spec_to_proto
-from coordinator.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
-from coordinator.cron.settings import CronSettings
+from coordinator.common.config import loader
+from coordinator.common.config.settings import ClusterConfig, SessionSettings
+from coordinator.features.cron.codec import job_spec_from_proto, job_spec_to_proto
+from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
+from coordinator.features.cron.settings import CronSettings
 
 YEAR_FROM_MS = 1_772_323_200_000
 """2026-03-01T00:00:00Z. The daylight saving time changes lie well within the year that starts here."""

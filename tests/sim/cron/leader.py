@@ -1,6 +1,6 @@
 """The leader of the cron world: the real cron and membership controllers, and the real job placement.
 
-They are wired as in coordinator/control/leader.py, without the shard controllers.
+They are wired as in coordinator/core/control/leader.py, without the shard controllers.
 """
 
 from __future__ import annotations
@@ -12,22 +12,22 @@ from functools import partial
 from typing import TYPE_CHECKING, assert_never
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
-from coordinator.config.settings import ClusterConfig
-from coordinator.control import interface
-from coordinator.control.assignment import AssignmentIndex, build_assignment
-from coordinator.control.membership import Membership
-from coordinator.control.proposals import Proposals
-from coordinator.control.shards.reports import FailoverHints, Reports
-from coordinator.cron.actions import SendLaunch, StopLaunch
-from coordinator.cron.codec import job_spec_to_proto
-from coordinator.cron.machine.tables import JobChanged
-from coordinator.cron.model import CronJobSpec
-from coordinator.cron.placement import place_jobs
-from coordinator.cron.scheduler.controller import CronControl
-from coordinator.machine.state import NodeChanged, SettingsChanged, State
-from coordinator.model import Monotonic, WallMs
-from coordinator.model.errors import NoLeader, OutcomeUnknown
-from coordinator.placement.planner import Planner
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.errors import NoLeader, OutcomeUnknown
+from coordinator.core.control import interface
+from coordinator.core.control.assignment import AssignmentIndex, build_assignment
+from coordinator.core.control.membership import Membership
+from coordinator.core.control.proposals import Proposals
+from coordinator.core.control.shards.reports import FailoverHints, Reports
+from coordinator.core.machine.state import NodeChanged, SettingsChanged, State
+from coordinator.core.placement.planner import Planner
+from coordinator.features.cron.actions import SendLaunch, StopLaunch
+from coordinator.features.cron.codec import job_spec_to_proto
+from coordinator.features.cron.machine.tables import JobChanged
+from coordinator.features.cron.model import CronJobSpec
+from coordinator.features.cron.placement import place_jobs
+from coordinator.features.cron.scheduler.controller import CronControl
 from tests.sim.cron.time import Alarm
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import session_pb2
-from coordinator.control import interface
+from coordinator.core.control import interface
 from worker_agent.session import interface as session_interface
 
 if TYPE_CHECKING:

@@ -35,8 +35,10 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import command_pb2
-from coordinator.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged
-from coordinator.cron.model import (
+from coordinator.common.model import WallMs
+from coordinator.core.machine.state import NodeChanged, State, Transition
+from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged
+from coordinator.features.cron.model import (
     CatchUpPolicy,
     CronJobSpec,
     Launch,
@@ -45,9 +47,7 @@ from coordinator.cron.model import (
     OverlapPolicy,
     RetryPolicy,
 )
-from coordinator.cron.scheduler.commit_ahead import BATCH_WINDOW_MS
-from coordinator.machine.state import NodeChanged, State, Transition
-from coordinator.model import WallMs
+from coordinator.features.cron.scheduler.commit_ahead import BATCH_WINDOW_MS
 from tests.sim.cron.calendar import Calendar
 from tests.sim.cron.jobs import SLICE_S
 

@@ -12,7 +12,7 @@ import heapq
 import math
 from collections.abc import Callable
 
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
 
 Event = Callable[[], object]
 

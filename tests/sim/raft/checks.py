@@ -20,12 +20,12 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from coordinator.api.v1 import command_pb2
-from coordinator.machine.machine import apply_bytes
-from coordinator.machine.snapshot import encode_snapshot
-from coordinator.machine.state import State
-from coordinator.machine.validate import validate
-from coordinator.raft.protocol.entry import NO_OP, payload_of, time_of
-from coordinator.raft.storage.journal import Journal
+from coordinator.core.machine.machine import apply_bytes
+from coordinator.core.machine.snapshot import encode_snapshot
+from coordinator.core.machine.state import State
+from coordinator.core.machine.validate import validate
+from coordinator.core.raft.protocol.entry import NO_OP, payload_of, time_of
+from coordinator.core.raft.storage.journal import Journal
 from tests.sim.linearizability import Operation, find_violation
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.machine.state import State
-from coordinator.model.errors import CoordinatorError, IndefiniteError, NoLeader
+from coordinator.common.model.errors import CoordinatorError, IndefiniteError, NoLeader
+from coordinator.core.machine.state import State
 from tests.sim.linearizability import Operation
 from tests.sim.raft.master import Master
 

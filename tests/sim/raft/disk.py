@@ -22,8 +22,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, cast
 
-from coordinator.raft.storage import journal, segment
-from coordinator.runtime import files
+from coordinator.common.runtime import files
+from coordinator.core.raft.storage import journal, segment
 
 SECTOR_BYTES = 512
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import command_pb2
-from coordinator.raft.transport.link import SEND_BYTES_MAX
-from coordinator.raft.transport.peers import CONGESTED_BYTES
+from coordinator.core.raft.transport.link import SEND_BYTES_MAX
+from coordinator.core.raft.transport.peers import CONGESTED_BYTES
 
 if TYPE_CHECKING:
     from tests.sim.raft.master import Master

@@ -16,18 +16,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from coordinator.api.v1 import command_pb2
-from coordinator.config.settings import MasterSettings
-from coordinator.machine.snapshot import encode_snapshot
-from coordinator.machine.state import State
-from coordinator.model import Monotonic, WallMs
-from coordinator.model.errors import CoordinatorError, CorruptData
-from coordinator.raft import Machine, RaftNode
-from coordinator.raft.node import Components, Factories
-from coordinator.raft.protocol.consensus import Consensus
-from coordinator.raft.protocol.voter_identity import VoterIdentity
-from coordinator.raft.storage.files import DiskFailed
-from coordinator.raft.storage.identity import Identity
-from coordinator.raft.storage.snapshot import SnapshotStore
+from coordinator.common.config.settings import MasterSettings
+from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.errors import CoordinatorError, CorruptData
+from coordinator.core.machine.snapshot import encode_snapshot
+from coordinator.core.machine.state import State
+from coordinator.core.raft import Machine, RaftNode
+from coordinator.core.raft.node import Components, Factories
+from coordinator.core.raft.protocol.consensus import Consensus
+from coordinator.core.raft.protocol.voter_identity import VoterIdentity
+from coordinator.core.raft.storage.files import DiskFailed
+from coordinator.core.raft.storage.identity import Identity
+from coordinator.core.raft.storage.snapshot import SnapshotStore
 from tests.sim.event_loop import SimLoop
 from tests.sim.raft.disk import Disk, Ended
 

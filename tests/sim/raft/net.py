@@ -5,7 +5,7 @@ connection. A direction can be a hole: data sent into it waits, as with TCP retr
 hole closes, even if the sender has closed the connection since. The kernel completes a connection before the process
 accepts it. One write may arrive in two pieces.
 
-Endpoints are asyncio transports, so the masters' code (coordinator/raft/transport/) runs on them unchanged.
+Endpoints are asyncio transports, so the masters' code (coordinator/core/raft/transport/) runs on them unchanged.
 """
 
 from __future__ import annotations

@@ -27,15 +27,15 @@ import pysyncobj.syncobj
 from pysyncobj import FAIL_REASON
 
 from coordinator.api.v1 import command_pb2
-from coordinator.config.settings import RaftSettings
-from coordinator.model.errors import CoordinatorError, NoLeader
-from coordinator.raft.protocol import proposals
-from coordinator.raft.protocol.consensus import Consensus
-from coordinator.raft.protocol.elections import Protections
-from coordinator.raft.protocol.proposals import Proposals, error_of
-from coordinator.raft.storage import snapshot
-from coordinator.raft.storage.journal import Journal
-from coordinator.raft.transport import peers as transport
+from coordinator.common.config.settings import RaftSettings
+from coordinator.common.model.errors import CoordinatorError, NoLeader
+from coordinator.core.raft.protocol import proposals
+from coordinator.core.raft.protocol.consensus import Consensus
+from coordinator.core.raft.protocol.elections import Protections
+from coordinator.core.raft.protocol.proposals import Proposals, error_of
+from coordinator.core.raft.storage import snapshot
+from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.transport import peers as transport
 from tests.sim.linearizability import Operation
 from tests.sim.raft import disk
 from tests.sim.raft.checks import Checks, Violation, WatchedJournal
@@ -263,7 +263,7 @@ def _simulated(world: World) -> Iterator[None]:
     real = engine.monotonicTime, store.CHUNK_BYTES, peers.listen, waiting.error_of, waiting.Proposals.barrier
     engine.monotonicTime, store.CHUNK_BYTES, peers.listen = world.clock_s, CHUNK_BYTES, world.listen
     waiting.error_of, waiting.Proposals.barrier = world.error_of, world.barrier
-    event_log, log = _EventLog(world), logging.getLogger("coordinator.raft")
+    event_log, log = _EventLog(world), logging.getLogger("coordinator.core.raft")
     log.addHandler(event_log)
     is_told = log.propagate
     log.propagate = False

@@ -1,4 +1,4 @@
-"""A fake configuration manager for the simulated shards, with simplified rules of coordinator/machine and control.
+"""A fake configuration manager for the simulated shards, with simplified rules of coordinator/core/machine and control.
 
 Every change of a shard's replicas is decided on the current epoch and raises it. The master never fails, but its
 messages may be late or lost. It treats a silent worker as dead, rightly or not.
@@ -10,7 +10,7 @@ import random
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
 from worker_agent.replication.interface import Progress, ReplicaRole, ReportReplica, ShardView
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import Monotonic, WallMs
-from coordinator.model.errors import CoordinatorError, NotPrimary, OutcomeUnknown
+from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.errors import CoordinatorError, NotPrimary, OutcomeUnknown
 from tests.sim.replica.net import Stream
 from tests.sim.replica.store import ModelBacked, SimStore, payload_of
 from tests.support.replica_driver import perform

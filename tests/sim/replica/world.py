@@ -31,7 +31,7 @@ from worker_agent.replication.interface import ReportReplica
 from worker_agent.storage.interface import LogRecord
 
 if TYPE_CHECKING:
-    from coordinator.model import Monotonic
+    from coordinator.common.model import Monotonic
 
 INITIALIZED_S_MAX = 5.0
 RESTORED_S_MAX = 20.0

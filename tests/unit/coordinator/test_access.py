@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from coordinator.access.machine import build_policy
 from coordinator.api.v1 import command_pb2, cron_pb2
 from coordinator.api.v1.access_pb2 import AccessPolicy, InstallCaKeyRequest
 from coordinator.api.v1.access_types_pb2 import Revocation
 from coordinator.cli.main import cli
-from coordinator.security import audit, certificates
-from coordinator.security.certificates import Identity, Role
-from coordinator.security.policy import Policy, parse_peer
+from coordinator.common.tls import audit, certificates
+from coordinator.common.tls.certificates import Identity, Role
+from coordinator.common.tls.policy import Policy, parse_peer
+from coordinator.features.auth.access.machine import build_policy
 from tests.support.machine_driver import MachineDriver
 
 NOW = datetime.datetime.now(datetime.UTC).replace(microsecond=123_000)

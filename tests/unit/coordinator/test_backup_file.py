@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1.state_pb2 import ExportUsersResponse, Item, UserItems
-from coordinator.backup.file import FullBackupWriter, read_backup
-from coordinator.machine.backup import encode_backup
-from coordinator.machine.state import State
-from coordinator.model import HASH_SPACE, key_hash
-from coordinator.model.errors import CorruptData, OutcomeUnknown
+from coordinator.cli.backup.file import FullBackupWriter, read_backup
+from coordinator.common.model import HASH_SPACE, key_hash
+from coordinator.common.model.errors import CorruptData, OutcomeUnknown
+from coordinator.core.machine.backup import encode_backup
+from coordinator.core.machine.state import State
 from tests.unit.coordinator.cli.test_backup import HEADER
 
 USERS = sorted("abcd", key=key_hash)

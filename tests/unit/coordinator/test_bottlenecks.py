@@ -15,23 +15,23 @@ from coordinator.api.v1.catalog_pb2 import AppInstance, CacheSwitches, RegisterA
 from coordinator.api.v1.command_pb2 import SetClusterVersion
 from coordinator.api.v1.provisioning_types_pb2 import ManagedPool, UpdateInstances
 from coordinator.api.v1.scaling_types_pb2 import ScalePool, ScalingDecision, SetScalingPaused
-from coordinator.autoscaling.machine import POOL_SCALES
-from coordinator.autoscaling.settings import PoolScalingSettings, ScalingSettings
-from coordinator.bottlenecks.detector import Detector
-from coordinator.bottlenecks.pipelines import analyze_pipelines
-from coordinator.bottlenecks.remediation import plan_remediations
-from coordinator.bottlenecks.settings import SIGNATURES, BottleneckSettings
-from coordinator.config.loader import parse, render
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.loader import parse, render
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import WallMs
+from coordinator.common.model.errors import ConfigError
+from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.dev.local_cluster import make_config
-from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.model import WallMs
-from coordinator.model.errors import ConfigError
-from coordinator.monitoring.expression import Expression
-from coordinator.monitoring.registry import Scope, Subject
-from coordinator.provisioning.model import Instance, Phase
-from coordinator.provisioning.status import pool_status
-from coordinator.tasks.catalog import INSTANCES
+from coordinator.features.monitoring.expression import Expression
+from coordinator.features.monitoring.registry import Scope, Subject
+from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
+from coordinator.features.scaling.bottlenecks.detector import Detector
+from coordinator.features.scaling.bottlenecks.pipelines import analyze_pipelines
+from coordinator.features.scaling.bottlenecks.remediation import plan_remediations
+from coordinator.features.scaling.bottlenecks.settings import SIGNATURES, BottleneckSettings
+from coordinator.features.scaling.provisioning.model import Instance, Phase
+from coordinator.features.scaling.provisioning.status import pool_status
+from coordinator.features.tasks.catalog import INSTANCES
 from tests.support.machine_driver import MachineDriver
 
 POOL, W1, W2 = Subject("pool", "gpt"), Subject("node", "w1"), Subject("node", "w2")

@@ -12,8 +12,8 @@ import pytest
 SLEPT_S = 1_000
 CODE = """
 import sys, time
-from coordinator.model import SystemClock
-from coordinator.raft.protocol.engine import now_s
+from coordinator.common.model import SystemClock
+from coordinator.core.raft.protocol.engine import now_s
 sys.stdout.write(f"{now_s() - time.monotonic()} {SystemClock().monotonic() - time.monotonic()}")
 """
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.config.addresses import check_address, is_loopback
-from coordinator.config.loader import (
+from coordinator.common.config.addresses import check_address, is_loopback
+from coordinator.common.config.loader import (
     load,
     master_settings,
     parse,
@@ -17,8 +17,8 @@ from coordinator.config.loader import (
     validate,
     worker_settings,
 )
-from coordinator.config.schema import list_options
-from coordinator.config.settings import (
+from coordinator.common.config.schema import list_options
+from coordinator.common.config.settings import (
     ClusterConfig,
     ConsulSettings,
     DiscoverySettings,
@@ -26,11 +26,11 @@ from coordinator.config.settings import (
     MasterSettings,
     WorkerSettings,
 )
-from coordinator.cron.job_specs import check_job_spec
-from coordinator.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
+from coordinator.common.model.errors import ConfigError
+from coordinator.common.model.options import Range
 from coordinator.dev.local_cluster import make_config
-from coordinator.model.errors import ConfigError
-from coordinator.model.options import Range
+from coordinator.features.cron.job_specs import check_job_spec
+from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from tools.dev.reference_config import update_reference
 
 REFERENCE = Path(__file__).resolve().parents[3] / "cluster.toml"

@@ -7,10 +7,10 @@ from xml.etree import ElementTree
 import pytest
 
 from coordinator.api.v1.catalog_pb2 import AppInstance, Catalog
-from coordinator.edge.config_file import ConfigFile, ReloadFailed
-from coordinator.edge.model import Backend, Edge, select_backends
-from coordinator.edge.render import render_arr, render_nginx
-from coordinator.model.errors import InvalidRequest
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.tasks.edge.config_file import ConfigFile, ReloadFailed
+from coordinator.features.tasks.edge.model import Backend, Edge, select_backends
+from coordinator.features.tasks.edge.render import render_arr, render_nginx
 
 
 def select(**instances: dict[str, Any]) -> tuple[Backend, ...]:

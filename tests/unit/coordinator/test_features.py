@@ -8,18 +8,18 @@ import pytest
 from immutables import Map
 
 from coordinator.api.v1 import command_pb2, snapshot_pb2
-from coordinator.control.feature import ControlPart, Subscription, control_parts
-from coordinator.control.interface import Applied, Event, HeartbeatReceived, Step
-from coordinator.cron.machine.tables import JOBS, JobChanged
-from coordinator.cron.model import CronJob, CronJobSpec
-from coordinator.machine.draft import Draft
-from coordinator.machine.feature import machine_parts
-from coordinator.machine.machine import apply_bytes, supported_version
-from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.machine.state import State
-from coordinator.machine.validate import validate
-from coordinator.model import Monotonic, WallMs
-from coordinator.model.errors import UpgradeRequired
+from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.errors import UpgradeRequired
+from coordinator.core.control.feature import ControlPart, Subscription, control_parts
+from coordinator.core.control.interface import Applied, Event, HeartbeatReceived, Step
+from coordinator.core.machine.draft import Draft
+from coordinator.core.machine.feature import machine_parts
+from coordinator.core.machine.machine import apply_bytes, supported_version
+from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
+from coordinator.core.machine.state import State
+from coordinator.core.machine.validate import validate
+from coordinator.features.cron.machine.tables import JOBS, JobChanged
+from coordinator.features.cron.model import CronJob, CronJobSpec
 from tests.support.control_driver import heartbeat
 from tests.support.machine_driver import START_MS, MachineDriver
 from tests.unit.coordinator.control.test_leader import Scene
@@ -31,8 +31,10 @@ UNKNOWN_COMMAND = b"\xc2\x3e\x00"
 
 def test_the_list_imports_no_feature() -> None:
     """`clusterctl --help` can read the list without loading anything else."""
-    code = "import sys, coordinator.features; print(*sorted(m for m in sys.modules if m.startswith('coordinator.')))"
-    assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == ["coordinator.features"]
+    code = "import sys, coordinator.common.feature_list; print(*sorted(m for m in sys.modules if m.startswith('coordinator.')))"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == [
+        "coordinator.common.feature_list"
+    ]
 
 
 def test_features_do_not_share_names() -> None:
@@ -101,7 +103,7 @@ def test_controllers_after_cron_get_their_own_events_and_wake_times(monkeypatch:
     """Heartbeats go to subscribers only, from current sessions only, and overwrite no other controller's timer."""
     beats, last = Recorder(), Recorder()
     extra = ControlPart(lambda leader: [Subscription(beats, [HeartbeatReceived]), Subscription(last, [Applied])])
-    monkeypatch.setattr("coordinator.control.leader.control_parts", lambda: (*control_parts(), extra))
+    monkeypatch.setattr("coordinator.core.control.leader.control_parts", lambda: (*control_parts(), extra))
     scene = Scene()
     scene.settle(scene.advance())
     scene.join(1, "w1")
@@ -134,7 +136,7 @@ def test_an_unsupported_version_stops_the_master() -> None:
 
 def test_the_version_only_rises_and_survives_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     """A late proposal from an earlier leader cannot disable commands again."""
-    monkeypatch.setattr("coordinator.machine.machine.supported_version", lambda: 3)
+    monkeypatch.setattr("coordinator.core.machine.machine.supported_version", lambda: 3)
     driver = MachineDriver()
     for version in (3, 2):
         driver.accept(set_cluster_version=command_pb2.SetClusterVersion(version=version))

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from coordinator.client import digests
-from coordinator.client.digests import TOKENS, LeaderDigests
+from coordinator.common.rpc import digests
+from coordinator.common.rpc.digests import TOKENS, LeaderDigests
 
 FOREVER_S = 3_600.0
 

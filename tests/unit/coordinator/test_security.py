@@ -33,9 +33,9 @@ from coordinator.api.v1 import (
     task_pb2,
     token_pb2,
 )
-from coordinator.model.errors import ConfigError, InvalidRequest
-from coordinator.security import authorization, credentials, tls
-from coordinator.security.certificates import (
+from coordinator.common.model.errors import ConfigError, InvalidRequest
+from coordinator.common.tls import authorization, credentials, tls
+from coordinator.common.tls.certificates import (
     CertificateFiles,
     Identity,
     Role,

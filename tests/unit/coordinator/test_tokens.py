@@ -9,14 +9,14 @@ import pytest
 
 from coordinator.api.v1.token_pb2 import SyncTokensResponse
 from coordinator.api.v1.token_types_pb2 import CreateToken, RevokeToken
-from coordinator.machine.draft import Draft
-from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.machine.state import State
-from coordinator.model import SystemClock, WallMs
-from coordinator.model.errors import Forbidden, NoLeader, Refused, Unauthenticated, Unreachable
-from coordinator.tokens.machine import TOKENS, TOKENS_MAX, create_token, revoke_token
-from coordinator.tokens.model import hash_secret, new_secret
-from coordinator.tokens.verifier import TokenVerifier
+from coordinator.common.model import SystemClock, WallMs
+from coordinator.common.model.errors import Forbidden, NoLeader, Refused, Unauthenticated, Unreachable
+from coordinator.core.machine.draft import Draft
+from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
+from coordinator.core.machine.state import State
+from coordinator.features.auth.tokens.machine import TOKENS, TOKENS_MAX, create_token, revoke_token
+from coordinator.features.auth.tokens.model import hash_secret, new_secret
+from coordinator.features.auth.tokens.verifier import TokenVerifier
 
 SUBMIT = "/coordinator.api.v1.TaskService/SubmitTasks"
 

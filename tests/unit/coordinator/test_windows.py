@@ -8,10 +8,10 @@ import subprocess
 import pytest
 
 from coordinator.cli.main import run
-from coordinator.config.settings import ClusterConfig
-from coordinator.model.errors import ConfigError, Forbidden
-from coordinator.provisioning.provisioners.interface import ProvisionerError, Scope, make_provisioner
-from coordinator.provisioning.settings import ProvisionerSettings
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import ConfigError, Forbidden
+from coordinator.features.scaling.provisioning.provisioners.interface import ProvisionerError, Scope, make_provisioner
+from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.windows import counters
 from coordinator.windows.broker.policy import Policy, Request, parse_policy
 from tests.support.programs import require_program

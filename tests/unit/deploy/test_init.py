@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from coordinator.cli.main import run
-from coordinator.config.loader import load
+from coordinator.common.config.loader import load
 from tests.integration.deploy.image import DEPLOY, image_variables
 
 COMPOSE_CONFIG = DEPLOY / "compose" / "cluster.toml"

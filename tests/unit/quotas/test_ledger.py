@@ -20,8 +20,8 @@ from coordinator.api.v1.quota_pb2 import (
     ReserveQuota,
     SettleQuota,
 )
-from coordinator.quotas.model import TOP_USERS_MAX
-from coordinator.quotas.policy import Policy, Rule, Subject
+from coordinator.features.quotas.model import TOP_USERS_MAX
+from coordinator.features.quotas.policy import Policy, Rule, Subject
 from worker_agent.quotas.account import DAY_MS, Account
 from worker_agent.quotas.ledger import ACCOUNTS, STATE, Ledger
 

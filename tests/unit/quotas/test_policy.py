@@ -6,14 +6,14 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1.quota_types_pb2 import QuotaRule, SetQuota
-from coordinator.machine.draft import Draft
-from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.machine.state import State
-from coordinator.model import WallMs
-from coordinator.model.errors import Refused
-from coordinator.quotas.machine import RULES, set_quota
-from coordinator.quotas.model import TASK_RESOURCES
-from coordinator.quotas.policy import Policy, Subject
+from coordinator.common.model import WallMs
+from coordinator.common.model.errors import Refused
+from coordinator.core.machine.draft import Draft
+from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
+from coordinator.core.machine.state import State
+from coordinator.features.quotas.machine import RULES, set_quota
+from coordinator.features.quotas.model import TASK_RESOURCES
+from coordinator.features.quotas.policy import Policy, Subject
 
 
 def change(draft: Draft, scope: str = "user", reset: bool = False, **fields: Any) -> Policy:

@@ -8,9 +8,9 @@ from random import Random
 import pytest
 
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
-from coordinator.model.errors import InvalidRequest
-from coordinator.monitoring.samples import Sample
-from coordinator.quotas.policy import TIERS
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.monitoring.samples import Sample
+from coordinator.features.quotas.policy import TIERS
 from tests.support.dispatch_machine import MachineDriver
 from tools.benchmarks.quota.replay import SLA_S, Replay, Request
 from worker_agent import App, BlockingContext, Throttled

@@ -17,8 +17,8 @@ import pytest
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.client.state import AsyncStateClient
-from coordinator.config.loader import load
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.loader import load
+from coordinator.common.config.settings import ClusterConfig
 from tools.benchmarks.failover import fast
 from tools.benchmarks.migration.pauses import PauseWatch
 from tools.benchmarks.state import redis_cluster

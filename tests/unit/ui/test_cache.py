@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from coordinator.model.clock import ManualClock
-from coordinator.model.errors import NoLeader, RefusalReason, Refused, TimedOut
+from coordinator.common.model.clock import ManualClock
+from coordinator.common.model.errors import NoLeader, RefusalReason, Refused, TimedOut
 from coordinator.ui.cache import REFRESH_S, WAIT_S, ReadCache
 
 

@@ -14,8 +14,8 @@ from coordinator.api.v1.scaling_pb2 import DemandForecast, GetScalingStatusRespo
 from coordinator.api.v1.scaling_types_pb2 import ScalingDecision
 from coordinator.api.v1.types_pb2 import MOVE_PHASE_COPYING, Event, Move, Shard
 from coordinator.client import AsyncClusterClient
-from coordinator.model import SystemClock
-from coordinator.tokens.model import Token
+from coordinator.common.model import SystemClock
+from coordinator.features.auth.tokens.model import Token
 from coordinator.ui.cache import ReadCache
 from coordinator.ui.charts import scaling_figure
 from coordinator.ui.rendering import create_environment, split_problem

@@ -10,8 +10,8 @@ import pytest
 from prometheus_client import generate_latest
 
 from coordinator.api.v1 import session_pb2
-from coordinator.model import WallMs
-from coordinator.runtime.files import read_if_exists, write_durably
+from coordinator.common.model import WallMs
+from coordinator.common.runtime.files import read_if_exists, write_durably
 from worker_agent.replication.interface import ReplicaRole as Role
 from worker_agent.session.interface import Phase
 from worker_agent.shards.handoff_times import HandoffTimes

@@ -11,8 +11,8 @@ import psutil
 import pytest
 
 from coordinator.api.v1.session_pb2 import Heartbeat
-from coordinator.model.clock import ManualClock
-from coordinator.monitoring.registry import METRICS, Subject
+from coordinator.common.model.clock import ManualClock
+from coordinator.features.monitoring.registry import METRICS, Subject
 from worker_agent.sdk import metrics
 from worker_agent.telemetry.cgroups import read_limits
 from worker_agent.telemetry.recorded import THIS_NODE, RecordedMetrics

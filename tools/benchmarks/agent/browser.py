@@ -21,8 +21,8 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from playwright.async_api import async_playwright
 
-from coordinator.config.sdk import BrowserSettings
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.sdk import BrowserSettings
+from coordinator.common.config.settings import ClusterConfig
 from tools.benchmarks.result import OURS, Emit
 from tools.dev import chromium
 from worker_agent.sdk.browser.pool import BrowserPool

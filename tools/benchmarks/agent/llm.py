@@ -21,8 +21,8 @@ from statistics import median
 from typing import Any
 
 from coordinator.client import ClusterClient
-from coordinator.config.sdk import LlmSettings
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from tools.benchmarks.result import OURS, Emit, emit_quantiles
 from tools.dev.models import api_server, environment_with, llama_server

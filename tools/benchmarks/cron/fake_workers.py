@@ -11,9 +11,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.config.settings import ClusterConfig
-from coordinator.security.certificates import Role
-from coordinator.security.credentials import Credentials, daemon_credentials
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.credentials import Credentials, daemon_credentials
 from worker_agent.session.stream import MasterStream
 
 NS_PER_S = 1_000_000_000

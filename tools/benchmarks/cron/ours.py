@@ -18,7 +18,7 @@ import psutil
 
 from coordinator.api.v1 import types_pb2
 from coordinator.client import ClusterClient
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout, wait_until
 from tools.benchmarks.cron.runs import NS_PER_MS, Run, parse_ours
 

@@ -33,7 +33,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from coordinator.client import AsyncClusterClient
-from coordinator.config.settings import ClusterConfig, PlacementSettings
+from coordinator.common.config.settings import ClusterConfig, PlacementSettings
 from tools.benchmarks.migration.pauses import PauseWatch, unserved_ms
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 from tools.benchmarks.state.load import Ledger, Outcome, Timetable, fill, read_all

@@ -22,7 +22,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from coordinator.api.v1 import types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.client.state import AsyncStateClient
-from coordinator.model.errors import CoordinatorError
+from coordinator.common.model.errors import CoordinatorError
 
 POLL_S = 0.05
 KEY = "watch"

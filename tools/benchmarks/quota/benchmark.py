@@ -25,8 +25,8 @@ import psutil
 import uvloop
 
 from coordinator.api.v1.quota_pb2 import ApplyQuotaRequest, ReserveQuota, SettleQuota
-from coordinator.quotas.client import AsyncQuotasClient
-from coordinator.quotas.model import OPERATIONS_MAX
+from coordinator.features.quotas.client import AsyncQuotasClient
+from coordinator.features.quotas.model import OPERATIONS_MAX
 from tools.benchmarks.quota.replay import Replay, Request
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.tasks.systems import Testbed, our_system

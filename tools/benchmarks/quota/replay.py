@@ -18,10 +18,10 @@ from typing import NamedTuple
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
 from coordinator.api.v1.quota_pb2 import QuotaDecision, QuotaOperation, ReserveQuota, SettleQuota
-from coordinator.quotas.model import TTL_S_MAX
-from coordinator.quotas.policy import Policy, Rule, Subject
-from coordinator.tasks.model import CLASSES, DEFAULT_PRIORITY
-from coordinator.tasks.settings import TaskSettings
+from coordinator.features.quotas.model import TTL_S_MAX
+from coordinator.features.quotas.policy import Policy, Rule, Subject
+from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
+from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.quotas.instance import RECHECK_S_MAX
 from worker_agent.quotas.ledger import Ledger
 from worker_agent.tasks.dispatcher.admission import admit

@@ -14,7 +14,7 @@ from typing import Any
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from grpc import aio
 
-from coordinator.client.channels import channel_options
+from coordinator.common.rpc.channels import channel_options
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.ports import free_ports
 from tools.benchmarks.raft.load import Writer

@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import Any
 
 from coordinator.api.v1 import command_pb2
-from coordinator.config.settings import MasterSettings, RaftSettings
-from coordinator.cron.machine import tables
+from coordinator.common.config.settings import MasterSettings, RaftSettings
+from coordinator.common.model import SystemClock
+from coordinator.core.raft.node import RaftNode
 from coordinator.dev.ports import free_ports
-from coordinator.model import SystemClock
-from coordinator.raft.node import RaftNode
+from coordinator.features.cron.machine import tables
 from coordinator.server.main import _loop_factory
 from tools.benchmarks.raft.ours import JOBS, job_id, job_spec
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles

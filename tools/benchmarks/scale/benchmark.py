@@ -18,7 +18,7 @@ from pathlib import Path
 
 import uvloop
 
-from coordinator.runtime.open_files import raise_open_file_limit
+from coordinator.common.runtime.open_files import raise_open_file_limit
 from tools.benchmarks.result import OURS, Emit
 from tools.benchmarks.scale.instances import Instances
 from tools.benchmarks.scale.protocol import ProtocolFleet

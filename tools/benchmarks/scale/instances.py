@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from coordinator.client.client import AsyncClusterClient
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.model.errors import CoordinatorError
 from tools.benchmarks.scale.scenario import POLL_S
 
 STATEFUL = 4

@@ -21,12 +21,12 @@ from pathlib import Path
 
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.client.client import AsyncClusterClient
-from coordinator.config.settings import ClusterConfig, SessionSettings
-from coordinator.control.shards.reports import ACCEPTED, HANDED_OFF, SERVING
+from coordinator.common.config.settings import ClusterConfig, SessionSettings
+from coordinator.common.model import Monotonic
+from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.credentials import daemon_credentials
+from coordinator.core.control.shards.reports import ACCEPTED, HANDED_OFF, SERVING
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.model import Monotonic
-from coordinator.security.certificates import Role
-from coordinator.security.credentials import daemon_credentials
 from worker_agent.agent import STATS_INTERVAL_S
 from worker_agent.session import interface
 from worker_agent.session.machine import WorkerSession

@@ -22,8 +22,8 @@ from typing import Protocol
 import psutil
 
 from coordinator.client.client import TIMEOUT_S, AsyncClusterClient
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
-from coordinator.model.errors import CoordinatorError
 
 START_TIMEOUT_S = 600.0
 """Starting 100 instances takes about 300 s of CPU time."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from coordinator.autoscaling.replay.trace import read_trace
-from coordinator.model.errors import InvalidRequest
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.scaling.autoscaling.replay.trace import read_trace
 from tools.benchmarks.result import OURS, Emit
 from tools.benchmarks.scaling import forecast, policies, reaction
 from tools.benchmarks.scaling.leader_cost import measure_leader_cost

@@ -14,8 +14,8 @@ from importlib.util import find_spec
 
 import numpy as np
 
-from coordinator.autoscaling.forecast.forecaster import NAIVE, Forecaster, relative_error
-from coordinator.autoscaling.forecast.series import Floats, Series, fill_gaps
+from coordinator.features.scaling.autoscaling.forecast.forecaster import NAIVE, Forecaster, relative_error
+from coordinator.features.scaling.autoscaling.forecast.series import Floats, Series, fill_gaps
 from tools.benchmarks.result import OURS, Result
 
 HORIZON_S = 900

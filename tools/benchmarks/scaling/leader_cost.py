@@ -21,18 +21,18 @@ import psutil
 from immutables import Map
 
 from coordinator.api.v1 import catalog_pb2, metrics_pb2, session_pb2
-from coordinator.config.settings import ClusterConfig
-from coordinator.machine.state import State
-from coordinator.model import Node, NodeState
-from coordinator.model.clock import ManualClock
-from coordinator.monitoring.expression import WINDOW_S_MAX, parse
-from coordinator.monitoring.history import History
-from coordinator.monitoring.monitor import Monitor
-from coordinator.monitoring.registry import METRICS, NAMES_BY_SCOPE, Scope, Source, Subject
-from coordinator.monitoring.samples import Sample
-from coordinator.monitoring.server import render_exposition
-from coordinator.serving import Master
-from coordinator.tasks import catalog
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import Node, NodeState
+from coordinator.common.model.clock import ManualClock
+from coordinator.core.machine.state import State
+from coordinator.core.serving import Master
+from coordinator.features.monitoring.expression import WINDOW_S_MAX, parse
+from coordinator.features.monitoring.history import History
+from coordinator.features.monitoring.monitor import Monitor
+from coordinator.features.monitoring.registry import METRICS, NAMES_BY_SCOPE, Scope, Source, Subject
+from coordinator.features.monitoring.samples import Sample
+from coordinator.features.monitoring.server import render_exposition
+from coordinator.features.tasks import catalog
 
 POOLS = 10
 MEASURED_S = 60

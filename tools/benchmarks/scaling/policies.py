@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from coordinator.autoscaling.replay.forecasts import replay_forecasts
-from coordinator.autoscaling.replay.policies import POLICIES, HpaPolicy, make_policy
-from coordinator.autoscaling.replay.simulation import Outcome, Workload, replay
-from coordinator.autoscaling.replay.trace import Trace
-from coordinator.autoscaling.settings import PoolScalingSettings
+from coordinator.features.scaling.autoscaling.replay.forecasts import replay_forecasts
+from coordinator.features.scaling.autoscaling.replay.policies import POLICIES, HpaPolicy, make_policy
+from coordinator.features.scaling.autoscaling.replay.simulation import Outcome, Workload, replay
+from coordinator.features.scaling.autoscaling.replay.trace import Trace
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from tools.benchmarks.result import OURS, Emit
 
 PEAK_INSTANCES = 70

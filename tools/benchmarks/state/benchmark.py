@@ -24,7 +24,7 @@ from pathlib import Path
 
 import psutil
 
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
 from tools.benchmarks.result import Emit, Params, emit_quantiles
 from tools.benchmarks.state.load import BATCH, Ledger, closed_loop, fill, value_of
 from tools.benchmarks.state.overload import measure_overload

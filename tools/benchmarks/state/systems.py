@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Protocol
 
 from coordinator.client import AsyncClusterClient
-from coordinator.client.state_types import Entries, Put, Read, Write, Written
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.rpc.state.types import Entries, Put, Read, Write, Written
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.model.errors import CoordinatorError
 from tools.benchmarks.result import OURS
 
 KEYS_PER_USER = 10

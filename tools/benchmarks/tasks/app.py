@@ -4,7 +4,7 @@ import asyncio
 import os
 import time
 
-from coordinator.balancing.algorithms import ALGORITHMS
+from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
 from tools.benchmarks.tasks.sink import SLOTS_VARIABLE, record, record_async
 from worker_agent import App
 

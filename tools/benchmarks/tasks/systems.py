@@ -17,11 +17,11 @@ from pathlib import Path
 import psutil
 
 from coordinator.client import AsyncClusterClient
-from coordinator.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.ports import free_ports
-from coordinator.tasks.settings import PoolSettings, QueueSettings, TaskSettings
+from coordinator.features.tasks.settings import PoolSettings, QueueSettings, TaskSettings
 from tools.benchmarks.result import OURS
 from tools.benchmarks.state.redis_cluster import REDIS, RedisProcess
 from tools.benchmarks.tasks import peers

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, TypeVar, get_args
 
-from coordinator.config.sdk import ResourceType
-from coordinator.model.errors import InvalidRequest
+from coordinator.common.config.sdk import ResourceType
+from coordinator.common.model.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from playwright.async_api import Page

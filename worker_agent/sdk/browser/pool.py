@@ -14,8 +14,8 @@ import zlib
 from collections.abc import AsyncIterator, Collection, Coroutine
 from typing import TYPE_CHECKING, Any
 
-from coordinator.config.sdk import BrowserSettings
-from coordinator.model.errors import ConfigError, CoordinatorError
+from coordinator.common.config.sdk import BrowserSettings
+from coordinator.common.model.errors import ConfigError, CoordinatorError
 from worker_agent.sdk.browser.process import BrowserProcess
 from worker_agent.sdk.browser.sessions import Sessions
 from worker_agent.sdk.resources import SdkSettings

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 
 import psutil
 
-from coordinator.config.sdk import BrowserSettings
-from coordinator.model.errors import ConfigError
-from coordinator.model.extras import requires_extra
-from coordinator.runtime.threads import in_thread
+from coordinator.common.config.sdk import BrowserSettings
+from coordinator.common.model.errors import ConfigError
+from coordinator.common.model.extras import requires_extra
+from coordinator.common.runtime.threads import in_thread
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser, Playwright

@@ -9,9 +9,9 @@ from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Any
 
-from coordinator.model.errors import InvalidRequest
-from coordinator.model.keys import check_key
-from coordinator.model.options import DAY_S
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.keys import check_key
+from coordinator.common.model.options import DAY_S
 from worker_agent.sdk.cache.tiered import TieredCache, Versions
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.resources import SdkSettings

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Protocol, cast
 
-from coordinator.model.extras import requires_extra
+from coordinator.common.model.extras import requires_extra
 
 CONNECTIONS_MAX = 4
 """Connections from one handler process to one server."""

@@ -20,8 +20,8 @@ from typing import Any, Protocol
 
 from cachetools import LRUCache
 
-from coordinator.model.clock import Clock, SystemClock
-from coordinator.runtime.backoff import Backoff
+from coordinator.common.model.clock import Clock, SystemClock
+from coordinator.common.runtime.backoff import Backoff
 from worker_agent.sdk.cache.entry import Entry
 from worker_agent.sdk.cache.stores import DiskStore, PostgresStore, RedisStore
 from worker_agent.sdk.cache.tier import Tier

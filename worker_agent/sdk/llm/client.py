@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, cast
 
-from coordinator.model.errors import InvalidRequest, TaskCancelled
+from coordinator.common.model.errors import InvalidRequest, TaskCancelled
 from worker_agent.sdk.cache.api import TTL_S_MAX
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.llm.endpoint import Call, Endpoint

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 from weakref import WeakValueDictionary
 
-from coordinator.model.errors import ConfigError
-from coordinator.model.extras import requires_extra
-from coordinator.runtime.backoff import Backoff
+from coordinator.common.model.errors import ConfigError
+from coordinator.common.model.extras import requires_extra
+from coordinator.common.runtime.backoff import Backoff
 from worker_agent.sdk.batching import Batcher
 from worker_agent.sdk.errors import PermanentError, Throttled
 from worker_agent.sdk.llm.errors import ModelError, error_for_status, requested_delay_s

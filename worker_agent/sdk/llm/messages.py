@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from coordinator.model.errors import InvalidRequest
+from coordinator.common.model.errors import InvalidRequest
 
 Message = Mapping[str, Any]
 """A message of the Chat Completions API, such as {"role": "user", "content": "hi"}."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib
 
-from coordinator.model.errors import BackendUnavailable
+from coordinator.common.model.errors import BackendUnavailable
 from worker_agent.tasks.backends.interface import Backlog, RecordStore
 
 

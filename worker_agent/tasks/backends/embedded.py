@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import key_hash
-from coordinator.model.errors import CorruptData, NotPrimary, TooFewReplicas
+from coordinator.common.model import key_hash
+from coordinator.common.model.errors import CorruptData, NotPrimary, TooFewReplicas
 from worker_agent.state.interface import Elsewhere, HostedShard, ShardHost
 from worker_agent.storage.interface import Reader
 

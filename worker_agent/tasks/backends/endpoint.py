@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from urllib.parse import parse_qs, unquote, urlsplit
 
-from coordinator.model.errors import BackendUnavailable
+from coordinator.common.model.errors import BackendUnavailable
 from worker_agent.tasks.backends.interface import TIMEOUT_S
 
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
-from coordinator.tasks.model import Priority
+from coordinator.features.tasks.model import Priority
 
 TIMEOUT_S = 2.0
 

@@ -17,8 +17,8 @@ import aio_pika
 from aio_pika.abc import AbstractChannel, AbstractConnection, AbstractIncomingMessage
 from yarl import URL
 
-from coordinator.model.errors import BackendUnavailable
-from coordinator.tasks.model import CLASSES, Priority
+from coordinator.common.model.errors import BackendUnavailable
+from coordinator.features.tasks.model import CLASSES, Priority
 from worker_agent.tasks.backends.endpoint import Endpoint
 
 PRIORITY_MAX = 10

@@ -23,8 +23,8 @@ from redis.asyncio.cluster import ClusterNode, RedisCluster
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
-from coordinator.model.errors import BackendUnavailable, NotPrimary
-from coordinator.tasks.model import Priority
+from coordinator.common.model.errors import BackendUnavailable, NotPrimary
+from coordinator.features.tasks.model import Priority
 from worker_agent.tasks.backends.endpoint import Endpoint
 from worker_agent.tasks.backends.interface import TIMEOUT_S
 

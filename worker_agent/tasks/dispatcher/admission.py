@@ -8,12 +8,12 @@ from functools import lru_cache
 from typing import Any, NoReturn
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
-from coordinator.model import check_key
-from coordinator.model.errors import InvalidArguments, InvalidRequest, PayloadTooLarge
-from coordinator.model.keys import SYSTEM_PREFIX
-from coordinator.model.options import DAY_S
-from coordinator.tasks import model
-from coordinator.tasks.settings import TaskSettings
+from coordinator.common.model import check_key
+from coordinator.common.model.errors import InvalidArguments, InvalidRequest, PayloadTooLarge
+from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.common.model.options import DAY_S
+from coordinator.features.tasks import model
+from coordinator.features.tasks.settings import TaskSettings
 
 DURATION_S_MAX = 366 * DAY_S
 METADATA_BYTES_MAX = 32 << 10

@@ -7,9 +7,9 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 
-from coordinator.model.errors import BackendUnavailable
-from coordinator.runtime.backoff import Backoff
-from coordinator.tasks.model import batches
+from coordinator.common.model.errors import BackendUnavailable
+from coordinator.common.runtime.backoff import Backoff
+from coordinator.features.tasks.model import batches
 from worker_agent.tasks.backends.interface import Backlog
 from worker_agent.tasks.dispatcher.machine import DispatchMachine
 from worker_agent.tasks.dispatcher.queues import Entry, Phase

@@ -23,13 +23,13 @@ from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import DispatcherFrame, ExecutorFrame
 from coordinator.api.v1.metrics_pb2 import PartitionSamples
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
-from coordinator.config.settings import ClusterConfig
-from coordinator.model import Clock
-from coordinator.model.errors import BackendUnavailable, CoordinatorError, NotPrimary, OutcomeUnknown, Overloaded
-from coordinator.model.options import DAY_S
-from coordinator.runtime.backoff import Backoff
-from coordinator.runtime.grpc_errors import encode_error, log_internal_error
-from coordinator.tasks import model
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import Clock
+from coordinator.common.model.errors import BackendUnavailable, CoordinatorError, NotPrimary, OutcomeUnknown, Overloaded
+from coordinator.common.model.options import DAY_S
+from coordinator.common.runtime.backoff import Backoff
+from coordinator.common.runtime.grpc_errors import encode_error, log_internal_error
+from coordinator.features.tasks import model
 from worker_agent.tasks.backends import brokers
 from worker_agent.tasks.backends.interface import RecordStore
 from worker_agent.tasks.dispatcher import lifecycle

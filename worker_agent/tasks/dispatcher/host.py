@@ -12,13 +12,13 @@ from functools import partial
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.metrics_pb2 import PartitionSamples
-from coordinator.config.settings import ClusterConfig
-from coordinator.model import Clock
-from coordinator.model.errors import CoordinatorError, NotPrimary, TaskNotFound
-from coordinator.quotas.policy_cache import PolicyCache
-from coordinator.runtime.ticks import next_tick
-from coordinator.tasks import model
-from coordinator.tasks.router import TaskRouter
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import Clock
+from coordinator.common.model.errors import CoordinatorError, NotPrimary, TaskNotFound
+from coordinator.common.runtime.ticks import next_tick
+from coordinator.features.quotas.policy_cache import PolicyCache
+from coordinator.features.tasks import model
+from coordinator.features.tasks.router import TaskRouter
 from worker_agent.state.interface import ShardHost
 from worker_agent.tasks.backends.brokers import load_client
 from worker_agent.tasks.backends.embedded import EmbeddedStore, locate_primary

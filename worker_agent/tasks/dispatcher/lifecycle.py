@@ -7,9 +7,9 @@ import random
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.runtime.backoff import backoff_s
-from coordinator.tasks.model import CLASSES, ERROR_CHARS_MAX, LOG_CHARS_MAX, state_name
-from coordinator.tasks.settings import TaskSettings
+from coordinator.common.runtime.backoff import backoff_s
+from coordinator.features.tasks.model import CLASSES, ERROR_CHARS_MAX, LOG_CHARS_MAX, state_name
+from coordinator.features.tasks.settings import TaskSettings
 
 WAITING = task_pb2.TASK_STATE_WAITING
 RUNNING = task_pb2.TASK_STATE_RUNNING

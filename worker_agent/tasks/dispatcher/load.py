@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 
 from coordinator.api.v1.metrics_pb2 import PartitionSamples
-from coordinator.monitoring.registry import Subject
-from coordinator.monitoring.samples import ActiveUsers, EventWindow, Sample
-from coordinator.tasks.model import CLASSES, Priority
+from coordinator.features.monitoring.registry import Subject
+from coordinator.features.monitoring.samples import ActiveUsers, EventWindow, Sample
+from coordinator.features.tasks.model import CLASSES, Priority
 from worker_agent.tasks.dispatcher.machine import DispatchMachine
 from worker_agent.tasks.dispatcher.queues import Phase
 from worker_agent.tasks.dispatcher.table import Turn

@@ -22,10 +22,16 @@ from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.balancing.pool import PoolBalancer, Request
-from coordinator.model.errors import BackendUnavailable, CoordinatorError, InvalidRequest, QueueFull, TaskNotFound
-from coordinator.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Priority
-from coordinator.tasks.settings import TaskSettings
+from coordinator.common.model.errors import (
+    BackendUnavailable,
+    CoordinatorError,
+    InvalidRequest,
+    QueueFull,
+    TaskNotFound,
+)
+from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
+from coordinator.features.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Priority
+from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.tasks.dispatcher import lifecycle
 from worker_agent.tasks.dispatcher.queues import WAITING_PHASES, Entry, Lane, Phase
 from worker_agent.tasks.dispatcher.table import TaskTable

@@ -10,7 +10,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from coordinator.api.v1.task_pb2 import PartitionStats
-from coordinator.tasks.model import CLASSES, FINAL_STATES, state_name
+from coordinator.features.tasks.model import CLASSES, FINAL_STATES, state_name
 from worker_agent.tasks.dispatcher.table import Turn
 from worker_agent.telemetry.health import PREFIX
 

@@ -12,9 +12,9 @@ from typing import TypeVar
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.task_pb2 import ListTasksRequest, Task, TaskOutput
-from coordinator.model.errors import InvalidRequest
-from coordinator.runtime.grpc_errors import encode_error
-from coordinator.tasks import model
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.runtime.grpc_errors import encode_error
+from coordinator.features.tasks import model
 from worker_agent.tasks.dispatcher import lifecycle
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.queues import Entry

@@ -20,7 +20,7 @@ from itertools import islice
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.tasks.model import CLASSES, Priority
+from coordinator.features.tasks.model import CLASSES, Priority
 
 AGEING_CLAIMS = 9
 FAIR_QUEUE = "normal"

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.tasks.model import BATCH_TASKS_MAX, CLASSES, FINAL_STATES, Priority, batches
+from coordinator.features.tasks.model import BATCH_TASKS_MAX, CLASSES, FINAL_STATES, Priority, batches
 from worker_agent.tasks.backends.interface import RecordStore
 from worker_agent.tasks.dispatcher.lifecycle import FAILED, FORWARDED
 from worker_agent.tasks.dispatcher.table import DeadLetter, Turn

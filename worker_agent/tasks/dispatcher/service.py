@@ -7,11 +7,11 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sized
 from contextlib import aclosing
 
 from coordinator.api.v1 import dispatch_pb2, dispatch_pb2_grpc, task_pb2, task_pb2_grpc
-from coordinator.model.errors import CoordinatorError, Forbidden, InvalidRequest, OutcomeUnknown
-from coordinator.runtime.grpc_errors import encode_error
-from coordinator.runtime.grpc_handlers import Context
-from coordinator.security.interceptor import caller_of
-from coordinator.tasks import model
+from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, OutcomeUnknown
+from coordinator.common.runtime.grpc_errors import encode_error
+from coordinator.common.runtime.grpc_handlers import Context
+from coordinator.common.tls.interceptor import caller_of
+from coordinator.features.tasks import model
 from worker_agent.tasks.dispatcher import queries
 from worker_agent.tasks.dispatcher.host import Dispatchers
 

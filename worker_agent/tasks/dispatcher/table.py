@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from coordinator.api.v1.dispatch_pb2 import DispatcherFrame
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.tasks.model import FINAL_STATES, Priority
+from coordinator.features.tasks.model import FINAL_STATES, Priority
 from worker_agent.tasks.dispatcher import lifecycle
 from worker_agent.tasks.dispatcher.queues import WAITING_PHASES, Entry, Phase, ReadyQueues
 from worker_agent.tasks.dispatcher.throttles import FlowGates

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, EmittedOutput, StepCheckpoint, TaskAssignment
 from coordinator.api.v1.state_pb2 import Item
-from coordinator.model.errors import (
+from coordinator.common.model.errors import (
     CoordinatorError,
     Expired,
     InvalidRequest,
@@ -20,8 +20,8 @@ from coordinator.model.errors import (
     TaskCancelled,
     VersionConflict,
 )
-from coordinator.tasks import model
-from coordinator.tasks.router import TaskRouter, task_result
+from coordinator.features.tasks import model
+from coordinator.features.tasks.router import TaskRouter, task_result
 from worker_agent.quotas.attempt import AttemptQuotas
 from worker_agent.quotas.instance import InstanceFull, InstanceQuotas
 from worker_agent.sdk.cache.tuning import CacheTuning

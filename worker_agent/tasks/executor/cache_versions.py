@@ -11,9 +11,9 @@ import secrets
 
 from coordinator.api.v1.state_pb2 import ReadRequest, WriteRequest
 from coordinator.client import AsyncClusterClient
-from coordinator.client.masters import new_request_id
-from coordinator.model.errors import CoordinatorError
-from coordinator.model.keys import CACHE_PREFIX, key_hash
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.keys import CACHE_PREFIX, key_hash
+from coordinator.common.rpc.masters import new_request_id
 from worker_agent.sdk.cache.tuning import CacheTuning
 
 SYSTEM_KEYS = 256

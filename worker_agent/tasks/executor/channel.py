@@ -13,8 +13,8 @@ import json
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from coordinator.model import errors
-from coordinator.tasks.model import BATCH_BYTES
+from coordinator.common.model import errors
+from coordinator.features.tasks.model import BATCH_BYTES
 
 ENDPOINT_VARIABLE = "TASK_EXECUTOR_ENDPOINT"
 """Holds "PORT:TOKEN". The handler process connects on loopback, which works on every platform, and sends the token."""

@@ -18,12 +18,12 @@ from pathlib import Path
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, session_pb2, task_pb2
 from coordinator.client import AsyncClusterClient
-from coordinator.config.settings import ClusterConfig, WorkerSettings
-from coordinator.model import Clock
-from coordinator.model.errors import ConfigError, CoordinatorError
-from coordinator.runtime.backoff import Backoff
-from coordinator.runtime.ticks import next_tick
-from coordinator.tasks import model
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.model import Clock
+from coordinator.common.model.errors import ConfigError, CoordinatorError
+from coordinator.common.runtime.backoff import Backoff
+from coordinator.common.runtime.ticks import next_tick
+from coordinator.features.tasks import model
 from worker_agent.quotas.instance import InstanceQuotas
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.resources import SdkSettings

@@ -20,8 +20,8 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
-from coordinator.model.errors import ConfigError, InvalidRequest, QuotaTooSmall
-from coordinator.tasks.model import ERROR_CHARS_MAX
+from coordinator.common.model.errors import ConfigError, InvalidRequest, QuotaTooSmall
+from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk import metrics
 from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Invocation

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from coordinator.api.v1 import catalog_pb2
-from coordinator.config.settings import WorkerSettings
-from coordinator.model.errors import ConfigError, TaskCancelled
-from coordinator.runtime.ticks import next_tick
-from coordinator.tasks.model import LOG_CHARS_MAX
+from coordinator.common.config.settings import WorkerSettings
+from coordinator.common.model.errors import ConfigError, TaskCancelled
+from coordinator.common.runtime.ticks import next_tick
+from coordinator.features.tasks.model import LOG_CHARS_MAX
 from worker_agent.process.child import RunProcess, describe_exit
 from worker_agent.process.environment import without_secrets
 from worker_agent.process.watchdog import Watchdog

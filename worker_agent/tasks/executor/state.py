@@ -16,12 +16,12 @@ from collections.abc import Callable, Mapping
 
 from coordinator.api.v1.state_pb2 import Item, ReadRequest, ScanRequest, WriteRequest
 from coordinator.client import AsyncClusterClient
-from coordinator.client.masters import new_request_id
-from coordinator.client.retry import may_retry
-from coordinator.model import Clock
-from coordinator.model.errors import CoordinatorError, Expired, TaskNotFound, VersionConflict
-from coordinator.tasks import model
-from coordinator.tasks.settings import TaskSettings
+from coordinator.common.model import Clock
+from coordinator.common.model.errors import CoordinatorError, Expired, TaskNotFound, VersionConflict
+from coordinator.common.rpc.masters import new_request_id
+from coordinator.common.rpc.retry import may_retry
+from coordinator.features.tasks import model
+from coordinator.features.tasks.settings import TaskSettings
 
 MARKER_MARGIN_S = 30.0
 """How long a marker outlives the lease. A write that was sent under the lease times out well within this."""

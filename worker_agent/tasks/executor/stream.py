@@ -12,12 +12,12 @@ from copy import copy
 from typing import Any
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
-from coordinator.client.errors import translate_rpc_errors
-from coordinator.model import Clock
-from coordinator.model.errors import CoordinatorError, TimedOut, Unreachable
-from coordinator.runtime.backoff import Backoff
-from coordinator.runtime.ticks import until_tick_s
-from coordinator.tasks import model
+from coordinator.common.model import Clock
+from coordinator.common.model.errors import CoordinatorError, TimedOut, Unreachable
+from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.common.runtime.backoff import Backoff
+from coordinator.common.runtime.ticks import until_tick_s
+from coordinator.features.tasks import model
 from worker_agent.tasks.executor.attempt import Attempt, Outcome, Report, Services
 
 HEARTBEAT_S_MAX = 2.5

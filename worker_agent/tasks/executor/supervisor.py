@@ -11,9 +11,9 @@ import logging
 from collections.abc import Callable, Mapping
 
 from coordinator.api.v1 import catalog_pb2
-from coordinator.config.settings import WorkerSettings
-from coordinator.model.errors import ConfigError
-from coordinator.runtime.backoff import Backoff
+from coordinator.common.config.settings import WorkerSettings
+from coordinator.common.model.errors import ConfigError
+from coordinator.common.runtime.backoff import Backoff
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.tasks.executor.process import HandlerProcess

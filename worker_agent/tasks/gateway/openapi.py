@@ -9,7 +9,7 @@ from pydantic import TypeAdapter
 
 from coordinator import __version__
 from coordinator.api.v1.catalog_pb2 import Catalog
-from coordinator.tasks.model import find_definition
+from coordinator.features.tasks.model import find_definition
 from worker_agent.tasks.gateway import schema
 
 Json = dict[str, Any]

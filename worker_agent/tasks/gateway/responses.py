@@ -8,8 +8,8 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from grpc import StatusCode
 
-from coordinator.model.errors import CoordinatorError, PayloadTooLarge, QuotaExceeded
-from coordinator.runtime.grpc_errors import error_status, log_internal_error
+from coordinator.common.model.errors import CoordinatorError, PayloadTooLarge, QuotaExceeded
+from coordinator.common.runtime.grpc_errors import error_status, log_internal_error
 from worker_agent.tasks.gateway import schema
 
 _HTTP_STATUS = {

@@ -14,7 +14,7 @@ from aiohttp import web
 from pydantic import ValidationError
 
 from coordinator.api.v1 import task_pb2
-from coordinator.model.errors import (
+from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
     InvalidArguments,
@@ -23,11 +23,11 @@ from coordinator.model.errors import (
     QuotaExceeded,
     Unauthenticated,
 )
-from coordinator.quotas.client import AsyncQuotasClient
-from coordinator.security import audit
-from coordinator.tasks.model import parse_priority
-from coordinator.tasks.router import TaskRouter
-from coordinator.tokens.verifier import TokenVerifier
+from coordinator.common.tls import audit
+from coordinator.features.auth.tokens.verifier import TokenVerifier
+from coordinator.features.quotas.client import AsyncQuotasClient
+from coordinator.features.tasks.model import parse_priority
+from coordinator.features.tasks.router import TaskRouter
 from worker_agent.tasks.gateway import schema
 from worker_agent.tasks.gateway.openapi import openapi_document
 from worker_agent.tasks.gateway.responses import describe_error, encode_event, json_response

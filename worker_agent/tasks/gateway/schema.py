@@ -7,7 +7,7 @@ from typing import Any, Literal, Self
 from pydantic import BaseModel, ConfigDict, Field
 
 from coordinator.api.v1 import task_pb2
-from coordinator.tasks import model
+from coordinator.features.tasks import model
 
 WAIT_S_MAX = 45
 """With up to 10 s for the submission, a response arrives within the 60 s that proxies allow."""

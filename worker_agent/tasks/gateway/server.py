@@ -15,13 +15,13 @@ from collections.abc import Callable
 from aiohttp import web
 
 from coordinator.client import AsyncClusterClient
-from coordinator.config.addresses import join_address, split_address
-from coordinator.config.settings import WorkerSettings
-from coordinator.model import Clock
-from coordinator.model.errors import ConfigError, CoordinatorError
-from coordinator.runtime.http import STOP_TIMEOUT_S
-from coordinator.security.credentials import Credentials
-from coordinator.tokens.verifier import TokenVerifier
+from coordinator.common.config.addresses import join_address, split_address
+from coordinator.common.config.settings import WorkerSettings
+from coordinator.common.model import Clock
+from coordinator.common.model.errors import ConfigError, CoordinatorError
+from coordinator.common.runtime.http import STOP_TIMEOUT_S
+from coordinator.common.tls.credentials import Credentials
+from coordinator.features.auth.tokens.verifier import TokenVerifier
 from worker_agent.tasks.gateway.responses import json_response, report_errors
 from worker_agent.tasks.gateway.routes import TaskRoutes
 

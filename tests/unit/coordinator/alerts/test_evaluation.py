@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordinator.alerts.evaluation import Evaluation, Observation
-from coordinator.alerts.machine import ALERTS, GROUPS, OUTBOX_MAX
-from coordinator.alerts.rules import BUILT_IN, validate_change
-from coordinator.alerts.settings import AlertSettings, ChannelSettings
 from coordinator.api.v1.alert_types_pb2 import AlertRule, ChangeAlertRules, Notification
-from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.monitoring.expression import parse
+from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
+from coordinator.features.monitoring.alerts.evaluation import Evaluation, Observation
+from coordinator.features.monitoring.alerts.machine import ALERTS, GROUPS, OUTBOX_MAX
+from coordinator.features.monitoring.alerts.rules import BUILT_IN, validate_change
+from coordinator.features.monitoring.alerts.settings import AlertSettings, ChannelSettings
+from coordinator.features.monitoring.expression import parse
 from tests.support.alert_cases import CASES, CONSTANTS, PAGE, Case
 from tests.support.machine_driver import START_MS, MachineDriver
 

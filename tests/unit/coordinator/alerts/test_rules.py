@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 import yaml
 
-from coordinator.alerts.cli.rule_file import load_rules, to_entry
-from coordinator.alerts.rules import BUILT_IN, validate_change
 from coordinator.api.v1.alert_types_pb2 import ChangeAlertRules
-from coordinator.config.loader import load, render, shared_digest
-from coordinator.enrolment.server import worker_config
-from coordinator.machine.state import State
-from coordinator.model.errors import ConfigError, InvalidRequest
+from coordinator.common.config.loader import load, render, shared_digest
+from coordinator.common.model.errors import ConfigError, InvalidRequest
+from coordinator.core.machine.state import State
+from coordinator.features.auth.enrolment.server import worker_config
+from coordinator.features.monitoring.alerts.cli.rule_file import load_rules, to_entry
+from coordinator.features.monitoring.alerts.rules import BUILT_IN, validate_change
 from worker_agent.process.environment import without_secrets
 
 ROOT = Path(__file__).parents[4]
@@ -34,7 +34,7 @@ def test_listed_rules_can_be_applied(tmp_path: Path) -> None:
 
 def test_the_guide_is_current(tmp_path: Path) -> None:
     """Its table matches the built-in rules, and its example is valid."""
-    guide = (ROOT / "coordinator/alerts/README.md").read_text()
+    guide = (ROOT / "coordinator/features/monitoring/alerts/README.md").read_text()
     for rule in BUILT_IN.values():
         assert "| `{name}` | `{condition}` | {scope} | {duration} | {severity} |".format(**to_entry(rule)) in guide
     assert check(tmp_path, guide.split("```yaml")[1].split("```")[0]).rules

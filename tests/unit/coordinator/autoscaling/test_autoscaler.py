@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.autoscaling.limits import Fleet
-from coordinator.autoscaling.settings import ScalingRule
+from coordinator.features.scaling.autoscaling.limits import Fleet
+from coordinator.features.scaling.autoscaling.settings import ScalingRule
 from tests.support.scaled_pool import START_MS, ScaledPool
 
 both_policies = pytest.mark.parametrize("policy", ["tracking", "rules"])

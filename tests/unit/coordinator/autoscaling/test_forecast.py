@@ -7,9 +7,9 @@ import sys
 import numpy as np
 import pytest
 
-from coordinator.autoscaling.forecast import Forecast, Forecaster
-from coordinator.autoscaling.forecast.series import Floats
-from coordinator.model.errors import ConfigError
+from coordinator.common.model.errors import ConfigError
+from coordinator.features.scaling.autoscaling.forecast import Forecast, Forecaster
+from coordinator.features.scaling.autoscaling.forecast.series import Floats
 
 DAY = 1440
 PEAK_START = 540
@@ -62,7 +62,7 @@ def test_a_model_that_stops_winning_returns_to_shadow_mode() -> None:
 
 def test_the_lstm_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torch", None)
-    monkeypatch.delitem(sys.modules, "coordinator.autoscaling.forecast.lstm", raising=False)
+    monkeypatch.delitem(sys.modules, "coordinator.features.scaling.autoscaling.forecast.lstm", raising=False)
     with pytest.raises(ConfigError, match=r"fleet-coordinator\[lstm\]"):
         Forecaster(lstm=True)
 

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.autoscaling.autoscaler import Observation
-from coordinator.autoscaling.replay.forecasts import replay_forecasts
-from coordinator.autoscaling.replay.policies import POLICIES, make_policy
-from coordinator.autoscaling.replay.simulation import Workload, replay
-from coordinator.autoscaling.replay.trace import Trace, read_trace
-from coordinator.autoscaling.settings import PoolScalingSettings, ScalingRule
 from coordinator.cli import main
+from coordinator.features.scaling.autoscaling.autoscaler import Observation
+from coordinator.features.scaling.autoscaling.replay.forecasts import replay_forecasts
+from coordinator.features.scaling.autoscaling.replay.policies import POLICIES, make_policy
+from coordinator.features.scaling.autoscaling.replay.simulation import Workload, replay
+from coordinator.features.scaling.autoscaling.replay.trace import Trace, read_trace
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule
 
 SETTINGS = PoolScalingSettings()
 

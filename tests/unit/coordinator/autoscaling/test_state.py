@@ -7,15 +7,15 @@ import pytest
 
 from coordinator.api.v1.command_pb2 import SetClusterVersion
 from coordinator.api.v1.scaling_types_pb2 import DeletePoolScale, ScalePool, SetScalingPaused
-from coordinator.autoscaling.machine import POOL_SCALES
-from coordinator.autoscaling.model import DECISIONS_KEPT, Decision
-from coordinator.autoscaling.prediction import Predictor, trusted_slots
-from coordinator.autoscaling.requests import plan_scale_out
-from coordinator.autoscaling.settings import PoolScalingSettings, ScalingRule, ScalingSettings
-from coordinator.config.loader import parse, render
+from coordinator.common.config.loader import parse, render
+from coordinator.common.model.errors import ConfigError, Refused
+from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.dev.local_cluster import make_config
-from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.model.errors import ConfigError, Refused
+from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
+from coordinator.features.scaling.autoscaling.model import DECISIONS_KEPT, Decision
+from coordinator.features.scaling.autoscaling.prediction import Predictor, trusted_slots
+from coordinator.features.scaling.autoscaling.requests import plan_scale_out
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule, ScalingSettings
 from tests.support.machine_driver import MachineDriver
 
 

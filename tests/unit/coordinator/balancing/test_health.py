@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from coordinator.balancing.health import HEALTHY, Check, Layer, Verdict, combine, layers, verdict_for
-from coordinator.balancing.settings import HealthSettings
+from coordinator.features.tasks.balancing.health import HEALTHY, Check, Layer, Verdict, combine, layers, verdict_for
+from coordinator.features.tasks.balancing.settings import HealthSettings
 
 LAYERS = layers(HealthSettings())
 

@@ -9,9 +9,9 @@ from typing import Any, get_args, get_type_hints
 import pytest
 
 from coordinator.api.v1.dispatch_pb2 import InstanceStatus
-from coordinator.balancing.algorithms import ALGORITHMS, Candidate
-from coordinator.balancing.pool import PoolBalancer, Request
-from coordinator.tasks.settings import PoolSettings
+from coordinator.features.tasks.balancing.algorithms import ALGORITHMS, Candidate
+from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
+from coordinator.features.tasks.settings import PoolSettings
 
 every_algorithm = pytest.mark.parametrize("algorithm", ALGORITHMS)
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from coordinator.tasks.settings import PoolSettings, TaskSettings
+from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from tests.support.dispatcher import POOL, LocalPool, hello, submission
 
 

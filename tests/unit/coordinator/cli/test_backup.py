@@ -11,11 +11,15 @@ import pytest
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, snapshot_pb2, types_pb2
 from coordinator.cli import main as cli_main
-from coordinator.config.loader import render
-from coordinator.config.settings import ClusterConfig, MasterSettings, RaftSettings
-from coordinator.cron.machine.pause import OPEN
-from coordinator.cron.machine.tables import LAUNCHES
-from coordinator.machine.backup import (
+from coordinator.common.config.loader import render
+from coordinator.common.config.settings import ClusterConfig, MasterSettings, RaftSettings
+from coordinator.common.model import ManualClock, SystemClock, WallMs
+from coordinator.common.model.codec import settings_to_proto
+from coordinator.common.model.errors import ConfigError, CorruptData, InvalidRequest, Refused
+from coordinator.common.runtime.lock import DirectoryLock
+from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.provision import ensure
+from coordinator.core.machine.backup import (
     EPOCH_LEAP,
     INDEX_LEAP,
     TERM_LEAP,
@@ -28,22 +32,18 @@ from coordinator.machine.backup import (
     restored_state,
     restored_term,
 )
-from coordinator.machine.codec import settings_to_proto
-from coordinator.machine.machine import apply
-from coordinator.machine.snapshot import encode_snapshot
-from coordinator.machine.state import State
-from coordinator.machine.validate import validate, validate_step
-from coordinator.model import ManualClock, SystemClock, WallMs
-from coordinator.model.errors import ConfigError, CorruptData, InvalidRequest, Refused
-from coordinator.raft import RaftNode, interface
-from coordinator.raft.protocol.entry import NO_OP, stamp
-from coordinator.raft.storage.identity import Identity
-from coordinator.raft.storage.journal import Journal
-from coordinator.raft.storage.restore import require_empty, restore_data_directory
-from coordinator.raft.storage.snapshot import decode_file
-from coordinator.runtime.lock import DirectoryLock
-from coordinator.security.certificates import Role
-from coordinator.security.provision import ensure
+from coordinator.core.machine.machine import apply
+from coordinator.core.machine.snapshot import encode_snapshot
+from coordinator.core.machine.state import State
+from coordinator.core.machine.validate import validate, validate_step
+from coordinator.core.raft import RaftNode, interface
+from coordinator.core.raft.protocol.entry import NO_OP, stamp
+from coordinator.core.raft.storage.identity import Identity
+from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.storage.restore import require_empty, restore_data_directory
+from coordinator.core.raft.storage.snapshot import decode_file
+from coordinator.features.cron.machine.pause import OPEN
+from coordinator.features.cron.machine.tables import LAUNCHES
 from coordinator.server.rpc.masters import ClusterMasters
 from tests.support.machine_driver import MachineDriver
 from tests.unit.coordinator.cron.test_machine_launches import cluster, commit, finish

@@ -13,17 +13,17 @@ import pytest
 
 from coordinator.cli import main as cli_main
 from coordinator.cli.certs import certs_text
-from coordinator.cli.session import Session
-from coordinator.client.locator import CERTIFICATES_VARIABLE
-from coordinator.config.environment import CONFIG_VARIABLE
-from coordinator.config.loader import parse, render
-from coordinator.config.settings import ClusterConfig, MasterSettings, SecuritySettings
+from coordinator.common.config.environment import CONFIG_VARIABLE
+from coordinator.common.config.loader import parse, render
+from coordinator.common.config.settings import ClusterConfig, MasterSettings, SecuritySettings
+from coordinator.common.console.session import Session
+from coordinator.common.model.errors import ConfigError, InvalidRequest
+from coordinator.common.rpc.locator import CERTIFICATES_VARIABLE
+from coordinator.common.tls import credentials
+from coordinator.common.tls.certificates import Identity, Role, create_ca, describe, issue, leaf_files
+from coordinator.common.tls.provision import ensure, ensure_cluster, has_valid_certificate
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_worker import LocalWorker
-from coordinator.model.errors import ConfigError, InvalidRequest
-from coordinator.security import credentials
-from coordinator.security.certificates import Identity, Role, create_ca, describe, issue, leaf_files
-from coordinator.security.provision import ensure, ensure_cluster, has_valid_certificate
 
 NOW = datetime.datetime.now(datetime.UTC)
 MASTERS = (MasterSettings("m1", "127.0.0.1:7101", "127.0.0.1:7151", "127.0.0.1:7201"),)

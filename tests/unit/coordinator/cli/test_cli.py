@@ -21,30 +21,30 @@ from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator import machine
 from coordinator.api.v1 import cluster_pb2, cron_pb2, types_pb2
-from coordinator.cli import formatting
 from coordinator.cli import main as cli_main
 from coordinator.cli.events import KINDS, event_text
 from coordinator.cli.masters import masters_table
 from coordinator.cli.moves import move_text, moves_table
 from coordinator.cli.nodes import node_text, nodes_table
-from coordinator.cli.progress import Progress, wait_until
-from coordinator.cli.session import Session
 from coordinator.cli.shards import shards_table
 from coordinator.cli.status import status_text
-from coordinator.cli.structure import to_plain
-from coordinator.cli.table import WIDTH, Column, facts, table
-from coordinator.config.loader import render
-from coordinator.config.settings import ClusterConfig
-from coordinator.cron.cli.formatting import jobs_text, launches_table
-from coordinator.cron.cli.job_file import load_jobs, parse_jobs
-from coordinator.cron.codec import job_spec_to_proto
-from coordinator.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
-from coordinator.cron.settings import CronSettings
-from coordinator.model.errors import ConfigError
-from coordinator.security.certificates import Role
-from coordinator.security.provision import ensure
+from coordinator.common.config.loader import render
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.console import formatting
+from coordinator.common.console.progress import Progress, wait_until
+from coordinator.common.console.session import Session
+from coordinator.common.console.structure import to_plain
+from coordinator.common.console.table import WIDTH, Column, facts, table
+from coordinator.common.model.errors import ConfigError
+from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.provision import ensure
+from coordinator.core import machine
+from coordinator.features.cron.cli.formatting import jobs_text, launches_table
+from coordinator.features.cron.cli.job_file import load_jobs, parse_jobs
+from coordinator.features.cron.codec import job_spec_to_proto
+from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
+from coordinator.features.cron.settings import CronSettings
 
 EVERY_OPTION = CronJobSpec(
     id="a",
@@ -442,7 +442,7 @@ class TestCommands:
         code = "import sys; from coordinator.cli.main import run; run(['--help']); print(*sys.modules)"
         *lines, modules = subprocess.check_output([sys.executable, "-c", code], text=True).splitlines()
         assert any(line.startswith("  cron ") for line in lines)
-        assert not {"grpc", "rich", "pydantic", "asyncio", "coordinator.cron"} & set(modules.split())
+        assert not {"grpc", "rich", "pydantic", "asyncio", "coordinator.features.cron"} & set(modules.split())
 
     @pytest.mark.parametrize(
         ("path", "command"), list(all_commands()), ids=[" ".join(path) or "clusterctl" for path, _ in all_commands()]

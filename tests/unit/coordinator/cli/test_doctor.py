@@ -8,8 +8,8 @@ import pytest
 from coordinator import __version__
 from coordinator.cli.doctor.checks import DAY_MS, evaluate
 from coordinator.cli.doctor.survey import ClockSample, Daemon, Survey
-from coordinator.security.certificates import Role
-from coordinator.tasks.summary import QueueSummary
+from coordinator.common.tls.certificates import Role
+from coordinator.features.tasks.summary import QueueSummary
 
 MASTERS = ("m1", "m2", "m3")
 WORKER = Daemon(

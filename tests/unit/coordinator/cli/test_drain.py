@@ -12,13 +12,13 @@ from coordinator.api.v1 import cluster_pb2, cron_pb2, types_pb2
 from coordinator.cli import drain as emptying
 from coordinator.cli import main as cli_main
 from coordinator.cli.drain import REFRESH_S, SETTLE_S, DrainMonitor
-from coordinator.cli.formatting import local_time
 from coordinator.cli.join_leave import wait_drained
 from coordinator.cli.nodes import nodes_table
-from coordinator.cli.session import Session
-from coordinator.cron.codec import job_spec_to_proto
-from coordinator.cron.model import CronJobSpec, RetryPolicy
+from coordinator.common.console.formatting import local_time
+from coordinator.common.console.session import Session
 from coordinator.dev.errors import LocalError
+from coordinator.features.cron.codec import job_spec_to_proto
+from coordinator.features.cron.model import CronJobSpec, RetryPolicy
 
 BEGAN_MS = 1_711_825_200_000
 BEGAN = local_time(BEGAN_MS)

@@ -9,15 +9,15 @@ from typing import Any, cast
 import pytest
 
 from coordinator.api.v1 import cluster_pb2, command_pb2
-from coordinator.config.settings import ClusterConfig, MasterSettings
-from coordinator.machine.machine import apply
-from coordinator.machine.state import State
-from coordinator.model import WallMs
-from coordinator.model.errors import InvalidRequest
-from coordinator.raft.interface import PeerProgress
+from coordinator.common.config.settings import ClusterConfig, MasterSettings
+from coordinator.common.model import WallMs
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.core.machine.machine import apply
+from coordinator.core.machine.state import State
+from coordinator.core.raft.interface import PeerProgress
+from coordinator.core.serving import Call
 from coordinator.server.rpc.base import ClusterParts
 from coordinator.server.rpc.masters import ClusterMasters
-from coordinator.serving import Call
 
 CALL = cast(Call, SimpleNamespace(time_remaining=lambda: 5.0))
 

@@ -12,8 +12,8 @@ import pytest
 
 from coordinator.cli import main as cli_main
 from coordinator.cli.state import entries_table, value_text
-from coordinator.cli.table import WIDTH
-from coordinator.client.state_types import Entry
+from coordinator.common.console.table import WIDTH
+from coordinator.common.rpc.state.types import Entry
 from tests.support.fake_cluster import cluster, one_shard
 
 CONFIG = """\

@@ -10,8 +10,8 @@ from typing import Any, assert_type, get_args
 import pytest
 
 from coordinator.client import AsyncClusterClient, ClusterClient
-from coordinator.client.blocking import Blocking, blocking, blocking_handle, blocking_iterator
-from coordinator.client.loop_thread import LoopThread
+from coordinator.common.rpc.blocking import Blocking, blocking, blocking_handle, blocking_iterator
+from coordinator.common.rpc.loop_thread import LoopThread
 
 
 class AsyncHandle:

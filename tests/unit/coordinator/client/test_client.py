@@ -11,10 +11,8 @@ import pytest
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.client import STALE, AsyncClusterClient, ClusterClient
-from coordinator.client.retry import BUDGET_TOKENS, WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, may_retry
-from coordinator.dev.ports import free_ports
-from coordinator.model import errors
-from coordinator.model.errors import (
+from coordinator.common.model import errors
+from coordinator.common.model.errors import (
     InvalidRequest,
     NoLeader,
     NotLeader,
@@ -25,7 +23,9 @@ from coordinator.model.errors import (
     TimedOut,
     Unreachable,
 )
-from coordinator.runtime.backoff import Backoff
+from coordinator.common.rpc.retry import BUDGET_TOKENS, WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, may_retry
+from coordinator.common.runtime.backoff import Backoff
+from coordinator.dev.ports import free_ports
 from tests.support.scripted_masters import always, in_turn, masters
 
 STATUS = cluster_pb2.GetStatusResponse(cluster_name="test", leader_id="m1")

@@ -12,9 +12,9 @@ import pytest
 
 from coordinator.cli.main import run
 from coordinator.client import connect, load_credentials
-from coordinator.client.locator import CERTIFICATES_VARIABLE, ClusterLocator, quickstart_config
-from coordinator.config.environment import CONFIG_VARIABLE
-from coordinator.model.errors import ConfigError, Unreachable
+from coordinator.common.config.environment import CONFIG_VARIABLE
+from coordinator.common.model.errors import ConfigError, Unreachable
+from coordinator.common.rpc.locator import CERTIFICATES_VARIABLE, ClusterLocator, quickstart_config
 
 LOCAL = Path("cluster.toml")
 
@@ -91,6 +91,6 @@ def test_no_cluster() -> None:
 
 def test_client_imports_no_controllers() -> None:
     """A feature's client can be imported first, and loads no server code."""
-    code = "import sys, coordinator.cron.client; print(*sys.modules)"
+    code = "import sys, coordinator.features.cron.client; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
-    assert not {"coordinator.control", "coordinator.server", "coordinator.cron.scheduler"} & set(modules)
+    assert not {"coordinator.core.control", "coordinator.server", "coordinator.features.cron.scheduler"} & set(modules)

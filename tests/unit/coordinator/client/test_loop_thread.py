@@ -11,8 +11,8 @@ from contextlib import closing
 
 import pytest
 
-from coordinator.client.loop_thread import LoopThread
-from coordinator.model.errors import IndefiniteError, InvalidRequest
+from coordinator.common.model.errors import IndefiniteError, InvalidRequest
+from coordinator.common.rpc.loop_thread import LoopThread
 
 
 async def _nothing() -> None:

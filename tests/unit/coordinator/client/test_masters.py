@@ -2,8 +2,8 @@
 
 import pytest
 
-from coordinator.client import masters
-from coordinator.model.errors import Unreachable
+from coordinator.common.model.errors import Unreachable
+from coordinator.common.rpc import masters
 from tests.support.dials import refusing_server
 
 

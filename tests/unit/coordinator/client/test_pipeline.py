@@ -12,14 +12,7 @@ import grpc
 import pytest
 
 from coordinator.api.v1 import state_pb2
-from coordinator.client import workers
-from coordinator.client.loop_thread import LoopThread
-from coordinator.client.outbox import PART_BYTES, UNREAD_MAX, Outbox
-from coordinator.client.pipeline import OPERATION_BYTES_MAX, Pipeline
-from coordinator.client.retry import may_retry
-from coordinator.client.workers import WorkerLinks
-from coordinator.dev.local_cluster import wait_until
-from coordinator.model.errors import (
+from coordinator.common.model.errors import (
     CoordinatorError,
     IndefiniteError,
     InvalidRequest,
@@ -28,6 +21,13 @@ from coordinator.model.errors import (
     TimedOut,
     Unreachable,
 )
+from coordinator.common.rpc import workers
+from coordinator.common.rpc.loop_thread import LoopThread
+from coordinator.common.rpc.outbox import PART_BYTES, UNREAD_MAX, Outbox
+from coordinator.common.rpc.retry import may_retry
+from coordinator.common.rpc.state.pipeline import OPERATION_BYTES_MAX, Pipeline
+from coordinator.common.rpc.workers import WorkerLinks
+from coordinator.dev.local_cluster import wait_until
 from tests.support.dials import refusing_server
 from tests.support.fake_cluster import one_shard
 from tests.support.fake_state import FakeShard, FakeWorker, fake_workers
@@ -152,7 +152,7 @@ async def test_a_broken_stream_leaves_open_only_what_was_sent() -> None:
 async def test_a_worker_that_dies_fails_nobody_for_good(monkeypatch: pytest.MonkeyPatch) -> None:
     """If a write fails with the connection, gRPC loses the cause; the error must still be retryable."""
     said = IndefiniteError("Internal error from Core")
-    monkeypatch.setattr("coordinator.client.pipeline.error_of", lambda failure, address: said)
+    monkeypatch.setattr("coordinator.common.rpc.state.pipeline.error_of", lambda failure, address: said)
     async with pipeline() as (shard, worker, client):
         shard.is_held = True
         sent = client.ask(write(), 5.0, 1, 1)
@@ -357,7 +357,7 @@ async def test_closing_waits_for_the_end_of_the_last_write(is_ever_told: bool, m
             is_heard.set()
 
         if is_ever_told:  # Wait for the event, not for the timeout.
-            monkeypatch.setattr("coordinator.client.pipeline.CLOSE_TIMEOUT_S", 60.0)
+            monkeypatch.setattr("coordinator.common.rpc.state.pipeline.CLOSE_TIMEOUT_S", 60.0)
         monkeypatch.setattr(call, "done_writing", told_late)
         await client.close()
         assert is_heard.is_set() == is_ever_told

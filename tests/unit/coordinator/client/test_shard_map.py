@@ -6,11 +6,11 @@ from contextlib import asynccontextmanager
 import pytest
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.client import shard_map
-from coordinator.client.digests import SHARD_MAP
-from coordinator.client.masters import Masters
-from coordinator.client.shard_map import ShardMap
-from coordinator.model.errors import CoordinatorError
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.rpc import shard_map
+from coordinator.common.rpc.digests import SHARD_MAP
+from coordinator.common.rpc.masters import Masters
+from coordinator.common.rpc.shard_map import ShardMap
 from tests.support.scripted_masters import ScriptedMaster, always, masters
 
 TIMEOUT_S = 30.0

@@ -28,13 +28,9 @@ from coordinator.client import (
     shard_map,
     state_calls,
 )
-from coordinator.client.retry import RetryBudget
-from coordinator.client.shard_map import ShardTable
-from coordinator.client.state_calls import Attempts, Deadline
-from coordinator.client.state_types import Entries, Page
-from coordinator.config.settings import StateSettings
-from coordinator.model import HASH_SPACE, errors, key_hash
-from coordinator.model.errors import (
+from coordinator.common.config.settings import StateSettings
+from coordinator.common.model import HASH_SPACE, errors, key_hash
+from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
     IndefiniteError,
@@ -43,6 +39,10 @@ from coordinator.model.errors import (
     Refused,
     VersionConflict,
 )
+from coordinator.common.rpc.retry import RetryBudget
+from coordinator.common.rpc.shard_map import ShardTable
+from coordinator.common.rpc.state.calls import Attempts, Deadline
+from coordinator.common.rpc.state.types import Entries, Page
 from tests.support.fake_cluster import cluster, one_shard, promote, two_replicas
 from tests.support.fake_state import FakeHost, FakeShard, Rows
 from worker_agent.state.interface import Elsewhere

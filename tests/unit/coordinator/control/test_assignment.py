@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
-from coordinator.control.assignment import AssignmentIndex, build_assignment, is_urgent
+from coordinator.core.control.assignment import AssignmentIndex, build_assignment, is_urgent
 from tests.support.machine_driver import MachineDriver
 
 

@@ -6,14 +6,14 @@ from concurrent.futures import Future
 from typing import Any
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.config.settings import PlacementSettings
-from coordinator.control.interface import Action, Applied, Propose
-from coordinator.control.planning import InlinePlanning
-from coordinator.control.shards.balance import DEBOUNCE_S, SETTLE_QUIET_S, SETTLE_S_MAX, WAITING_S, BalanceControl
-from coordinator.control.shards.stalls import AVOID_S, Stalls
-from coordinator.model import MovePhase, WallMs
-from coordinator.model.errors import NoLeader
-from coordinator.placement.planner import Planner
+from coordinator.common.config.settings import PlacementSettings
+from coordinator.common.model import MovePhase, WallMs
+from coordinator.common.model.errors import NoLeader
+from coordinator.core.control.interface import Action, Applied, Propose
+from coordinator.core.control.planning import InlinePlanning
+from coordinator.core.control.shards.balance import DEBOUNCE_S, SETTLE_QUIET_S, SETTLE_S_MAX, WAITING_S, BalanceControl
+from coordinator.core.control.shards.stalls import AVOID_S, Stalls
+from coordinator.core.placement.planner import Planner
 from tests.support.control_driver import ControlDriver, heartbeat, only, operations
 from tests.support.machine_driver import MachineDriver
 

@@ -7,8 +7,10 @@ from collections import deque
 from dataclasses import replace
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
-from coordinator.config.settings import ClusterConfig, DiscoverySettings, PlacementSettings
-from coordinator.control.interface import (
+from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, PlacementSettings
+from coordinator.common.model import Node, NodeState
+from coordinator.common.model.errors import NoLeader
+from coordinator.core.control.interface import (
     Action,
     Applied,
     DiscoveryReported,
@@ -23,15 +25,13 @@ from coordinator.control.interface import (
     SessionOpened,
     queue,
 )
-from coordinator.control.leader import MOVES_PAUSE_S_MIN, PAUSE_S_MIN, LeaderControl
-from coordinator.cron.actions import SendLaunch, StopLaunch
-from coordinator.cron.machine.tables import JOBS, LAUNCHES
-from coordinator.cron.model import CronJobSpec
-from coordinator.cron.scheduler.controller import REPORT_BATCH_S
-from coordinator.cron.settings import CronSettings
-from coordinator.machine.state import NodeChanged, State
-from coordinator.model import Node, NodeState
-from coordinator.model.errors import NoLeader
+from coordinator.core.control.leader import MOVES_PAUSE_S_MIN, PAUSE_S_MIN, LeaderControl
+from coordinator.core.machine.state import NodeChanged, State
+from coordinator.features.cron.actions import SendLaunch, StopLaunch
+from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
+from coordinator.features.cron.model import CronJobSpec
+from coordinator.features.cron.scheduler.controller import REPORT_BATCH_S
+from coordinator.features.cron.settings import CronSettings
 from tests.support.control_driver import ControlDriver, heartbeat, hello, only, operations, welcomes
 from tests.support.machine_driver import MachineDriver
 

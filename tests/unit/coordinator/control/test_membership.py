@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.config.settings import MoveSettings, SessionSettings
-from coordinator.control.assignment import AssignmentIndex
-from coordinator.control.damping import SLOWDOWN
-from coordinator.control.interface import (
+from coordinator.common.config.settings import MoveSettings, SessionSettings
+from coordinator.common.model import Monotonic, NodeState
+from coordinator.common.model.errors import NoLeader, OutcomeUnknown
+from coordinator.core.control.assignment import AssignmentIndex
+from coordinator.core.control.damping import SLOWDOWN
+from coordinator.core.control.interface import (
     Action,
     CloseSession,
     DiscoveryReported,
@@ -18,10 +20,8 @@ from coordinator.control.interface import (
     SessionClosed,
     SessionOpened,
 )
-from coordinator.control.membership import Membership
-from coordinator.control.shards.reports import FailoverHints
-from coordinator.model import Monotonic, NodeState
-from coordinator.model.errors import NoLeader, OutcomeUnknown
+from coordinator.core.control.membership import Membership
+from coordinator.core.control.shards.reports import FailoverHints
 from tests.support.control_driver import ControlDriver, grants, heartbeat, hello, only, operations, welcomes
 from tests.support.machine_driver import MachineDriver
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
-from coordinator.config.settings import MoveSettings
-from coordinator.control.interface import ReplicasReported, SessionOpened
-from coordinator.control.shards.moves import QUICK_RETURN_S, MoveControl
-from coordinator.control.shards.reports import Reports
-from coordinator.control.shards.stalls import AVOID_S, Stalls
-from coordinator.model import Monotonic, MovePhase
-from coordinator.model.errors import NoLeader
+from coordinator.common.config.settings import MoveSettings
+from coordinator.common.model import Monotonic, MovePhase
+from coordinator.common.model.errors import NoLeader
+from coordinator.core.control.interface import ReplicasReported, SessionOpened
+from coordinator.core.control.shards.moves import QUICK_RETURN_S, MoveControl
+from coordinator.core.control.shards.reports import Reports
+from coordinator.core.control.shards.stalls import AVOID_S, Stalls
 from tests.support.control_driver import ControlDriver, hello, operations, report
 from tests.support.machine_driver import MachineDriver
 

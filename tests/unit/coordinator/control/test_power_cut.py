@@ -7,11 +7,11 @@ import random
 import pytest
 
 from coordinator.api.v1 import session_pb2
-from coordinator.config.settings import ClusterConfig
-from coordinator.control.interface import SessionOpened
-from coordinator.control.leader import LeaderControl
-from coordinator.cron.settings import CronSettings
-from coordinator.model import NodeState, Shard
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import NodeState, Shard
+from coordinator.core.control.interface import SessionOpened
+from coordinator.core.control.leader import LeaderControl
+from coordinator.features.cron.settings import CronSettings
 from tests.support.control_driver import ControlDriver, heartbeat, hello, report
 from tests.support.machine_driver import MachineDriver
 

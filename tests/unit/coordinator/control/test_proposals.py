@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2
-from coordinator.control.interface import ProposalEnded, Propose, Tokens
-from coordinator.control.proposals import BACKOFF_S, BACKOFF_S_MAX, Ended, Outcome, Proposals
-from coordinator.control.timers import Timers, earliest
-from coordinator.model import Monotonic
-from coordinator.model.errors import NoLeader, TimedOut
+from coordinator.common.model import Monotonic
+from coordinator.common.model.errors import NoLeader, TimedOut
+from coordinator.core.control.interface import ProposalEnded, Propose, Tokens
+from coordinator.core.control.proposals import BACKOFF_S, BACKOFF_S_MAX, Ended, Outcome, Proposals
+from coordinator.core.control.timers import Timers, earliest
 
 NOW = Monotonic(10.0)
 

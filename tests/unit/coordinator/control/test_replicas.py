@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
-from coordinator.config.settings import MoveSettings
-from coordinator.control.interface import Applied, Propose, ReplicasReported
-from coordinator.control.shards.replicas import BATCH_DELAY_S, BATCH_INTERVAL_S, SUCCESSOR_POLL_S, ReplicaControl
-from coordinator.control.shards.reports import FailoverHints
-from coordinator.model.errors import NoLeader
+from coordinator.common.config.settings import MoveSettings
+from coordinator.common.model.errors import NoLeader
+from coordinator.core.control.interface import Applied, Propose, ReplicasReported
+from coordinator.core.control.shards.replicas import BATCH_DELAY_S, BATCH_INTERVAL_S, SUCCESSOR_POLL_S, ReplicaControl
+from coordinator.core.control.shards.reports import FailoverHints
 from tests.support.control_driver import ControlDriver, only, operations, report
 from tests.support.machine_driver import MachineDriver
 

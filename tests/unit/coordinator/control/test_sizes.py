@@ -7,15 +7,15 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
-from coordinator.config.settings import PlacementSettings
-from coordinator.control.interface import Action, Event, Propose, StatsReported
-from coordinator.control.shards.memory_pressure import CHECK_S, COOLDOWN_S, SUSTAINED_S, MemoryPressureControl
-from coordinator.control.shards.reports import ACCEPTED
-from coordinator.control.shards.split_merge import BACKOFF_S, SPLIT_MERGE_BYTES_MAX, SplitMergeControl
-from coordinator.control.shards.stats import StatsTracker
-from coordinator.model import Monotonic, MoveKind
-from coordinator.placement.plan import Exclusions
-from coordinator.placement.planner import Planner
+from coordinator.common.config.settings import PlacementSettings
+from coordinator.common.model import Monotonic, MoveKind
+from coordinator.core.control.interface import Action, Event, Propose, StatsReported
+from coordinator.core.control.shards.memory_pressure import CHECK_S, COOLDOWN_S, SUSTAINED_S, MemoryPressureControl
+from coordinator.core.control.shards.reports import ACCEPTED
+from coordinator.core.control.shards.split_merge import BACKOFF_S, SPLIT_MERGE_BYTES_MAX, SplitMergeControl
+from coordinator.core.control.shards.stats import StatsTracker
+from coordinator.core.placement.plan import Exclusions
+from coordinator.core.placement.planner import Planner
 from tests.support.control_driver import ControlDriver, only, operations, report
 from tests.support.machine_driver import MachineDriver
 from tests.support.placement_cluster import NOW_MS, assigned, cluster, named, worker

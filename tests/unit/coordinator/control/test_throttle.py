@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.config.settings import PlacementSettings
-from coordinator.control.shards.balance import BalanceControl
-from coordinator.control.shards.throttle import (
+from coordinator.common.config.settings import PlacementSettings
+from coordinator.common.model import Monotonic, MoveKind
+from coordinator.core.control.shards.balance import BalanceControl
+from coordinator.core.control.shards.throttle import (
     COOLDOWN_S,
     IDLE_RESET_S,
     RECHECK_S,
@@ -17,9 +18,8 @@ from coordinator.control.shards.throttle import (
     AdmissionRound,
     MoveThrottle,
 )
-from coordinator.model import Monotonic, MoveKind
-from coordinator.placement.plan import PlannedMove, within_budgets
-from coordinator.placement.planner import Planner
+from coordinator.core.placement.plan import PlannedMove, within_budgets
+from coordinator.core.placement.planner import Planner
 from tests.support.control_driver import operations
 from tests.support.machine_driver import MachineDriver
 from tests.support.placement_cluster import assigned, cluster, named

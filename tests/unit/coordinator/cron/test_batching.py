@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from coordinator.cron.model import CronJobSpec, LaunchState, OverlapPolicy
-from coordinator.cron.scheduler.controller import REPORT_BATCH_S
+from coordinator.features.cron.model import CronJobSpec, LaunchState, OverlapPolicy
+from coordinator.features.cron.scheduler.controller import REPORT_BATCH_S
 from tests.support.cron_harness import CronHarness, every_second, report_of
 
 

@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.control.timers import Moment
-from coordinator.cron.codec import job_spec_to_proto
-from coordinator.cron.machine.tables import JOBS, LAUNCHES
-from coordinator.cron.model import CatchUpPolicy, CronJobSpec, Launch, LaunchState, OverlapPolicy
-from coordinator.cron.schedule.calendar import CronCalendar
-from coordinator.cron.schedule.parser import Every, compile_schedule
-from coordinator.cron.scheduler.catch_up import TimeCounter, make_plan
-from coordinator.cron.scheduler.catch_up_plans import TIMES_PER_TURN
-from coordinator.cron.scheduler.throttle import StartThrottle
-from coordinator.model import Monotonic, WallMs
+from coordinator.common.model import Monotonic, WallMs
+from coordinator.core.control.timers import Moment
+from coordinator.features.cron.codec import job_spec_to_proto
+from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
+from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, Launch, LaunchState, OverlapPolicy
+from coordinator.features.cron.schedule.calendar import CronCalendar
+from coordinator.features.cron.schedule.parser import Every, compile_schedule
+from coordinator.features.cron.scheduler.catch_up import TimeCounter, make_plan
+from coordinator.features.cron.scheduler.catch_up_plans import TIMES_PER_TURN
+from coordinator.features.cron.scheduler.throttle import StartThrottle
 from tests.support.cron_harness import START_MS, CronHarness
 
 ONE_AT_A_TIME = (OverlapPolicy.SKIP, OverlapPolicy.QUEUE, OverlapPolicy.CANCEL_PREVIOUS)

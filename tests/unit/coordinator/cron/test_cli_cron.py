@@ -11,17 +11,17 @@ from click.testing import CliRunner
 
 from coordinator.api.v1 import cluster_pb2, cron_pb2, types_pb2
 from coordinator.cli import main as cli_main
-from coordinator.cli.formatting import duration, local_time
-from coordinator.cli.session import Session
-from coordinator.cli.table import WIDTH
-from coordinator.cli.times import MOMENT
-from coordinator.cron.cli import formatting
-from coordinator.cron.cli.apply import applied_text
-from coordinator.cron.cli.formatting import job_text, jobs_text, launches_table, next_times_text
-from coordinator.cron.cli.job_file import load_jobs
-from coordinator.cron.codec import job_spec_to_proto
-from coordinator.cron.model import CronJobSpec
-from coordinator.model.errors import ConfigError
+from coordinator.common.console.formatting import duration, local_time
+from coordinator.common.console.session import Session
+from coordinator.common.console.table import WIDTH
+from coordinator.common.console.times import MOMENT
+from coordinator.common.model.errors import ConfigError
+from coordinator.features.cron.cli import formatting
+from coordinator.features.cron.cli.apply import applied_text
+from coordinator.features.cron.cli.formatting import job_text, jobs_text, launches_table, next_times_text
+from coordinator.features.cron.cli.job_file import load_jobs
+from coordinator.features.cron.codec import job_spec_to_proto
+from coordinator.features.cron.model import CronJobSpec
 
 NOW_MS = 1_711_825_200_000
 """2024-03-30T19:00:00Z: the night before clocks go forward in Europe."""
@@ -32,8 +32,8 @@ HOUR_MS = 3_600_000
 @pytest.fixture(autouse=True)
 def _now(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(formatting, "now_unix_ms", lambda: NOW_MS)
-    monkeypatch.setattr("coordinator.cron.cli.commands.now_unix_ms", lambda: NOW_MS)
-    monkeypatch.setattr("coordinator.cli.times.now_unix_ms", lambda: NOW_MS)
+    monkeypatch.setattr("coordinator.features.cron.cli.commands.now_unix_ms", lambda: NOW_MS)
+    monkeypatch.setattr("coordinator.common.console.times.now_unix_ms", lambda: NOW_MS)
 
 
 def view_of(spec: CronJobSpec, *next_unix_ms: int, **fields: object) -> cron_pb2.CronJobView:

@@ -13,10 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordinator.cli.main import cli
-from coordinator.cron.cli.job_file import load_jobs
-from coordinator.cron.model import CronJobSpec, OverlapPolicy
-from coordinator.cron.schedule.parser import Schedule, schedule_error
-from coordinator.model import WallMs
+from coordinator.common.model import WallMs
+from coordinator.features.cron.cli.job_file import load_jobs
+from coordinator.features.cron.model import CronJobSpec, OverlapPolicy
+from coordinator.features.cron.schedule.parser import Schedule, schedule_error
 
 START_MS = WallMs(1_798_761_600_000 - 1)
 """Just before Friday, 2027-01-01."""

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.cron.cli.job_file import load_jobs
-from coordinator.model.errors import ConfigError
+from coordinator.common.model.errors import ConfigError
+from coordinator.features.cron.cli.job_file import load_jobs
 
 JOB = "id: a, schedule: '@daily', command: [date]"
 

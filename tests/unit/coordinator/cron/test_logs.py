@@ -11,13 +11,13 @@ import pytest
 import yaml
 
 from coordinator.api.v1 import cron_pb2, launch_pb2, types_pb2
-from coordinator.cli.errors import EXIT_FAILED, explain
-from coordinator.cli.session import Session
-from coordinator.client.workers import WorkerLinks
-from coordinator.cron import output_reader
-from coordinator.cron.cli.logs import Printer, find_launch
-from coordinator.cron.output_reader import RunOutputReader, worker_of
-from coordinator.model.errors import OutcomeUnknown, RefusalReason, Refused, WorkerUnreachable
+from coordinator.common.console.errors import EXIT_FAILED, explain
+from coordinator.common.console.session import Session
+from coordinator.common.model.errors import OutcomeUnknown, RefusalReason, Refused, WorkerUnreachable
+from coordinator.common.rpc.workers import WorkerLinks
+from coordinator.features.cron import output_reader
+from coordinator.features.cron.cli.logs import Printer, find_launch
+from coordinator.features.cron.output_reader import RunOutputReader, worker_of
 
 PIECES = (
     launch_pb2.ReadOutputResponse(attempt=2),

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.cron.codec import job_spec_from_proto, job_to_proto
-from coordinator.cron.machine.launches import RECORDS_MAX
-from coordinator.cron.machine.skipped import SKIPPED_INTERVALS_MAX
-from coordinator.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES
-from coordinator.cron.model import CronJob, LaunchState, SkippedInterval
-from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.model import WallMs
+from coordinator.common.model import WallMs
+from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
+from coordinator.features.cron.codec import job_spec_from_proto, job_to_proto
+from coordinator.features.cron.machine.launches import RECORDS_MAX
+from coordinator.features.cron.machine.skipped import SKIPPED_INTERVALS_MAX
+from coordinator.features.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES
+from coordinator.features.cron.model import CronJob, LaunchState, SkippedInterval
 from tests.support.machine_driver import MachineDriver
 
 MINUTELY, OTHER = "* * * * *", "*/2 * * * *"

@@ -7,12 +7,24 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.cron.codec import job_spec_to_proto
-from coordinator.cron.machine.tables import JOBS
-from coordinator.cron.model import CatchUpPolicy, CronJob, CronJobSpec, LaunchState, OverlapPolicy, SkippedInterval
-from coordinator.cron.scheduler.catch_up import MISSED_COUNT_MAX
-from coordinator.cron.scheduler.skip_recorder import JOBS_AT_ONCE, SKIP_RECORDS_MAX, TIMES_PER_STEP, skip_records
-from coordinator.model import WallMs
+from coordinator.common.model import WallMs
+from coordinator.features.cron.codec import job_spec_to_proto
+from coordinator.features.cron.machine.tables import JOBS
+from coordinator.features.cron.model import (
+    CatchUpPolicy,
+    CronJob,
+    CronJobSpec,
+    LaunchState,
+    OverlapPolicy,
+    SkippedInterval,
+)
+from coordinator.features.cron.scheduler.catch_up import MISSED_COUNT_MAX
+from coordinator.features.cron.scheduler.skip_recorder import (
+    JOBS_AT_ONCE,
+    SKIP_RECORDS_MAX,
+    TIMES_PER_STEP,
+    skip_records,
+)
 from tests.support.cron_harness import START_MS, CronHarness, every_second
 
 WEEK_S = 7 * 86_400

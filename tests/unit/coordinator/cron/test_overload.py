@@ -2,8 +2,8 @@
 
 import pytest
 
-from coordinator.cron.model import LaunchState
-from coordinator.cron.scheduler.controller import DECISIONS_IN_FLIGHT_MAX
+from coordinator.features.cron.model import LaunchState
+from coordinator.features.cron.scheduler.controller import DECISIONS_IN_FLIGHT_MAX
 from tests.support.cron_harness import CronHarness, every_second
 
 

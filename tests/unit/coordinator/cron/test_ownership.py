@@ -1,10 +1,10 @@
 """The controller that assigns owners and backups to jobs."""
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.config.settings import PlacementSettings
-from coordinator.control.interface import Action
-from coordinator.cron.machine.tables import JOBS
-from coordinator.cron.ownership import OwnershipControl
+from coordinator.common.config.settings import PlacementSettings
+from coordinator.core.control.interface import Action
+from coordinator.features.cron.machine.tables import JOBS
+from coordinator.features.cron.ownership import OwnershipControl
 from tests.support.control_driver import ControlDriver, operations
 from tests.support.machine_driver import MachineDriver
 

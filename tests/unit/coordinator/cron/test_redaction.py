@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.config.loader import shared_digest, validate
-from coordinator.config.settings import ClusterConfig
-from coordinator.cron.cli.job_file import load_jobs
-from coordinator.cron.model import REDACTED, CronJobSpec
-from coordinator.model.errors import ConfigError
+from coordinator.common.config.loader import shared_digest, validate
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import ConfigError
+from coordinator.features.cron.cli.job_file import load_jobs
+from coordinator.features.cron.model import REDACTED, CronJobSpec
 
 
 def config_with_secret(value: str) -> ClusterConfig:

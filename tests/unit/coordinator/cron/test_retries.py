@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.cron.actions import StopLaunch
-from coordinator.cron.launches.retries import retry_delay_ms
-from coordinator.cron.model import CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
-from coordinator.model import WallMs
+from coordinator.common.model import WallMs
+from coordinator.features.cron.actions import StopLaunch
+from coordinator.features.cron.launches.retries import retry_delay_ms
+from coordinator.features.cron.model import CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
 from tests.support.cron_harness import START_MS, CronHarness, report_of
 
 

@@ -7,10 +7,17 @@ from datetime import datetime
 
 import pytest
 
-from coordinator.cron.schedule.daylight_saving import clock_note, next_clock_note
-from coordinator.cron.schedule.parser import MACROS, Schedule, compile_schedule, format_wall, schedule_error, zone_error
-from coordinator.model import WallMs
-from coordinator.model.errors import InvalidRequest
+from coordinator.common.model import WallMs
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.cron.schedule.daylight_saving import clock_note, next_clock_note
+from coordinator.features.cron.schedule.parser import (
+    MACROS,
+    Schedule,
+    compile_schedule,
+    format_wall,
+    schedule_error,
+    zone_error,
+)
 
 DAY_MS = 86_400_000
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from coordinator.common.model.errors import Unreachable
 from coordinator.dev.local_cluster import WaitTimeout, wait_until
-from coordinator.model.errors import Unreachable
 
 
 @pytest.mark.parametrize(("answers", "said"), [((False, True), True), ((True, False), False)])

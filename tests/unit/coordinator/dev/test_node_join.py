@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from coordinator.cli.main import run
-from coordinator.config.loader import load, render, worker_settings
-from coordinator.config.settings import ClusterConfig, MasterSettings, SecuritySettings
+from coordinator.common.config.loader import load, render, worker_settings
+from coordinator.common.config.settings import ClusterConfig, MasterSettings, SecuritySettings
 from coordinator.dev.daemons import running_with
 from coordinator.dev.local_worker import LocalWorker
 

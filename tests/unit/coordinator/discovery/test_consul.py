@@ -10,11 +10,11 @@ from contextlib import asynccontextmanager
 import pytest
 from aiohttp import web
 
-from coordinator.config.settings import ConsulSettings
-from coordinator.discovery import HealthySet
-from coordinator.discovery.consul import ConsulDiscovery
-from coordinator.discovery.consul_access import load_access
-from coordinator.discovery.consul_client import ConsulClient
+from coordinator.common.config.settings import ConsulSettings
+from coordinator.common.discovery import HealthySet
+from coordinator.common.discovery.consul import ConsulDiscovery
+from coordinator.common.discovery.consul_access import load_access
+from coordinator.common.discovery.consul_client import ConsulClient
 
 ENTRY = {
     "Service": {"Meta": {"cluster": "test", "id": "w1", "grpc_address": "w1.example:7301"}, "Tags": []},

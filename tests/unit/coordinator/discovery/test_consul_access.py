@@ -2,9 +2,9 @@
 
 import pytest
 
-from coordinator.config.settings import ConsulSettings
-from coordinator.discovery.consul_access import load_access
-from coordinator.model.errors import ConfigError
+from coordinator.common.config.settings import ConsulSettings
+from coordinator.common.discovery.consul_access import load_access
+from coordinator.common.model.errors import ConfigError
 
 
 @pytest.mark.parametrize(

@@ -6,11 +6,11 @@ import dataclasses
 
 import pytest
 
-from coordinator.config.settings import ClusterConfig, DiscoverySettings, MasterSettings
-from coordinator.discovery import HealthySet, MasterAddress, Registration, make_discovery
-from coordinator.discovery.consul import ConsulDiscovery
-from coordinator.discovery.embedded import EmbeddedDiscovery
-from coordinator.model.errors import ConfigError
+from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, MasterSettings
+from coordinator.common.discovery import HealthySet, MasterAddress, Registration, make_discovery
+from coordinator.common.discovery.consul import ConsulDiscovery
+from coordinator.common.discovery.embedded import EmbeddedDiscovery
+from coordinator.common.model.errors import ConfigError
 
 CONFIG = ClusterConfig(
     masters=(

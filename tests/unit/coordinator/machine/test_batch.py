@@ -9,13 +9,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.control.batches import ENTRY_COMMANDS_MAX, batches, results_of
-from coordinator.cron.machine.tables import JOBS
-from coordinator.machine.machine import BATCH_COMMANDS_MAX, apply
-from coordinator.machine.snapshot import encode_snapshot
-from coordinator.machine.state import Change, State
-from coordinator.machine.validate import validate
-from coordinator.model import LogRecord, WallMs
+from coordinator.common.model import LogRecord, WallMs
+from coordinator.core.control.batches import ENTRY_COMMANDS_MAX, batches, results_of
+from coordinator.core.machine.machine import BATCH_COMMANDS_MAX, apply
+from coordinator.core.machine.snapshot import encode_snapshot
+from coordinator.core.machine.state import Change, State
+from coordinator.core.machine.validate import validate
+from coordinator.features.cron.machine.tables import JOBS
 from tests.property.test_machine import beginning, commands, with_epoch
 from tests.support.machine_driver import START_MS, MachineDriver
 

@@ -9,10 +9,9 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES, LAUNCHES_PRUNED_AT_ONCE_MAX
-from coordinator.cron.model import LaunchState
-from coordinator.machine.draft import Draft
-from coordinator.machine.machine import (
+from coordinator.common.model import MovePhase, NodeState, WallMs
+from coordinator.core.machine.draft import Draft
+from coordinator.core.machine.machine import (
     EVICTIONS_PER_COMMAND_MAX,
     RESULT_AGE_MS_MAX,
     RESULTS_KEPT,
@@ -20,9 +19,10 @@ from coordinator.machine.machine import (
     apply_bytes,
     handlers,
 )
-from coordinator.machine.state import State
-from coordinator.machine.validate import validate
-from coordinator.model import MovePhase, NodeState, WallMs
+from coordinator.core.machine.state import State
+from coordinator.core.machine.validate import validate
+from coordinator.features.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES, LAUNCHES_PRUNED_AT_ONCE_MAX
+from coordinator.features.cron.model import LaunchState
 from tests.support.machine_driver import START_MS, MachineDriver
 
 BALANCE = types_pb2.MOVE_KIND_BALANCE
@@ -106,7 +106,7 @@ def test_a_request_id_is_applied_once() -> None:
 def test_remembered_results_are_bounded_by_count_and_age(monkeypatch: pytest.MonkeyPatch) -> None:
     """The table of results forgets the oldest beyond its size, and all that are too old."""
     kept = 3 * EVICTIONS_PER_COMMAND_MAX
-    monkeypatch.setattr("coordinator.machine.machine.RESULTS_KEPT", kept)
+    monkeypatch.setattr("coordinator.core.machine.machine.RESULTS_KEPT", kept)
     driver = MachineDriver()
     driver.bootstrap()
     state = driver.state

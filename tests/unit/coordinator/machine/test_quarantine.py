@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from coordinator.machine.quarantine import LOSSES_KEPT, culprit
-from coordinator.model import LostPrimary, WallMs
+from coordinator.common.model import LostPrimary, WallMs
+from coordinator.core.machine.quarantine import LOSSES_KEPT, culprit
 
 SERIES = 100
 WORKERS, SHARDS = 5, 128

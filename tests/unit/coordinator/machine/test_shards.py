@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.config.settings import PlacementSettings
-from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.model import MoveKind, MovePhase
-from coordinator.placement.planner import Planner
+from coordinator.common.config.settings import PlacementSettings
+from coordinator.common.model import MoveKind, MovePhase
+from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
+from coordinator.core.placement.planner import Planner
 from tests.support.machine_driver import MachineDriver
 
 STRICT = command_pb2.LossRules(quarantine_workers=3, quarantine_window_ms=60_000)

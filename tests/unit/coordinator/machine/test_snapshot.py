@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1 import command_pb2, snapshot_pb2
-from coordinator.cron.machine.tables import LAUNCH_TIMES, LAUNCHES
-from coordinator.cron.model import LaunchState
-from coordinator.machine import snapshot
-from coordinator.machine.snapshot import FORMAT_VERSION, PIECE_ITEMS, _pieces, decode_snapshot, encode_snapshot
-from coordinator.machine.validate import validate
-from coordinator.model.errors import CorruptData
+from coordinator.common.model.errors import CorruptData
+from coordinator.core.machine import snapshot
+from coordinator.core.machine.snapshot import FORMAT_VERSION, PIECE_ITEMS, _pieces, decode_snapshot, encode_snapshot
+from coordinator.core.machine.validate import validate
+from coordinator.features.cron.machine.tables import LAUNCH_TIMES, LAUNCHES
+from coordinator.features.cron.model import LaunchState
 from tests.unit.coordinator.machine.test_machine import BALANCE, cluster, commit, job
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from coordinator.cli import main
-from coordinator.model.errors import InvalidRequest
-from coordinator.monitoring import capacity
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.monitoring import capacity
 
 
 @pytest.mark.parametrize(

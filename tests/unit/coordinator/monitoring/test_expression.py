@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.monitoring.expression import ExpressionError, check_expression, parse
-from coordinator.monitoring.registry import prometheus_name
+from coordinator.features.monitoring.expression import ExpressionError, check_expression, parse
+from coordinator.features.monitoring.registry import prometheus_name
 from tests.support.programs import PROMETHEUS, require_program
 
 

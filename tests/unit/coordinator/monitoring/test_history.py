@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1.metrics_pb2 import MetricFrame
-from coordinator.model.errors import BackendUnavailable
-from coordinator.monitoring.frames import pack
-from coordinator.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, RAW, History
-from coordinator.monitoring.registry import Scope
+from coordinator.common.model.errors import BackendUnavailable
+from coordinator.features.monitoring.frames import pack
+from coordinator.features.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, RAW, History
+from coordinator.features.monitoring.registry import Scope
 
 START_MS = 20_000 * DAY_MS
 

@@ -13,10 +13,10 @@ import pytest
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
 from coordinator.api.v1.metrics_pb2 import PartitionSamples
 from coordinator.api.v1.session_pb2 import Heartbeat, NodeMetrics
-from coordinator.model import NodeState
-from coordinator.monitoring.expression import parse
-from coordinator.monitoring.registry import CLUSTER, Subject
-from coordinator.monitoring.samples import USER_HASHES_MAX, ActiveUsers, Sample, count_users
+from coordinator.common.model import NodeState
+from coordinator.features.monitoring.expression import parse
+from coordinator.features.monitoring.registry import CLUSTER, Subject
+from coordinator.features.monitoring.samples import USER_HASHES_MAX, ActiveUsers, Sample, count_users
 from tests.support.dispatch_machine import MachineDriver
 from tests.support.dispatcher import PARTITION, POOL
 from tools.benchmarks.scaling.leader_cost import VirtualMaster, fleet_state

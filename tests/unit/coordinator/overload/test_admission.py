@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from coordinator.api.v1 import cluster_pb2, session_pb2
-from coordinator.client.errors import error_of_detail
-from coordinator.model.errors import Expired, Overloaded
-from coordinator.runtime.grpc_errors import encode_error
-from coordinator.runtime.rates import WINDOW_S
+from coordinator.common.model.errors import Expired, Overloaded
+from coordinator.common.rpc.errors import error_of_detail
+from coordinator.common.runtime.grpc_errors import encode_error
+from coordinator.common.runtime.rates import WINDOW_S
 from coordinator.server.rpc.admission import (
     CALLS_MAX,
     CALLS_PER_PROBE,

@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from coordinator.runtime.loop_budget import BUDGET_S, LoopBudget
-from coordinator.runtime.stalls import StallMonitor
+from coordinator.common.runtime.loop_budget import BUDGET_S, LoopBudget
+from coordinator.common.runtime.stalls import StallMonitor
 
 
 def block(seconds: float) -> None:

@@ -9,11 +9,11 @@ import psutil
 import pytest
 
 from coordinator.api.v1 import command_pb2
-from coordinator.cron.machine.tables import JOBS
-from coordinator.cron.placement import place_jobs
-from coordinator.machine.codec import settings_to_proto
-from coordinator.model.errors import Overloaded
-from coordinator.placement.planner import Planner
+from coordinator.common.model.codec import settings_to_proto
+from coordinator.common.model.errors import Overloaded
+from coordinator.core.placement.planner import Planner
+from coordinator.features.cron.machine.tables import JOBS
+from coordinator.features.cron.placement import place_jobs
 from coordinator.server.planner_process import DRY_RUNS_MAX, INLINE_ROWS_MAX, PlannerProcess
 from tests.support.control_driver import operations
 from tests.support.placement_cluster import assigned, cluster, named, with_jobs, with_node, worker

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from coordinator.config.settings import PlacementSettings
-from coordinator.model import MoveKind, NodeState
-from coordinator.placement import Planner
+from coordinator.common.config.settings import PlacementSettings
+from coordinator.common.model import MoveKind, NodeState
+from coordinator.core.placement import Planner
 from tests.support.placement_cluster import (
     NOW_MS,
     assigned,

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from coordinator.config.settings import PlacementSettings
-from coordinator.cron.machine.tables import JOBS
-from coordinator.cron.model import CronJob, CronJobSpec
-from coordinator.cron.placement import place_jobs
-from coordinator.model import Node, NodeState
-from coordinator.placement import Planner
+from coordinator.common.config.settings import PlacementSettings
+from coordinator.common.model import Node, NodeState
+from coordinator.core.placement import Planner
+from coordinator.features.cron.machine.tables import JOBS
+from coordinator.features.cron.model import CronJob, CronJobSpec
+from coordinator.features.cron.placement import place_jobs
 from tests.support.placement_cluster import NOW_MS, cluster, named, with_job_decisions, with_jobs, with_node, worker
 
 PLANNER = Planner(PlacementSettings())

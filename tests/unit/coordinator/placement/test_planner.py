@@ -8,14 +8,14 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.config.settings import PlacementSettings
-from coordinator.cron.status import drain_problems
-from coordinator.machine.state import State
-from coordinator.model import MoveKind, Node, NodeState, WallMs
-from coordinator.placement import Plan, Planner
-from coordinator.placement.plan import Exclusions
-from coordinator.placement.projection import ring_member
-from coordinator.placement.ring import shard_position
+from coordinator.common.config.settings import PlacementSettings
+from coordinator.common.model import MoveKind, Node, NodeState, WallMs
+from coordinator.core.machine.state import State
+from coordinator.core.placement import Plan, Planner
+from coordinator.core.placement.plan import Exclusions
+from coordinator.core.placement.projection import ring_member
+from coordinator.core.placement.ring import shard_position
+from coordinator.features.cron.status import drain_problems
 from tests.support.placement_cluster import (
     NOW_MS,
     assigned,

@@ -6,9 +6,9 @@ from collections import Counter
 
 import pytest
 
-from coordinator.placement import Ring, RingMember
-from coordinator.placement.ring import TOKENS_MAX, name_position, shard_position
-from coordinator.placement.shares import band_around, divide_by_weight, fair_shares
+from coordinator.core.placement import Ring, RingMember
+from coordinator.core.placement.ring import TOKENS_MAX, name_position, shard_position
+from coordinator.core.placement.shares import band_around, divide_by_weight, fair_shares
 
 
 def members(*weights: float, zones: str = "") -> list[RingMember]:

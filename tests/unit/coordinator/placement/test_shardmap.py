@@ -7,9 +7,9 @@ from itertools import pairwise
 
 import pytest
 
-from coordinator.model import HASH_SPACE, Shard, key_hash
-from coordinator.model.errors import InvalidRequest, Refused
-from coordinator.placement import ShardMap
+from coordinator.common.model import HASH_SPACE, Shard, key_hash
+from coordinator.common.model.errors import InvalidRequest, Refused
+from coordinator.core.placement import ShardMap
 
 
 def equal(count: int) -> list[Shard]:

@@ -1,9 +1,9 @@
 """Stateless workers receive no shards."""
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.config.settings import PlacementSettings
-from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.placement.planner import Planner
+from coordinator.common.config.settings import PlacementSettings
+from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
+from coordinator.core.placement.planner import Planner
 from tests.support.machine_driver import MachineDriver
 
 

@@ -11,11 +11,16 @@ from typing import Any
 import pytest
 from aiohttp import test_utils, web
 
-from coordinator.config.loader import validate
-from coordinator.config.settings import ClusterConfig
-from coordinator.model.errors import ConfigError
-from coordinator.provisioning.provisioners.interface import Provisioner, ProvisionerError, Scope, make_provisioner
-from coordinator.provisioning.settings import ProvisionerSettings
+from coordinator.common.config.loader import validate
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import ConfigError
+from coordinator.features.scaling.provisioning.provisioners.interface import (
+    Provisioner,
+    ProvisionerError,
+    Scope,
+    make_provisioner,
+)
+from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 
 
 def provisioner(directory: Path, cluster_id: str = "c1", **settings: Any) -> Provisioner:

@@ -12,14 +12,14 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from coordinator.api.v1.session_pb2 import NodeMetrics
-from coordinator.config.settings import ClusterConfig, SecuritySettings, WorkerSettings
-from coordinator.enrolment.machine import JOIN_TOKENS
-from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.model import NodeState
-from coordinator.model.errors import OutcomeUnknown
-from coordinator.provisioning.driver import Reconciler
-from coordinator.provisioning.planner import Observation, Plan, PoolPlanner
-from coordinator.provisioning.status import PoolStatus, pool_status, problems
+from coordinator.common.config.settings import ClusterConfig, SecuritySettings, WorkerSettings
+from coordinator.common.model import NodeState
+from coordinator.common.model.errors import OutcomeUnknown
+from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
+from coordinator.features.auth.enrolment.machine import JOIN_TOKENS
+from coordinator.features.scaling.provisioning.driver import Reconciler
+from coordinator.features.scaling.provisioning.planner import Observation, Plan, PoolPlanner
+from coordinator.features.scaling.provisioning.status import PoolStatus, pool_status, problems
 from tests.support.machine_driver import MachineDriver
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.raft.protocol.batching import BURST_GAP_S, BURST_S_MAX, COMMIT_WAIT_S_MAX, LINGER_S, Batcher
+from coordinator.core.raft.protocol.batching import BURST_GAP_S, BURST_S_MAX, COMMIT_WAIT_S_MAX, LINGER_S, Batcher
 
 NOW_S = 100.0
 INSTANT_S = 1e-6

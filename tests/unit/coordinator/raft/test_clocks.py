@@ -8,11 +8,11 @@ import pytest
 from pysyncobj import FAIL_REASON
 
 from coordinator.api.v1 import peer_pb2
-from coordinator.config.settings import RaftSettings
-from coordinator.model import ManualClock
-from coordinator.raft.protocol.clock_guard import REFUSAL_TIMEOUTS
-from coordinator.raft.protocol.clocks import EXACT, SAMPLE_TTL_S, Clocks, ClockStatus, Interval, evaluate_clock
-from coordinator.raft.transport.frames import pack, parse, to_frame, to_message
+from coordinator.common.config.settings import RaftSettings
+from coordinator.common.model import ManualClock
+from coordinator.core.raft.protocol.clock_guard import REFUSAL_TIMEOUTS
+from coordinator.core.raft.protocol.clocks import EXACT, SAMPLE_TTL_S, Clocks, ClockStatus, Interval, evaluate_clock
+from coordinator.core.raft.transport.frames import pack, parse, to_frame, to_message
 from tests.support.raft_machine import applied, times
 from tests.support.raft_network import STEP_S, Network, network
 

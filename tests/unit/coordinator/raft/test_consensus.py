@@ -10,13 +10,13 @@ import pytest
 from pysyncobj import FAIL_REASON
 from pysyncobj.node import Node
 
-from coordinator.config.settings import RaftSettings
-from coordinator.model.errors import CorruptData
-from coordinator.raft import ApplyFailed
-from coordinator.raft.protocol.entry import stamp
-from coordinator.raft.protocol.replication import COMMIT_NOTIFY_DELAY_S
-from coordinator.raft.storage.journal import Journal
-from coordinator.raft.transport.frames import Message, ProtocolViolation, parse, to_message
+from coordinator.common.config.settings import RaftSettings
+from coordinator.common.model.errors import CorruptData
+from coordinator.core.raft import ApplyFailed
+from coordinator.core.raft.protocol.entry import stamp
+from coordinator.core.raft.protocol.replication import COMMIT_NOTIFY_DELAY_S
+from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.transport.frames import Message, ProtocolViolation, parse, to_message
 from tests.support.raft_machine import POISON, applied, command, times
 from tests.support.raft_network import Network, network
 

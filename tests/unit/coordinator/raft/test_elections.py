@@ -8,9 +8,9 @@ import pytest
 from pysyncobj import FAIL_REASON
 from pysyncobj.node import Node
 
-from coordinator.config.settings import RaftSettings
-from coordinator.raft.protocol.elections import LEASE_SHARE, Protections
-from coordinator.raft.transport.frames import parse, to_message
+from coordinator.common.config.settings import RaftSettings
+from coordinator.core.raft.protocol.elections import LEASE_SHARE, Protections
+from coordinator.core.raft.transport.frames import parse, to_message
 from tests.support.raft_machine import applied
 from tests.support.raft_network import Network, network
 
@@ -313,7 +313,7 @@ def test_nothing_is_acknowledged_before_it_is_synced(tmp_path: Path, monkeypatch
         leader = net.elect()
         turn_for(net, 0.3)
         synced: list[int] = []
-        monkeypatch.setattr("coordinator.raft.storage.journal._fdatasync", synced.append)
+        monkeypatch.setattr("coordinator.core.raft.storage.journal._fdatasync", synced.append)
         follower = others(net, leader)[0]
         outcome = net.propose(leader, "durable")
         net.masters[leader].step()
@@ -342,7 +342,7 @@ def test_one_sync_serves_all_that_came_in_together(tmp_path: Path, monkeypatch: 
         synced: list[int] = []
         outcomes = [net.propose(leader, f"c{number}") for number in range(100)]
         net.masters[leader].step()
-        monkeypatch.setattr("coordinator.raft.storage.journal._fdatasync", synced.append)
+        monkeypatch.setattr("coordinator.core.raft.storage.journal._fdatasync", synced.append)
         net.masters[leader].step()
         assert len(synced) == 1
         net.run(lambda: all(outcomes))
@@ -358,7 +358,7 @@ def test_a_disk_that_fails_stops_the_master(tmp_path: Path, monkeypatch: pytest.
         def full(fd: int) -> None:
             raise OSError(28, "No space left on device")
 
-        monkeypatch.setattr("coordinator.raft.storage.journal._fdatasync", full)
+        monkeypatch.setattr("coordinator.core.raft.storage.journal._fdatasync", full)
         with pytest.raises(OSError, match="No space left"):
             net.masters[leader].step()
         assert not outcome

@@ -11,10 +11,10 @@ from pathlib import Path
 import pysyncobj.syncobj
 import pytest
 
-import coordinator.raft
-from coordinator.raft.protocol import engine
+import coordinator.core.raft
+from coordinator.core.raft.protocol import engine
 
-PACKAGE = Path(inspect.getfile(coordinator.raft)).parent
+PACKAGE = Path(inspect.getfile(coordinator.core.raft)).parent
 PRIVATE = re.compile(r"_SyncObj(__\w+)")
 
 

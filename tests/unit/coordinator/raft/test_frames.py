@@ -7,7 +7,7 @@ import random
 import pytest
 
 from coordinator.api.v1 import peer_pb2
-from coordinator.raft.transport.frames import (
+from coordinator.core.raft.transport.frames import (
     FRAME_BYTES_MAX,
     KEEP_ALIVE,
     FrameSplitter,

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.model.errors import CorruptData
-from coordinator.raft.storage.journal import Entry, Journal
+from coordinator.common.model.errors import CorruptData
+from coordinator.core.raft.storage.journal import Entry, Journal
 
 OWNER = "test/m1"
 

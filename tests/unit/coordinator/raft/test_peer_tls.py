@@ -14,14 +14,14 @@ from typing import Any
 import pytest
 from pysyncobj.node import Node
 
+from coordinator.common.tls.certificates import CertificateFiles, Identity, Role, create_ca, issue
+from coordinator.common.tls.credentials import Credentials
+from coordinator.core.raft.transport import peers as transport_module
+from coordinator.core.raft.transport.address import PeerAddress
+from coordinator.core.raft.transport.frames import Message
+from coordinator.core.raft.transport.link import SEND_BYTES_MAX
+from coordinator.core.raft.transport.peers import CONGESTED_BYTES, PeerTransport
 from coordinator.dev.ports import free_ports
-from coordinator.raft.transport import peers as transport_module
-from coordinator.raft.transport.address import PeerAddress
-from coordinator.raft.transport.frames import Message
-from coordinator.raft.transport.link import SEND_BYTES_MAX
-from coordinator.raft.transport.peers import CONGESTED_BYTES, PeerTransport
-from coordinator.security.certificates import CertificateFiles, Identity, Role, create_ca, issue
-from coordinator.security.credentials import Credentials
 
 NOW = datetime.datetime.now(datetime.UTC)
 WAIT_S = 10.0
@@ -260,7 +260,7 @@ def test_an_impostor_is_rejected_and_logged(
 @contextlib.asynccontextmanager
 async def heard() -> AsyncIterator[Said]:
     """Capture the transport's log inside an event loop."""
-    log = logging.getLogger("coordinator.raft.transport.peers")
+    log = logging.getLogger("coordinator.core.raft.transport.peers")
     handler = Said()
     log.addHandler(handler)
     try:
@@ -333,7 +333,7 @@ def test_the_send_queue_is_bounded(tmp_path: Path, new_loop: Callable[[], asynci
 
     async def scene() -> None:
         said = Said()
-        logging.getLogger("coordinator.raft.transport.peers").addHandler(said)
+        logging.getLogger("coordinator.core.raft.transport.peers").addHandler(said)
         unsent: list[Message] = []
         async with running(party(tmp_path / "ca", "m1"), party(tmp_path / "ca", "m2")) as pair:
             await pair.until(lambda: pair.is_connected)
@@ -352,7 +352,7 @@ def test_the_send_queue_is_bounded(tmp_path: Path, new_loop: Callable[[], asynci
             assert "m1" in await said.wait_for("closed the connection", "bytes unread")
             await pair.until(lambda: pair.is_connected)
             assert sender.queued_bytes["m1"] < CONGESTED_BYTES
-        logging.getLogger("coordinator.raft.transport.peers").removeHandler(said)
+        logging.getLogger("coordinator.core.raft.transport.peers").removeHandler(said)
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
         runner.run(scene())

@@ -9,11 +9,11 @@ import pytest
 from pysyncobj import FAIL_REASON
 
 from coordinator.api.v1 import command_pb2
-from coordinator.config.settings import RaftSettings
-from coordinator.model.errors import CoordinatorError, InvalidRequest, NoLeader, OutcomeUnknown, Overloaded
-from coordinator.raft.protocol.consensus import Consensus
-from coordinator.raft.protocol.engine import Callback
-from coordinator.raft.protocol.proposals import Proposals, error_of
+from coordinator.common.config.settings import RaftSettings
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, NoLeader, OutcomeUnknown, Overloaded
+from coordinator.core.raft.protocol.consensus import Consensus
+from coordinator.core.raft.protocol.engine import Callback
+from coordinator.core.raft.protocol.proposals import Proposals, error_of
 from tests.support.raft_machine import command
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1 import command_pb2
-from coordinator.raft import RaftNode
-from coordinator.raft.protocol import engine
+from coordinator.core.raft import RaftNode
+from coordinator.core.raft.protocol import engine
 from tests.support.raft_cluster import cluster, until
 
 WRITES = 50

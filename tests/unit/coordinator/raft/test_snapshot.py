@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from pysyncobj.config import SERIALIZER_STATE
 
-from coordinator.machine.state import State
-from coordinator.model.errors import CorruptData
-from coordinator.raft import Machine
-from coordinator.raft.storage.journal import Entry
-from coordinator.raft.storage.snapshot import CHUNK_BYTES, Snapshot, SnapshotStore, decode_file, encode_file
+from coordinator.common.model.errors import CorruptData
+from coordinator.core.machine.state import State
+from coordinator.core.raft import Machine
+from coordinator.core.raft.storage.journal import Entry
+from coordinator.core.raft.storage.snapshot import CHUNK_BYTES, Snapshot, SnapshotStore, decode_file, encode_file
 from tests.support.raft_machine import MACHINE
 
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.config.settings import RaftSettings
-from coordinator.model.errors import CorruptData
-from coordinator.raft.storage import journal
+from coordinator.common.config.settings import RaftSettings
+from coordinator.common.model.errors import CorruptData
+from coordinator.core.raft.storage import journal
 from tests.support.raft_machine import applied
 from tests.support.raft_network import InlineExecutor, Network, network
 from tests.unit.coordinator.raft.test_snapshot import LateExecutor

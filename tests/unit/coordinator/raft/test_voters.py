@@ -15,13 +15,13 @@ from immutables import Map
 from pysyncobj import FAIL_REASON
 
 from coordinator.api.v1 import command_pb2
-from coordinator.machine.masters import admission
-from coordinator.machine.state import State, Transition
-from coordinator.model import AdmittedMaster, WallMs
-from coordinator.raft import Machine
-from coordinator.raft.protocol.entry import NO_OP, stamp
-from coordinator.raft.protocol.voters import Membership
-from coordinator.raft.storage.identity import Identity
+from coordinator.common.model import AdmittedMaster, WallMs
+from coordinator.core.machine.masters import admission
+from coordinator.core.machine.state import State, Transition
+from coordinator.core.raft import Machine
+from coordinator.core.raft.protocol.entry import NO_OP, stamp
+from coordinator.core.raft.protocol.voters import Membership
+from coordinator.core.raft.storage.identity import Identity
 from tests.support import raft_network
 from tests.support.raft_machine import MACHINE, applied, command
 from tests.support.raft_network import Network, network

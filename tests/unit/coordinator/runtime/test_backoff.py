@@ -2,7 +2,7 @@
 
 import random
 
-from coordinator.runtime.backoff import Backoff, backoff_s
+from coordinator.common.runtime.backoff import Backoff, backoff_s
 
 
 def test_delay_doubles_up_to_the_limit() -> None:

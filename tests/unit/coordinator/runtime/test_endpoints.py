@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.config.loader import validate
-from coordinator.config.settings import ClusterConfig, MasterSettings, SecuritySettings, WorkerSettings
-from coordinator.model.errors import ConfigError
-from coordinator.runtime.endpoints import check_master, worker_endpoints
+from coordinator.common.config.loader import validate
+from coordinator.common.config.settings import ClusterConfig, MasterSettings, SecuritySettings, WorkerSettings
+from coordinator.common.model.errors import ConfigError
+from coordinator.common.runtime.endpoints import check_master, worker_endpoints
 
 LOCAL = MasterSettings("m1", "127.0.0.1:7101", "127.0.0.1:7151", "127.0.0.1:7201")
 REMOTE = MasterSettings("m2", "10.0.0.2:7101", "10.0.0.2:7151", "10.0.0.2:7201")

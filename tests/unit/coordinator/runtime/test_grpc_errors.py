@@ -13,11 +13,11 @@ import grpc
 import pytest
 from grpc import aio
 
-from coordinator.client.channels import MESSAGE_BYTES_MAX, channel_options, server_options
-from coordinator.client.errors import detail_of, error_of, error_of_detail
-from coordinator.model import errors
-from coordinator.model.errors import CoordinatorError, NotLeader, RefusalReason, Refused
-from coordinator.runtime.grpc_errors import ErrorInterceptor, abort, encode_error
+from coordinator.common.model import errors
+from coordinator.common.model.errors import CoordinatorError, NotLeader, RefusalReason, Refused
+from coordinator.common.rpc.channels import MESSAGE_BYTES_MAX, channel_options, server_options
+from coordinator.common.rpc.errors import detail_of, error_of, error_of_detail
+from coordinator.common.runtime.grpc_errors import ErrorInterceptor, abort, encode_error
 
 SECRET = "password=hunter2"
 Ended = list[tuple[str, str]]

@@ -9,7 +9,13 @@ import grpc
 import pytest
 from grpc import aio
 
-from coordinator.runtime.grpc_handlers import Context, Continuation, HandlerCache, RpcFunction, generic_handlers_only
+from coordinator.common.runtime.grpc_handlers import (
+    Context,
+    Continuation,
+    HandlerCache,
+    RpcFunction,
+    generic_handlers_only,
+)
 
 
 class Counting(aio.ServerInterceptor):

@@ -15,11 +15,11 @@ import aiohttp
 import pytest
 from prometheus_client import CollectorRegistry, Gauge
 
-from coordinator.config.addresses import join_address, split_address
-from coordinator.config.settings import LoggingSettings
-from coordinator.model.errors import ConfigError, CoordinatorError, InvalidRequest
-from coordinator.runtime import logs
-from coordinator.runtime.http import Health, HttpServer
+from coordinator.common.config.addresses import join_address, split_address
+from coordinator.common.config.settings import LoggingSettings
+from coordinator.common.model.errors import ConfigError, CoordinatorError, InvalidRequest
+from coordinator.common.runtime import logs
+from coordinator.common.runtime.http import Health, HttpServer
 
 
 @asynccontextmanager

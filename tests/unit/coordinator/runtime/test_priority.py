@@ -6,11 +6,11 @@ import sys
 
 import pytest
 
-from coordinator.runtime.priority import BACKGROUND_NICE, OVERLOADED_NICE
+from coordinator.common.runtime.priority import BACKGROUND_NICE, OVERLOADED_NICE
 
 SCRIPT = """
 import asyncio, os
-from coordinator.runtime import priority
+from coordinator.common.runtime import priority
 
 loads = iter([0, 0, 1e6])
 os.getloadavg = lambda: (print(os.nice(0)) or next(loads), 0, 0)

@@ -9,9 +9,9 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from coordinator.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings, LoggingSettings
-from coordinator.discovery import make_discovery
-from coordinator.runtime.reload import Reloader
+from coordinator.common.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings, LoggingSettings
+from coordinator.common.discovery import make_discovery
+from coordinator.common.runtime.reload import Reloader
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGHUP")

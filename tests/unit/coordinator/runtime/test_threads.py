@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 
-from coordinator.runtime.threads import in_thread
+from coordinator.common.runtime.threads import in_thread
 
 
 async def test_an_application_that_blocks_all_threads_holds_the_agent_up_no_more() -> None:

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from coordinator.runtime.ticks import until_tick_s
+from coordinator.common.runtime.ticks import until_tick_s
 
 
 class ManualLoop:

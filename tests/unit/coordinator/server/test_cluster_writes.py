@@ -8,12 +8,12 @@ from typing import cast
 import pytest
 
 from coordinator.api.v1 import cluster_pb2
-from coordinator.config.settings import ClusterConfig, StateSettings
-from coordinator.machine.state import State
-from coordinator.model.errors import Refused
+from coordinator.common.config.settings import ClusterConfig, StateSettings
+from coordinator.common.model.errors import Refused
+from coordinator.core.machine.state import State
+from coordinator.core.serving import Call
 from coordinator.server.rpc.base import ClusterParts
 from coordinator.server.rpc.writes import ClusterWrites
-from coordinator.serving import Call
 
 
 async def test_fewer_replicas_than_writes_need_are_refused() -> None:

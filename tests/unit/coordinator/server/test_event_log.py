@@ -9,10 +9,10 @@ from typing import cast
 import pytest
 from immutables import Map
 
-from coordinator.machine.state import State
-from coordinator.model import LogRecord, WallMs
-from coordinator.model.errors import Overloaded
-from coordinator.raft.node import RaftNode
+from coordinator.common.model import LogRecord, WallMs
+from coordinator.common.model.errors import Overloaded
+from coordinator.core.machine.state import State
+from coordinator.core.raft.node import RaftNode
 from coordinator.server.telemetry.event_log import EventLog
 
 

@@ -1,7 +1,7 @@
 """The order in which the leader sends queued session messages."""
 
 from coordinator.api.v1 import session_pb2
-from coordinator.runtime.loop_budget import LoopBudget
+from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.server.rpc.sessions import Session
 
 

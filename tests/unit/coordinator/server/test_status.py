@@ -7,13 +7,13 @@ from dataclasses import replace
 from immutables import Map
 
 from coordinator.api.v1 import cluster_pb2, session_pb2
-from coordinator.config.settings import PlacementSettings
-from coordinator.control.shards.stats import CorruptCopy
-from coordinator.cron.machine.tables import JOBS
-from coordinator.cron.model import CronJob, CronJobSpec
-from coordinator.machine.state import State
-from coordinator.model import ClusterSettings, Node, NodeState, Shard, WallMs
-from coordinator.placement.planner import Planner
+from coordinator.common.config.settings import PlacementSettings
+from coordinator.common.model import ClusterSettings, Node, NodeState, Shard, WallMs
+from coordinator.core.control.shards.stats import CorruptCopy
+from coordinator.core.machine.state import State
+from coordinator.core.placement.planner import Planner
+from coordinator.features.cron.machine.tables import JOBS
+from coordinator.features.cron.model import CronJob, CronJobSpec
 from coordinator.server.telemetry.status import StatusInputs, fill_status, problems
 
 NOW = WallMs(1_700_000_060_000)

@@ -7,7 +7,7 @@ import pytest
 
 from coordinator.cli.main import run
 from coordinator.client import AsyncClusterClient
-from coordinator.model.errors import InvalidArguments, InvalidRequest
+from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 
 
 @pytest.mark.parametrize("arguments", ["hi", [1], {"a": b"x"}, {"a": float("nan")}, {"a": "\ud800"}])

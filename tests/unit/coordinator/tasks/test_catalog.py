@@ -6,11 +6,11 @@ import pytest
 
 from coordinator.api.v1 import command_pb2
 from coordinator.api.v1.catalog_pb2 import AppInstance, RegisterApp, RegisterAppRequest
-from coordinator.cron.codec import job_spec_to_proto
-from coordinator.cron.model import CronJobSpec
-from coordinator.cron.status import problems
-from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.tasks.catalog import REGISTRATION_BYTES_MAX, build_catalog
+from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
+from coordinator.features.cron.codec import job_spec_to_proto
+from coordinator.features.cron.model import CronJobSpec
+from coordinator.features.cron.status import problems
+from coordinator.features.tasks.catalog import REGISTRATION_BYTES_MAX, build_catalog
 from tests.support.machine_driver import MachineDriver
 
 CHAT = {"name": "chat", "pool": "gpt"}

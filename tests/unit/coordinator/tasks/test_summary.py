@@ -1,8 +1,8 @@
 """Summaries of pools and queues."""
 
 from coordinator.api.v1.task_pb2 import ClassStats, InstanceStats, PartitionStats, QueueStatus
-from coordinator.tasks.model import parse_priority
-from coordinator.tasks.summary import InstanceSummary, summarize_pools, summarize_queues
+from coordinator.features.tasks.model import parse_priority
+from coordinator.features.tasks.summary import InstanceSummary, summarize_pools, summarize_queues
 
 
 def partition(ready: int, excluded_reason: str = "", problem: str = "") -> PartitionStats:

@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordinator.api.v1 import launch_pb2
-from coordinator.model.errors import Refused
+from coordinator.common.model.errors import Refused
 from tests.unit.worker_agent.cron.test_launcher import SETTINGS, SUCCEEDED, WAIT_S, Desk, order_of, script
 from worker_agent.cron import output as launch_output
 from worker_agent.cron.command import key_of, token_of
@@ -288,8 +288,8 @@ async def test_what_is_read_while_the_disk_is_behind_is_bounded(tmp_path: Path) 
 AGENT = """
 import asyncio, sys
 from pathlib import Path
-from coordinator.config.settings import WorkerSettings
-from coordinator.model import SystemClock
+from coordinator.common.config.settings import WorkerSettings
+from coordinator.common.model import SystemClock
 from tests.unit.worker_agent.cron.test_launcher import script
 from worker_agent.cron.output import LaunchKey
 from worker_agent.cron.launcher import Launcher

@@ -1,4 +1,4 @@
-"""The example in coordinator/cron/README.md: a sink that checks tokens."""
+"""The example in coordinator/features/cron/README.md: a sink that checks tokens."""
 
 from __future__ import annotations
 

@@ -16,9 +16,9 @@ import psutil
 import pytest
 
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.config.settings import WorkerSettings
-from coordinator.model import ManualClock
-from coordinator.model.errors import CorruptData
+from coordinator.common.config.settings import WorkerSettings
+from coordinator.common.model import ManualClock
+from coordinator.common.model.errors import CorruptData
 from worker_agent.cron import journal as launch_journal
 from worker_agent.cron.command import token_of
 from worker_agent.cron.journal import FILE_NAME, REPORTS_KEPT, TOKENS_KEPT, Begin, CommitQueue, LaunchJournal

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
 from tests.unit.worker_agent.cron.test_launcher import (
     FAILED,
     RUNNING,

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from coordinator.config.sdk import LlmSettings
-from coordinator.config.settings import ClusterConfig
-from coordinator.model.errors import ConfigError, InvalidRequest
+from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import ConfigError, InvalidRequest
 from tests.support.llm import EMAIL, TOKENS, Provider, app, events, failure, smtp_server
 from worker_agent import App, PermanentError, RetryAfter, Throttled
 from worker_agent.examples import chat, mail

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from coordinator.model.errors import InvalidRequest
+from coordinator.common.model.errors import InvalidRequest
 from worker_agent.sdk.llm import estimate_tokens, trim_history
 
 

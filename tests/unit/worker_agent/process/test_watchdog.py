@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from coordinator.model.clock import monotonic_s
+from coordinator.common.model.clock import monotonic_s
 from tests.unit.worker_agent.cron.test_launcher import Desk, find_with_token, script
 from worker_agent.cron.command import token_of
 from worker_agent.process import watchdog, watchdog_main

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
 from tests.sim.replica.store import SimStore
 from tests.support.replica_driver import TIMES, Cluster, Node
 from worker_agent.replication.interface import BeginCopy, PeerMessage

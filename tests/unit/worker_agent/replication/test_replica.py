@@ -8,8 +8,8 @@ from __future__ import annotations
 import pytest
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import Monotonic
-from coordinator.model.errors import CorruptData, NotPrimary, OutcomeUnknown, Overloaded
+from coordinator.common.model import Monotonic
+from coordinator.common.model.errors import CorruptData, NotPrimary, OutcomeUnknown, Overloaded
 from tests.sim.replica.store import SimStore, payload_of
 from tests.support.replica_driver import PROMISE_S, SHARD, TIMES, Cluster, Node
 from worker_agent.replication import follower as replica_follower

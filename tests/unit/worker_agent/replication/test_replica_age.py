@@ -7,7 +7,7 @@ import math
 import pytest
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
 from tests.support.replica_driver import SHARD, Cluster
 from worker_agent.replication.interface import BeginCopy, PeerMessage
 from worker_agent.replication.messages import fill_chunk

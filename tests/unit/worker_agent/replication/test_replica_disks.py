@@ -5,7 +5,7 @@ from __future__ import annotations
 from copy import deepcopy
 from dataclasses import replace
 
-from coordinator.model.errors import OutcomeUnknown
+from coordinator.common.model.errors import OutcomeUnknown
 from tests.sim.replica.store import SimStore
 from tests.support.replica_driver import PROMISE_S, TIMES, Cluster
 from worker_agent.replication.core import WRITE_PROBE_INTERVAL_S

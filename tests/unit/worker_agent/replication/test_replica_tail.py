@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tracemalloc
 
-from coordinator.model import WallMs
+from coordinator.common.model import WallMs
 from worker_agent.replication.follower import TAIL_BYTES_MAX, Tail
 from worker_agent.storage.interface import LogRecord
 

@@ -10,7 +10,7 @@ import pytest
 from grpc import aio
 
 from coordinator.api.v1 import replication_pb2, replication_pb2_grpc
-from coordinator.client.outbox import UNREAD_MAX
+from coordinator.common.rpc.outbox import UNREAD_MAX
 from worker_agent.replication import transport
 from worker_agent.replication.transport import Replication, ShardMessage
 

@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import pytest
 from pydantic import BaseModel, Field
 
-from coordinator.model.errors import ConfigError, InvalidArguments, InvalidRequest, PayloadTooLarge
+from coordinator.common.model.errors import ConfigError, InvalidArguments, InvalidRequest, PayloadTooLarge
 from worker_agent import App, BlockingContext, Context, PermanentError, sdk
 from worker_agent.sdk.loader import load_app
 from worker_agent.sdk.testing import AppTester

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.model.errors import CorruptData
+from coordinator.common.model.errors import CorruptData
 from worker_agent.replication.interface import ReplicaRole, ShardView
 from worker_agent.session.assignments import AssignmentTracker, Outcome, Persist, Stored, decode, encode
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordinator.api.v1 import session_pb2
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
 from tests.unit.worker_agent.session.test_machine import LEASE_ENDED, LEASE_S, Driver, order
 from worker_agent.session.interface import AbortRuns, Action, Launch, StopLaunch, StreamOpened
 from worker_agent.session.machine import SessionLease

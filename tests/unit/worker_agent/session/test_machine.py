@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
 from worker_agent.session.interface import (
     AbortRuns,
     Ack,

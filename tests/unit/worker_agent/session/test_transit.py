@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordinator.api.v1 import session_pb2
-from coordinator.model import Monotonic
+from coordinator.common.model import Monotonic
 from worker_agent.session.transit import WINDOW_S, DelayEstimator
 
 AHEAD_S = 1_000.0

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1.replication_pb2 import Effects, Refuse, ShardMessage
-from coordinator.config.settings import StateSettings
-from coordinator.model import SystemClock
+from coordinator.common.config.settings import StateSettings
+from coordinator.common.model import SystemClock
 from worker_agent.replication.interface import ReplicaRole, ReplicaSettings, ShardView
 from worker_agent.shards.host import Shards
 

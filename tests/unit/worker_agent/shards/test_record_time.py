@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.model import Monotonic, WallMs
+from coordinator.common.model import Monotonic, WallMs
 from worker_agent.shards.record_time import RecordTime
 
 START_MS = 1_790_000_000_000

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.model import HASH_SPACE, ManualClock
-from coordinator.model.errors import CorruptData
+from coordinator.common.model import HASH_SPACE, ManualClock
+from coordinator.common.model.errors import CorruptData
 from tests.support.commit_loop import commit_loop
 from worker_agent.replication.interface import ReadChunk, SeeEpoch, StoreDone, StoreFailed
 from worker_agent.shards.integrity import ScrubStats

@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 import pytest
 
 from coordinator.api.v1 import replication_pb2, session_pb2
-from coordinator.config.settings import StateSettings
-from coordinator.model import HASH_SPACE, Monotonic, SystemClock
-from coordinator.model.errors import CorruptData, OutcomeUnknown
+from coordinator.common.config.settings import StateSettings
+from coordinator.common.model import HASH_SPACE, Monotonic, SystemClock
+from coordinator.common.model.errors import CorruptData, OutcomeUnknown
 from tests.support.commit_loop import commit_loop
 from worker_agent.replication import core, follower
 from worker_agent.replication.idle import IdleShards

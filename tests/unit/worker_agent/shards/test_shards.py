@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1 import replication_pb2, session_pb2
-from coordinator.config.settings import StateSettings
-from coordinator.model import HASH_SPACE, SystemClock, WallMs
+from coordinator.common.config.settings import StateSettings
+from coordinator.common.model import HASH_SPACE, SystemClock, WallMs
 from worker_agent.replication.interface import ReplicaRole, ReplicaSettings, ShardView
 from worker_agent.shards import opening
 from worker_agent.shards import shard as shard_module

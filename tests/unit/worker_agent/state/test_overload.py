@@ -8,9 +8,9 @@ import math
 import pytest
 
 from coordinator.api.v1 import state_pb2
-from coordinator.client import windows
-from coordinator.client.state_types import Put, Write, Written, response_of
-from coordinator.model.errors import Expired, Overloaded
+from coordinator.common.model.errors import Expired, Overloaded
+from coordinator.common.rpc.state import windows
+from coordinator.common.rpc.state.types import Put, Write, Written, response_of
 from tests.support.fake_cluster import cluster, one_shard, promote, two_replicas
 from tests.support.fake_state import FakeShard
 from tests.unit.worker_agent.state.test_service import get, one_worker, put, scope

@@ -10,11 +10,9 @@ import pytest
 from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, replication_pb2, state_pb2, state_pb2_grpc
-from coordinator.client.channels import channel_options
-from coordinator.client.errors import error_of, error_of_detail
-from coordinator.config.settings import StateSettings
-from coordinator.model import key_hash
-from coordinator.model.errors import (
+from coordinator.common.config.settings import StateSettings
+from coordinator.common.model import key_hash
+from coordinator.common.model.errors import (
     CoordinatorError,
     CorruptData,
     Expired,
@@ -26,6 +24,8 @@ from coordinator.model.errors import (
     TooFewReplicas,
     VersionConflict,
 )
+from coordinator.common.rpc.channels import channel_options
+from coordinator.common.rpc.errors import error_of, error_of_detail
 from tests.support.fake_state import FakeHost, FakeShard, FakeWorker, Rows, fake_workers
 from worker_agent.state import routing
 from worker_agent.state.interface import Elsewhere, Endpoint
@@ -365,7 +365,7 @@ async def test_what_is_passed_on_finds_its_stream_open(monkeypatch: pytest.Monke
         return Pipeline(operations)
 
     monkeypatch.setattr("worker_agent.state.service.Pipeline", opened)
-    monkeypatch.setattr("coordinator.client.pipeline.CLOSE_TIMEOUT_S", 60.0)  # Its end is awaited, not timed.
+    monkeypatch.setattr("coordinator.common.rpc.state.pipeline.CLOSE_TIMEOUT_S", 60.0)  # Its end is awaited, not timed.
     async with after_a_cutover() as (_, one, two):
         one.service.expect(two.address)
         await asyncio.wait_for(is_open.wait(), 10)

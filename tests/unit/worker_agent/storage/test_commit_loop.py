@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.model import HASH_SPACE
-from coordinator.model.errors import CorruptData
+from coordinator.common.model import HASH_SPACE
+from coordinator.common.model.errors import CorruptData
 from tests.support.commit_loop import commit_loop, queued_stores
 from tests.support.small_disk import fill, small_disk
 from tests.unit.worker_agent.storage.test_store import record, scrub

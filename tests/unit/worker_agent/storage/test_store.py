@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model import HASH_SPACE, WallMs, key_hash
-from coordinator.model.errors import CorruptData
+from coordinator.common.model import HASH_SPACE, WallMs, key_hash
+from coordinator.common.model.errors import CorruptData
 from tests.support.chunk_rows import Row, unpack_rows
 from worker_agent.storage.files import StoreInUse, sidecar_path
 from worker_agent.storage.interface import CopyChunk, LogRecord, Reader, StateItem, Store, UserSize

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.model.errors import CorruptData
+from coordinator.common.model.errors import CorruptData
 from tests.unit.worker_agent.storage.test_store import SHARD, record, rows, scrub, write
 from worker_agent.storage import chunks
 from worker_agent.storage.interface import CopyChunk

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.model import HASH_SPACE
-from coordinator.model.errors import CorruptData
+from coordinator.common.model import HASH_SPACE
+from coordinator.common.model.errors import CorruptData
 from tests.unit.worker_agent.storage.test_store import SHARD, record, rows, scrub, write
 from worker_agent.storage.database import SyncFailed, translate_sqlite_error
 from worker_agent.storage.files import ADVICE, Mark, MarkFile, sidecar_path

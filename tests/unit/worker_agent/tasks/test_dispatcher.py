@@ -11,12 +11,12 @@ import pytest
 from coordinator.api.v1 import state_pb2
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
 from coordinator.api.v1.task_pb2 import ListTasksRequest, TaskOutput
-from coordinator.config.settings import StateSettings
-from coordinator.model import HASH_SPACE
-from coordinator.model.clock import ManualClock
-from coordinator.model.errors import BackendUnavailable, InvalidRequest, OutcomeUnknown, TaskNotFound
-from coordinator.tasks.model import marker_key, partition_key
-from coordinator.tasks.settings import QueueSettings, TaskSettings
+from coordinator.common.config.settings import StateSettings
+from coordinator.common.model import HASH_SPACE
+from coordinator.common.model.clock import ManualClock
+from coordinator.common.model.errors import BackendUnavailable, InvalidRequest, OutcomeUnknown, TaskNotFound
+from coordinator.features.tasks.model import marker_key, partition_key
+from coordinator.features.tasks.settings import QueueSettings, TaskSettings
 from tests.support.dispatcher import CATALOG, PARTITION, LocalPool, submission
 from worker_agent.state import bulk, writes
 from worker_agent.tasks.backends.embedded import EmbeddedStore

@@ -1,0 +1,212 @@
+"""The `clusterctl backup` and `clusterctl restore` commands."""
+
+from __future__ import annotations
+
+import secrets
+from pathlib import Path
+
+import click
+
+from coordinator.cli.backup.create import back_up_cluster, back_up_directory
+from coordinator.cli.backup.file import BackupFile, read_backup
+from coordinator.cli.backup.load import load_user_state
+from coordinator.common.config.loader import master_settings
+from coordinator.common.console.formatting import local_time, size
+from coordinator.common.console.progress import Progress
+from coordinator.common.console.session import Command, Session, pass_session
+from coordinator.common.console.structure import Plain, to_plain
+from coordinator.common.console.table import facts, paragraph
+from coordinator.common.model.errors import ConfigError, CoordinatorError
+from coordinator.core.machine.backup import (
+    NONCE_DIGITS,
+    RestoreOptions,
+    check_restored_id,
+    restored_id,
+    restored_state,
+    restored_term,
+)
+from coordinator.core.raft.storage.restore import require_empty, restore_data_directory
+from coordinator.features.cron.machine.tables import JOBS
+
+FILE = click.Path(dir_okay=False, path_type=Path)
+
+
+def _summary(file: BackupFile) -> list[tuple[str, str]]:
+    header, state = file.masters.header, file.masters.state
+    return [
+        ("backup id", file.id),
+        ("cluster", f"{header.cluster_name} ({header.cluster_id})"),
+        ("index", f"{header.index} (term {header.term})"),
+        ("taken", f"{local_time(header.taken_unix_ms)} by {header.master_id}, version {header.software_version}"),
+        ("contents", f"{len(state.nodes)} workers, {len(state.shards)} shards, {len(JOBS.of(state))} cron jobs"),
+        ("user state", f"{file.users} users, {file.keys} keys" if file.sections else "not included"),
+        ("file", f"{file.path}, {size(file.path.stat().st_size)}, verified"),
+    ]
+
+
+@click.command(cls=Command)
+@click.argument("file", type=FILE)
+@click.option("--masters-only", is_flag=True, help="Leave out the user state.")
+@click.option("--verify", is_flag=True, help="Check and describe an existing FILE. Works offline.")
+@click.option(
+    "--from",
+    "directory",
+    type=click.Path(file_okay=False, path_type=Path),
+    metavar="DIRECTORY",
+    help="Take a masters-only backup from a stopped master's data directory. Works offline.",
+)
+@pass_session
+def backup(session: Session, file: Path, masters_only: bool, verify: bool, directory: Path | None) -> None:
+    """Back up the masters' state and all user state to FILE.
+
+    The cluster stays online. The backup contains every write acknowledged before it started, and each user's keys are
+    from one point in time. It fails if a shard is unavailable. An existing FILE is replaced only after the new backup
+    has been verified.
+
+    If a majority of the masters' disks is lost, take a backup --from each remaining disk. Restore the one with the
+    highest term, then the highest index.
+
+    \b
+    Examples:
+      clusterctl backup state-$(date +%F).backup
+      clusterctl backup state.backup --from data/m2
+      clusterctl backup --verify state-2025-11-23.backup
+    """
+    if verify and (directory is not None or masters_only):
+        raise click.UsageError("--verify cannot be combined with --from or --masters-only")
+    with Progress() as progress:
+        if verify:
+            result = read_backup(file, progress.update)
+        elif directory is not None:
+            result = back_up_directory(directory, file)
+        else:
+            result = back_up_cluster(session.client(), file, masters_only=masters_only, report=progress.update)
+    plain: dict[str, Plain] = {
+        "backup_id": result.id,
+        "file": str(file),
+        "bytes": file.stat().st_size,
+        "has_user_state": bool(result.sections),
+        "users": result.users,
+        "keys": result.keys,
+    }
+    session.show(to_plain(result.masters.header) | plain, lambda: facts(_summary(result)))
+
+
+@click.command(cls=Command)
+@click.argument("file", type=FILE)
+@click.option("--config", "config_path", type=click.Path(path_type=Path), help="Configuration of the new cluster.")
+@click.option("--id", "master_ids", multiple=True, metavar="ID", help="Create this master's directory; repeatable.")
+@click.option("--all", "is_all", is_flag=True, help="Create the directories of all masters.")
+@click.option("--cluster-id", default="", metavar="ID", help="The ID printed when the first master was restored.")
+@click.option("--into", type=click.Path(path_type=Path), help="Write here instead of the configured data_directory.")
+@click.option("--pause-cron", is_flag=True, help="Start with all jobs paused and all unfinished launches ended.")
+@click.option("--user-state", is_flag=True, help="Take user state from FILE instead of the old workers' disks.")
+@click.option("--load", "is_load", is_flag=True, help="Load user state into the running cluster, or resume loading.")
+@pass_session
+def restore(
+    session: Session,
+    file: Path,
+    config_path: Path | None,
+    master_ids: tuple[str, ...],
+    is_all: bool,
+    cluster_id: str,
+    into: Path | None,
+    pause_cron: bool,
+    user_state: bool,
+    is_load: bool,
+) -> None:
+    """Create a new cluster from a backup.
+
+    Stop the old masters first. This command verifies FILE and writes the new masters' data directories, which must be
+    empty. Restore all masters at once with --all, or one per machine with the same FILE, options and --cluster-id.
+
+    By default only the masters are restored, and the workers keep their data, which is newer than the backup. Start
+    each old worker once with `worker-agent --accept-cluster ID`.
+
+    With --user-state the cluster starts without workers. Start the masters and any number of workers, then run
+    `restore FILE --load`. Shards refuse reads and writes until they are loaded. Writes made after the backup are lost.
+
+    Cron may repeat launches made after the backup. With --pause-cron nothing runs before `cron resume --all`.
+
+    \b
+    Examples:
+      clusterctl restore state.backup --config cluster.toml --all
+      clusterctl restore state.backup --config cluster.toml --id m2 --cluster-id ID
+      clusterctl restore state.backup --config cluster.toml --all --user-state
+      clusterctl restore state.backup --config cluster.toml --load
+    """
+    session.config_path = config_path or session.config_path
+    if is_load:
+        if master_ids or is_all or cluster_id or into or pause_cron or user_state:
+            raise click.UsageError("--load is a separate step and takes only FILE and --config")
+        _load(session, file)
+        return
+    path, config = session.find_config(offline=True), session.load_config(offline=True)
+    if config is None:
+        raise ConfigError(["a restore needs the new cluster's configuration; name it with --config FILE"])
+    if bool(master_ids) == is_all:
+        raise click.UsageError("name the masters with --id ID, or use --all")
+    masters = [master.id for master in config.masters]
+    directories = {
+        master_settings(config, master_id).id: Path(into or config.data_directory) / master_id
+        for master_id in master_ids or masters
+    }
+    with Progress() as progress:
+        source = read_backup(file, progress.update)
+    if user_state:
+        source.require_user_state()
+    options = RestoreOptions(pause_cron=pause_cron, user_state=user_state)
+    cluster_id = cluster_id or restored_id(source.masters, secrets.token_hex(NONCE_DIGITS // 2), options)
+    check_restored_id(source.masters, cluster_id, options)
+    state = restored_state(source.masters, cluster_id, options)
+    try:
+        for directory in directories.values():
+            require_empty(directory)
+        for master_id, directory in directories.items():
+            restore_data_directory(
+                directory, f"{config.name}/{master_id}", masters, state, restored_term(source.masters)
+            )
+    except OSError as error:
+        raise CoordinatorError(f"{error.filename or directory} cannot be written: {error.strerror or error}") from None
+    remaining = [master_id for master_id in masters if master_id not in directories]
+    written = [(master_id, str(directory)) for master_id, directory in directories.items()]
+    plain: dict[str, Plain] = {
+        "cluster_id": cluster_id,
+        "index": source.masters.header.index,
+        "directories": dict(written),
+        "masters_left": list(remaining),
+    }
+    summary = facts([*_summary(source), ("new cluster id", cluster_id), *written])
+    session.show(plain, lambda: "\n".join([summary, *_next_steps(source, path, cluster_id, remaining, options)]))
+
+
+def _load(session: Session, file: Path) -> None:
+    with Progress() as progress:
+        shards, keys = load_user_state(session.client(), read_backup(file, progress.update), progress.update)
+    session.show({"shards": shards, "keys": keys}, lambda: f"loaded {keys} keys into {shards} shards")
+
+
+def _next_steps(
+    source: BackupFile, config: Path | None, cluster_id: str, remaining: list[str], options: RestoreOptions
+) -> list[str]:
+    config_flag = f" --config {config}" if config else ""
+    command = f"  clusterctl restore {source.path}{config_flag}"
+    lines = []
+    if remaining:
+        ids = [f"--id {master_id}" for master_id in remaining]
+        lines.append("next: restore the other masters from the same file, on their machines:")
+        lines.append(" ".join([command, *ids, f"--cluster-id {cluster_id}", *options.flags]))
+    step = "then" if remaining else "next"
+    if options.user_state:
+        lines += [f"{step}: start all masters and workers, then load the user state:", f"{command} --load"]
+        note = (
+            "writes made after the backup are not restored. A worker that still has its old data joins only with "
+            f"--accept-cluster, and moves that data to shards/before-{cluster_id}."
+        )
+    else:
+        lines.append(f"{step}: start all masters, then start each worker once with")
+        lines.append(f"  worker-agent --accept-cluster {cluster_id}{config_flag} --id ID")
+        note = "user state was not restored; the old workers' disks are needed."
+        if source.sections:
+            note += " If they are lost, delete the new directories and restore again with --user-state."
+    return [*lines, paragraph(note, "note: ")]

@@ -1,0 +1,124 @@
+"""Take a backup from a running cluster, or from the data directory of a stopped master."""
+
+from __future__ import annotations
+
+import errno
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import BinaryIO
+
+from coordinator import __version__
+from coordinator.api.v1 import snapshot_pb2, state_pb2
+from coordinator.cli.backup.file import BackupFile, FullBackupWriter, Report, ignore_progress, write_backup
+from coordinator.client import ClusterClient
+from coordinator.common.model import HASH_SPACE
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    CorruptData,
+    IndefiniteError,
+    InvalidRequest,
+    OutcomeUnknown,
+    RefusalReason,
+    Refused,
+)
+from coordinator.common.runtime.lock import DirectoryLock, DirectoryLocked
+from coordinator.core.machine.backup import decode_backup, encode_backup
+from coordinator.core.raft.storage.files import ADVICE
+from coordinator.core.raft.storage.recovery import recover_state
+from coordinator.core.raft.storage.vote import VOTE_NAME
+
+EXPORT_ATTEMPTS = 5
+"""Attempts per shard. A failover, move or split can interrupt an export."""
+
+
+def back_up_cluster(
+    client: ClusterClient, path: Path, *, masters_only: bool = False, report: Report = ignore_progress
+) -> BackupFile:
+    """Back up a running cluster. The backup contains every write acknowledged before this call.
+
+    Raises:
+        CoordinatorError: The masters or a shard are unavailable. An existing file at `path` is unchanged.
+    """
+    try:
+        masters = b"".join(part.data for part in client.backup())
+    except IndefiniteError as error:
+        # A backup changes nothing in the cluster, so the outcome is never in doubt.
+        raise CoordinatorError(f"{path} was not written: {error}") from None
+    if masters_only:
+        return write_backup(path, lambda file: file.write(masters))
+    shards = decode_backup(masters, str(path)).state.shards.values()
+    # Shards that have never served hold no data, and may have no worker to ask.
+    empty = {shard.lo: shard.hi for shard in shards if not shard.is_initialized and not shard.restoring_from}
+
+    def export(file: BinaryIO, lo: int) -> Iterator[state_pb2.ExportUsersResponse]:
+        if lo in empty:
+            yield state_pb2.ExportUsersResponse(through_hash=empty[lo] - 1)
+            return
+        for batch in client.state.export_shard(lo):
+            yield batch
+            report(f"backing up user state: {lo / HASH_SPACE:.0%}, {file.tell() / (1 << 20):.1f} MiB")
+
+    def write(file: BinaryIO) -> None:
+        writer, failures = FullBackupWriter(file, masters), 0
+        # Walking the hash space instead of a list of shards tolerates concurrent splits and merges.
+        while writer.next_hash < HASH_SPACE:
+            try:
+                writer.add_section(export(file, writer.next_hash))
+                failures = 0
+            except CoordinatorError as error:
+                failures += 1
+                if not isinstance(error, OutcomeUnknown) or failures == EXPORT_ATTEMPTS:
+                    shard_id = next(shard.id for shard in shards if shard.lo <= writer.next_hash < shard.hi)
+                    raise CoordinatorError(
+                        f"{path} was not written: cannot export shard {shard_id} ({error}); "
+                        "try again when the shard is available, or use --masters-only"
+                    ) from None
+
+    return write_backup(path, write, report)
+
+
+def back_up_directory(directory: Path, path: Path) -> BackupFile:
+    """Take a masters-only backup from a stopped master without changing its directory. Raises CoordinatorError."""
+    directory = directory.absolute()
+    if not (directory / VOTE_NAME).exists():
+        raise InvalidRequest(f"{directory} is not a master's data directory (no {VOTE_NAME}); use one such as data/m1")
+    try:
+        with tempfile.TemporaryDirectory(prefix=f".{path.name}.", dir=path.parent) as scratch:
+            _copy_stopped(directory, copy := Path(scratch) / directory.name)
+            try:
+                found = recover_state(copy)
+            except CorruptData as error:
+                problem = str(error).removesuffix(f"; {ADVICE}").replace(str(copy), str(directory))
+                raise CorruptData(f"{problem}; use another master's disk or an earlier backup") from None
+    except DirectoryLocked:
+        raise Refused(
+            RefusalReason.PRECONDITION,
+            f"a master is running in {directory}; stop it first, or omit --from if the cluster has a quorum",
+        ) from None
+    except (OSError, shutil.Error) as error:
+        raise CoordinatorError(f"{directory} cannot be copied to {path.parent}: {error}") from None
+    if not found.state.cluster_id:
+        raise Refused(RefusalReason.PRECONDITION, f"{directory} has no state: its cluster was never initialized")
+    header = snapshot_pb2.BackupHeader(
+        cluster_name=found.cluster_name,
+        term=found.term,
+        taken_unix_ms=found.state.time_ms,
+        master_id=found.master_id,
+        software_version=__version__,
+    )
+    return write_backup(path, lambda file: file.write(encode_backup(header, found.state)))
+
+
+def _copy_stopped(directory: Path, copy: Path) -> None:
+    """Copy a master's files, without subdirectories. Raises DirectoryLocked if the master is running."""
+    with ExitStack() as held:
+        try:
+            held.enter_context(DirectoryLock(directory))
+        except OSError as error:
+            # A failing disk is often mounted read-only, and then no master can be writing to it.
+            if error.errno != errno.EROFS:
+                raise
+        shutil.copytree(directory, copy, ignore=lambda at, names: [name for name in names if Path(at, name).is_dir()])

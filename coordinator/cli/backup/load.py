@@ -1,0 +1,66 @@
+"""Load user state from a backup file into the shards that are waiting for it.
+
+Only shards whose `restoring_from` names the backup are written, so a load cannot overwrite live data. Each shard opens
+to clients as soon as it is complete. Imports are idempotent: to resume an interrupted load, run it again.
+"""
+
+from __future__ import annotations
+
+import time
+
+from coordinator.api.v1 import types_pb2
+from coordinator.cli.backup.file import BackupFile, Report, ignore_progress
+from coordinator.client import ClusterClient
+from coordinator.common.model import HASH_SPACE
+from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
+
+SHARD_WAIT_S = 60.0
+"""Time limit for each step. A new cluster first has to admit its workers and create the stores."""
+HANDOFF_POLL_S = 0.1
+
+
+def load_user_state(
+    client: ClusterClient, backup: BackupFile, report: Report = ignore_progress, *, shard_id: int | None = None
+) -> tuple[int, int]:
+    """Load the shards that are waiting for this backup, or only `shard_id`. Return the numbers of shards and keys.
+
+    Raises:
+        Refused: No shard is waiting for this backup.
+        CoordinatorError: The load was interrupted. Unfinished shards stay closed to clients.
+    """
+    backup.require_user_state()
+    restoring = [shard for shard in client.shards.list().shards if shard.restoring_from]
+    shards = [shard for shard in restoring if shard.restoring_from == backup.id and shard_id in (None, shard.id)]
+    if not shards:
+        advice = (
+            f"shard {restoring[0].id} needs backup {restoring[0].restoring_from}"
+            if restoring
+            else "either the load has finished, or the masters were not restored with --user-state"
+        )
+        raise Refused(RefusalReason.PRECONDITION, f"no shard is waiting for backup {backup.id}; {advice}")
+    keys = 0
+    for number, shard in enumerate(shards, 1):
+        try:
+            for users in backup.batches(shard.lo, shard.hi or HASH_SPACE):
+                report(f"loading user state: shard {number} of {len(shards)}, {keys} keys")
+                client.state.import_users(shard, users, timeout_s=SHARD_WAIT_S)
+                keys += sum(len(page.items) for page in users)
+            _finish(client, shard)
+        except CoordinatorError as error:
+            raise CoordinatorError(
+                f"cannot load shard {shard.id} ({error}); resume with `clusterctl restore {backup.path} --load`"
+            ) from None
+    return len(shards), keys
+
+
+def _finish(client: ClusterClient, shard: types_pb2.Shard) -> None:
+    """Open a shard to clients, after any primary handoff in progress."""
+    deadline_s = time.monotonic() + SHARD_WAIT_S
+    while True:
+        try:
+            client.shards.finish_restore(shard)
+            return
+        except Refused as error:
+            if error.reason is not RefusalReason.STALE or time.monotonic() > deadline_s:
+                raise
+        time.sleep(HANDOFF_POLL_S)

@@ -1,0 +1,59 @@
+"""Environment overrides: `CLUSTER__SESSION__HEARTBEAT_S=0.2` sets `heartbeat_s` in `[session]`."""
+
+import os
+
+from coordinator.common.config.diagnostics import Report
+from coordinator.common.config.schema import Table
+from coordinator.common.config.toml import KeyPath
+
+PREFIX = "CLUSTER__"
+CONFIG_VARIABLE = "CLUSTER_CONFIG"
+CONSUL_TOKEN_VARIABLE = "CONSUL_HTTP_TOKEN"
+
+
+def defines_masters() -> bool:
+    """Return whether the environment names masters, which makes a configuration file optional."""
+    return any(name.upper().startswith(f"{PREFIX}MASTERS__") for name in os.environ)
+
+
+def override_values() -> set[str]:
+    """Return the values of all override variables."""
+    return {value for name, value in os.environ.items() if name.upper().startswith((PREFIX, CONSUL_TOKEN_VARIABLE))}
+
+
+def apply_overrides(document: Table, report: Report) -> None:
+    """Merge the overrides into `document` as strings, and record in `report` which variable set each key."""
+    if token := os.environ.get(CONSUL_TOKEN_VARIABLE):
+        _merge(document, {"discovery": {"consul": {"token": token}}}, report, (), CONSUL_TOKEN_VARIABLE)
+    if any(name.upper().startswith(PREFIX) for name in os.environ):
+        # Imported here because it adds 30 ms to every command, and most run without overrides.
+        from pydantic_settings import BaseSettings, EnvSettingsSource
+
+        class Overrides(BaseSettings, env_nested_delimiter="__"):
+            cluster: Table
+
+        class StringSource(EnvSettingsSource):
+            def decode_complex_value(self, field_name: str, field: object, value: str) -> str:
+                # Only the option's type can tell whether "123" is a number.
+                return value
+
+        # Calling the source itself would also read an unrelated variable named CLUSTER.
+        source = StringSource(Overrides)
+        _merge(document, source.explode_env_vars("cluster", Overrides.model_fields["cluster"], source.env_vars), report)
+
+
+def _merge(table: Table, overrides: Table, report: Report, parent: KeyPath = (), variable: str = "") -> None:
+    for name, value in overrides.items():
+        key = next((key for key in table if key.lower() == name), name)
+        path = (*parent, key)
+        if isinstance(value, dict) and isinstance(table.get(key), dict):
+            _merge(table[key], value, report, path, variable)
+            continue
+        prefix = PREFIX + "__".join(map(str, path)).upper() + "__"
+        report.variables[path] = variable or min(n for n in os.environ if f"{n.upper()}__".startswith(prefix))
+        if not isinstance(value, dict):
+            table[key] = value
+        elif key in table:
+            report.reject(path, "is not a table, so its keys cannot be overridden; edit the file instead")
+        else:
+            _merge(table.setdefault(key, {}), value, report, path, variable)

@@ -1,0 +1,190 @@
+"""Load and render the cluster configuration.
+
+Environment variables take precedence over the file, and the file over the defaults. A `ConfigError` lists every error
+with its location, key, value and remedy.
+"""
+
+import dataclasses
+import hashlib
+import os
+import pathlib
+import re
+import tomllib
+
+from coordinator.common.config.diagnostics import Report
+from coordinator.common.config.environment import (
+    CONFIG_VARIABLE,
+    CONSUL_TOKEN_VARIABLE,
+    apply_overrides,
+    defines_masters,
+    override_values,
+)
+from coordinator.common.config.reader import Reader
+from coordinator.common.config.rules import check_daemons
+from coordinator.common.config.schema import Table, format_table, list_options, to_table
+from coordinator.common.config.sdk import BrowserSettings, CacheSettings, LlmSettings
+from coordinator.common.config.settings import (
+    ClusterConfig,
+    ConsulSettings,
+    LoggingSettings,
+    MasterSettings,
+    WorkerSettings,
+)
+from coordinator.common.model.errors import ConfigError
+from coordinator.common.model.options import check_id
+
+CONFIG_NAME = "cluster.toml"
+
+# The plain options of ClusterConfig are in [cluster]; each of its other fields is a section.
+_CLUSTER_OPTIONS = [option for option in list_options(ClusterConfig) if not option.table_class]
+_SECTIONS = [option for option in list_options(ClusterConfig) if option.table_class]
+
+
+def find_daemon_config(argument: pathlib.Path | None) -> pathlib.Path | None:
+    """Return `argument`, $CLUSTER_CONFIG or ./cluster.toml, or None if the environment replaces the file."""
+    if explicit := argument or os.environ.get(CONFIG_VARIABLE):
+        return pathlib.Path(os.path.expanduser(explicit))
+    return None if defines_masters() and not os.path.exists(CONFIG_NAME) else pathlib.Path(CONFIG_NAME)
+
+
+def load(path: pathlib.Path | None) -> ClusterConfig:
+    """Read a file, apply environment overrides and resolve directories relative to the file. Raises ConfigError.
+
+    With None, read only the environment, and resolve directories relative to the working directory.
+    """
+    if path is None:
+        document, report = Table(), Report("environment")
+        apply_overrides(document, report)
+        return _resolve_paths(_read(document, report), pathlib.Path.cwd())
+    try:
+        content = path.read_bytes()
+    except FileNotFoundError:
+        raise ConfigError([f"{path}: there is no such file; name one with --config"]) from None
+    except OSError as error:
+        raise ConfigError([f"{path}: cannot be read: {error.strerror}"]) from None
+    try:
+        # Some Windows editors write a byte order mark.
+        text = content.decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        byte = content[error.start]
+        raise ConfigError([f"{path}:{line}: is not UTF-8: found the byte {byte:#04x}; save it as UTF-8"]) from None
+    return _resolve_paths(parse(text, str(path), use_environment=True), path.parent.resolve())
+
+
+def _resolve_paths(config: ClusterConfig, parent: pathlib.Path) -> ClusterConfig:
+    key_file = config.llm.api_key_file
+    return dataclasses.replace(
+        config,
+        llm=dataclasses.replace(config.llm, api_key_file=key_file and str(parent / key_file)),
+        data_directory=str(parent / config.data_directory),
+        security=dataclasses.replace(config.security, directory=str(parent / config.security.directory)),
+    )
+
+
+def parse(text: str, source: str, *, use_environment: bool = False) -> ClusterConfig:
+    """Parse TOML text. `source` is the file name to use in errors. Raises ConfigError."""
+    try:
+        document = tomllib.loads(text)
+    except (ValueError, RecursionError) as error:
+        # Huge numbers and deeply nested arrays do not raise TOMLDecodeError.
+        raise ConfigError([_syntax_problem(text, source, error)]) from None
+    report = Report(source, text + "\n")
+    if use_environment:
+        apply_overrides(document, report)
+    return _read(document, report)
+
+
+def validate(config: ClusterConfig) -> None:
+    """Check a configuration built in code against the same rules as a file. Raises ConfigError."""
+    _read(_to_document(config), Report())
+
+
+def render(config: ClusterConfig, *, complete: bool = False, all_secrets: bool = False) -> str:
+    """Return `config` as TOML.
+
+    Args:
+        complete: Include default values.
+        all_secrets: Include secrets that came from the environment, except for this machine's CONSUL_HTTP_TOKEN.
+    """
+    return "\n".join(format_table(_to_document(config, complete, all_secrets))).lstrip() + "\n"
+
+
+def _read(document: Table, report: Report) -> ClusterConfig:
+    reader = Reader(report)
+    values = reader.read_options(_CLUSTER_OPTIONS, document.get("cluster", {}), ("cluster",))
+    config = ClusterConfig(**values, **reader.read_options(_SECTIONS, document, (), extra_keys=["cluster"]))
+    reader.compare_options()
+    check_daemons(config, report)
+    report.raise_if_invalid()
+    return config
+
+
+def _to_document(config: ClusterConfig, complete: bool = False, all_secrets: bool = False) -> Table:
+    omitted = {os.environ.get(CONSUL_TOKEN_VARIABLE, "")} if all_secrets else override_values()
+    table = to_table(config, complete=complete, omit_secrets=omitted)
+    cluster = {option.key: table.pop(option.key, option.default) for option in _CLUSTER_OPTIONS}
+    return {"cluster": cluster, **table}
+
+
+def shared_digest(config: ClusterConfig) -> str:
+    """Hash the settings that all masters must agree on, including cron jobs.
+
+    Per-process, provisioner and worker settings are excluded. So are the masters' addresses: the Raft log is
+    authoritative for those, and files may be updated later. Job environment values are excluded because every role can
+    read the digest and could use it to test guesses.
+    """
+    jobs = [
+        dataclasses.replace(job, environment=tuple((name, "") for name, _ in job.environment))
+        for job in config.cron.jobs
+    ]
+    shared = dataclasses.replace(
+        config,
+        data_directory="",
+        alerts=config.alerts.without_secrets(),
+        masters=tuple(MasterSettings(master.id, "", "", "") for master in config.masters),
+        discovery=dataclasses.replace(config.discovery, consul=ConsulSettings()),
+        security=dataclasses.replace(config.security, directory=""),
+        cron=dataclasses.replace(config.cron, jobs=tuple(sorted(jobs, key=lambda job: job.id))),
+        llm=LlmSettings(),
+        cache=CacheSettings(),
+        browser=BrowserSettings(),
+        logging=LoggingSettings(),
+        provisioner=ClusterConfig().provisioner,
+        provisioners=(),
+        worker=WorkerSettings(),
+        workers=(),
+    )
+    return hashlib.sha256(repr(to_table(shared)).encode()).hexdigest()[:16]
+
+
+def worker_settings(config: ClusterConfig, worker_id: str) -> WorkerSettings:
+    """Return a worker's settings, or the [worker] defaults if it is unlisted. Raises ConfigError for a bad id."""
+    for worker in config.workers:
+        if worker.id == worker_id:
+            return worker
+    if advice := check_id(worker_id):
+        raise ConfigError([f"{worker_id!r} is not a valid worker id; {advice}"])
+    ids = [master.id for master in config.masters] + [worker.id for worker in config.workers]
+    if taken := [other for other in ids if other.casefold() == worker_id.casefold()]:
+        raise ConfigError([f"the id {worker_id} is taken by {taken[0]} in the configuration; use another"])
+    return dataclasses.replace(config.worker, id=worker_id)
+
+
+def master_settings(config: ClusterConfig, master_id: str) -> MasterSettings:
+    """Return a master's settings. Raises ConfigError for an unknown id."""
+    for master in config.masters:
+        if master.id == master_id:
+            return master
+    known = ", ".join(master.id for master in config.masters)
+    raise ConfigError([f"{master_id!r} is not a master of this configuration; use one of {known}"])
+
+
+def _syntax_problem(text: str, source: str, error: Exception) -> str:
+    """Format a TOML syntax error as `file:line: reason`."""
+    message = str(error)
+    place = re.search(r"\s*\(at (?:line (\d+), column (\d+)|end of document)\)", message)
+    line = int(place[1]) if place and place[1] else max(1, len(text.splitlines()))
+    column = f", column {place[2]}" if place and place[2] else ""
+    reason = message.replace(place[0], "") if place else message
+    return f"{source}:{line}: is not valid TOML{column}: {reason[:1].lower()}{reason[1:]}"

@@ -1,0 +1,48 @@
+"""Rules that span daemons: unique ids and addresses, the number of masters, and plaintext only on loopback."""
+
+from coordinator.common.config.addresses import is_loopback, is_wildcard
+from coordinator.common.config.diagnostics import Report
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.config.toml import KeyPath
+
+
+def check_daemons(config: ClusterConfig, report: Report) -> None:
+    """Record violations in `report`."""
+    daemons = [("masters", master.id) for master in config.masters] + [("workers", w.id) for w in config.workers]
+    listeners: dict[tuple[str, int], KeyPath] = {}
+    for table in (*daemons, ("worker",)):
+        if config.security.mode == "plaintext" and report.values.get(tls := (*table, "gateway_tls")) is True:
+            report.reject(tls, 'needs the worker\'s certificate; set security.mode = "mtls"')
+        for key in ("grpc_address", "peer_address", "grpc_bind", "peer_bind"):
+            path = (*table, key)
+            if config.security.mode == "plaintext" and report.is_valid(path) and not is_loopback(_text(report, path)):
+                risk = f"with {report.describe(path)} gives full access to anyone on the network"
+                report.reject(("security", "mode"), f'{risk}; use "mtls", or loopback addresses only')
+        for kind in ("grpc", "peer", "http", "gateway"):
+            path, bind = (*table, f"{kind}_address"), (*table, f"{kind}_bind")
+            if not report.values.get(path) or not report.is_valid(path):
+                continue
+            address = report.values[path]
+            host, _, port = address.lower().rpartition(":")
+            if int(port) and _text(report, bind).endswith(":0"):
+                report.reject(bind, f"needs a fixed port because {report.describe(path)} has one", path)
+            if is_wildcard(address):
+                host = str(table)  # It stands for a different address on each machine.
+            # When workers are listed, [worker] only supplies their defaults.
+            if int(port) and not (table == ("worker",) and config.workers):
+                first = listeners.setdefault(("127.0.0.1" if host == "localhost" else host, int(port)), path)
+                if first != path:
+                    report.reject(path, f"is taken by {report.describe(first)}; use another port", first)
+
+    # These errors come last because an error on a table suppresses later ones on its keys.
+    ids: dict[str, KeyPath] = {}
+    for daemon in daemons:
+        # Ids name data directories, and some file systems ignore case.
+        if (first := ids.setdefault(daemon[1].casefold(), daemon)) != daemon:
+            report.reject(daemon, f"has the same id as {report.describe(first)}; give every daemon a unique id")
+    if len(config.masters) not in (1, 3, 5):
+        report.reject(("masters",), f"has {len(config.masters)} entries; define 1, 3 or 5 [masters.ID] tables")
+
+
+def _text(report: Report, path: KeyPath) -> str:
+    return str(report.values.get(path, ""))

@@ -1,0 +1,92 @@
+"""The sections of cluster.toml that configure the services of a handler's `ctx`."""
+
+import re
+from dataclasses import dataclass, field
+from typing import Annotated, Literal
+
+from coordinator.common.config.diagnostics import Report
+from coordinator.common.config.toml import KeyPath
+from coordinator.common.model.options import DAY_S, NO_NUL, URL_ADDRESS, URL_LOGIN, URL_PATH, Range, matches
+
+ResourceType = Literal["image", "media", "font", "stylesheet", "script"]
+_ADVICE = "with a percent-encoded password"
+API_URL = matches(
+    rf"(https?://{URL_ADDRESS}(/[^\s?#]*)?)?",
+    "is not valid; use an http:// or https:// URL without a password or a query",
+)
+REDIS_URL = matches(rf"(rediss?://{URL_LOGIN}{URL_ADDRESS}{URL_PATH})?", f"is not valid; use a redis:// URL {_ADVICE}")
+POSTGRES_URL = matches(
+    rf"(postgres(ql)?://({URL_LOGIN}{URL_ADDRESS})?{URL_PATH})?", f"is not valid; use a postgresql:// URL {_ADVICE}"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class CacheSettings:
+    """The tiers of ctx.cache: memory, then Redis if configured, then PostgreSQL or the worker's disk."""
+
+    memory_entries_max: Annotated[int, Range(1, 10_000_000)] = 1_000
+    """Entries in each handler process. A large value counts as one entry per 64 KiB."""
+    memory_ttl_s: Annotated[float, Range(0.01, 366 * DAY_S)] = 60.0
+    """Longest time that an entry stays in memory."""
+    redis_url: Annotated[str, REDIS_URL] = field(default="", repr=False)
+    """A redis:// or rediss:// URL; empty for no Redis tier. Needs the redis extra."""
+    redis_ttl_s: Annotated[float, Range(0.01, 366 * DAY_S)] = 300.0
+    """Longest time that an entry stays in Redis."""
+    postgres_url: Annotated[str, POSTGRES_URL] = field(default="", repr=False)
+    """A postgresql:// URL; empty to use the worker's disk instead. Needs the postgres extra."""
+    persistent_ttl_s: Annotated[float, Range(0.01, 366 * DAY_S)] = 86_400.0
+    """Longest time that an entry stays in PostgreSQL or on disk."""
+    disk_bytes_max: Annotated[int, Range(1 << 20, 1 << 44)] = 1_073_741_824
+    """Approximate size limit of each worker's disk tier. The oldest entries are evicted first."""
+
+
+@dataclass(frozen=True, slots=True)
+class BrowserSettings:
+    """The Chromium pool of ctx.browser, one per handler process. Needs the browser extra."""
+
+    executable: Annotated[str, NO_NUL] = ""
+    """Path of Chromium or Chrome; empty searches PATH, then Playwright's downloads."""
+    browsers: Annotated[int, Range(1, 64)] = 1
+    """Browsers to keep running."""
+    tabs_max: Annotated[int, Range(1, 1000)] = 8
+    """Pages open at once in each browser. Further callers wait."""
+    recycle_after_pages: Annotated[int, Range(1, 1_000_000)] = 500
+    """Replace a browser after this many pages, which frees any memory that it leaked."""
+    headless: bool = True
+    """Run without windows. False needs a display."""
+    sandbox: bool = True
+    """Sandbox Chromium. It is always off for root, and fails in some containers. Keep it for untrusted sites."""
+    blocked_types: tuple[ResourceType, ...] = ("image", "media", "font")
+    """Resource types that pages do not load. You can also block "stylesheet" and "script"."""
+    blocked_hosts: tuple[str, ...] = (
+        "doubleclick.net",
+        "google-analytics.com",
+        "googlesyndication.com",
+    )
+    """Advertising and tracking domains that pages do not load, including their subdomains."""
+
+    def check(self, report: Report, path: KeyPath) -> None:
+        """Require plain domain names, because Chromium ignores a rule that it cannot parse."""
+        for host in self.blocked_hosts:
+            if not re.fullmatch(r"[\w-]+(\.[\w-]+)*", host):
+                report.reject((*path, "blocked_hosts"), f'contains {host!r}; use domains such as "example.com"')
+
+
+@dataclass(frozen=True, slots=True)
+class LlmSettings:
+    """The OpenAI-compatible endpoint of ctx.llm. Needs the llm extra."""
+
+    base_url: Annotated[str, API_URL] = field(default="", repr=False)
+    """For example "http://127.0.0.1:8080/v1"; empty uses OPENAI_BASE_URL, or else OpenAI."""
+    model: Annotated[str, NO_NUL] = "gpt-5.2"
+    """The model of calls that do not name one."""
+    api_key: Annotated[str, NO_NUL] = field(default="", repr=False)
+    """Set it with CLUSTER__LLM__API_KEY on each worker; empty uses OPENAI_API_KEY."""
+    api_key_file: Annotated[str, NO_NUL] = ""
+    """A file that holds the key instead, relative to this one. It is read for every call."""
+    reply_tokens_max: Annotated[int, Range(1, 10_000_000)] = 1_024
+    """The max_tokens of calls that do not set it. It includes reasoning, and is reserved from the quota."""
+    timeout_s: Annotated[float, Range(0.01, DAY_S)] = 300.0
+    """Longest wait for a reply, or for the next piece of a streamed one."""
+    batch_size: Annotated[int, Range(1, 1_000)] = 16
+    """Most prompts that ctx.llm.complete sends in one request; 1 disables batching."""

@@ -1,0 +1,370 @@
+"""The options of cluster.toml. See `coordinator.common.model.options` for how to declare one.
+
+A feature declares its section in its own `settings.py` and adds one field to `ClusterConfig`. Parsing, validation and
+environment overrides follow from that field. Run `python -m tools.dev.generate` to update cluster.toml.
+"""
+
+import math
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Literal
+
+from coordinator.common.config.addresses import check_address
+from coordinator.common.config.diagnostics import Report
+from coordinator.common.config.sdk import BrowserSettings, CacheSettings, LlmSettings
+from coordinator.common.config.toml import KeyPath
+from coordinator.common.model.options import (
+    DAY_S,
+    DIRECTORY,
+    IMPORT_PATH,
+    NAME,
+    OPTIONAL_NAME,
+    Check,
+    Compare,
+    Inherits,
+    Range,
+    StringMap,
+    TableName,
+    matches,
+)
+from coordinator.features.cron.settings import CronSettings
+from coordinator.features.monitoring.alerts.settings import AlertSettings
+from coordinator.features.monitoring.settings import MonitoringSettings
+from coordinator.features.scaling.autoscaling.settings import ScalingSettings
+from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
+from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
+from coordinator.features.tasks.balancing.settings import HealthSettings
+from coordinator.features.tasks.settings import TaskSettings
+
+ADDRESS = Check(check_address)
+MASTER_BIND = Check(lambda address: check_address(address, allow_wildcard=True) if address else None)
+WORKER_ADDRESS = Check(lambda address: check_address(address, port_min=0, allow_wildcard=True))
+OPTIONAL_WORKER_ADDRESS = Check(lambda address: WORKER_ADDRESS.function(address) if address else None)
+AUTOMATIC_ADDRESS = "127.0.0.1:0"
+"""A free port on the interface that reaches the masters."""
+SERVICE_NAME = matches(
+    r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?", "is not a service name; use 1 to 63 letters, digits and hyphens"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class MasterSettings:
+    """Addresses of one master. Every daemon needs the same list of masters."""
+
+    id: Annotated[str, TableName()]
+    grpc_address: Annotated[str, ADDRESS]
+    """gRPC address for clients and workers."""
+    peer_address: Annotated[str, ADDRESS]
+    """Raft address for the other masters."""
+    http_address: Annotated[str, ADDRESS]
+    """Address of /health and /metrics."""
+    grpc_bind: Annotated[str, MASTER_BIND] = ""
+    """Address to listen on, if it differs from grpc_address."""
+    peer_bind: Annotated[str, MASTER_BIND] = ""
+    """Address to listen on, if it differs from peer_address."""
+    http_bind: Annotated[str, MASTER_BIND] = ""
+    """Address to listen on, if it differs from http_address."""
+
+
+@dataclass(frozen=True, slots=True)
+class RaftSettings:
+    """Consensus among the masters."""
+
+    election_timeout_s_min: Annotated[float, Range(0.05, 60)] = 0.3
+    """A master starts an election after a random time without a leader. This is the shortest such time."""
+    election_timeout_s_max: Annotated[float, Range(0.05, 120), Compare("greater than", "election_timeout_s_min")] = 0.6
+    """Longest election timeout. About twice the minimum avoids split votes."""
+    heartbeat_interval_s: Annotated[float, Range(0.005, 20), Compare("at most", "election_timeout_s_min", 1 / 3)] = 0.05
+    """Interval between the leader's heartbeats."""
+    quorum_timeout_s: Annotated[float, Range(0.1, 600), Compare("at least", "election_timeout_s_max")] = 3.0
+    """The leader steps down after this long without hearing from a majority."""
+    command_bytes_max: Annotated[int, Range(1 << 10, 1 << 23)] = 1 << 20
+    """Largest command. It must fit in half of a 16 MiB peer frame."""
+    proposals_max: Annotated[int, Range(1, 1_000_000)] = 10_000
+    """Proposals in flight at one master before it rejects more."""
+    propose_timeout_s: Annotated[float, Range(0.1, 600)] = 10.0
+    """Default deadline of a proposal. After it, the outcome is reported as unknown."""
+    snapshot_entries: Annotated[int, Range(100, 100_000_000)] = 20_000
+    """Log entries between snapshots. Each snapshot compacts the log."""
+    clock_offset_warn_s: Annotated[float, Range(0.01, 86_400)] = 0.5
+    """Warn when a master's clock is this far from the median of the others. Schedules follow the leader's clock."""
+    clock_offset_max_s: Annotated[float, Range(0.02, 86_400), Compare("greater than", "clock_offset_warn_s")] = 5.0
+    """A master whose clock is this far off gives up leadership and refuses to lead."""
+
+
+@dataclass(frozen=True, slots=True)
+class ConsulSettings:
+    """Used when the discovery backend is "consul". The ranges reflect Consul's own limits."""
+
+    address: Annotated[str, ADDRESS] = "127.0.0.1:8500"
+    """HTTP address of the local Consul agent. CONSUL_HTTP_ADDR overrides it. For TLS, set CONSUL_CACERT and
+    Consul's other standard variables."""
+    scheme: Literal["http", "https"] = "http"
+    """Protocol of that address."""
+    token: str = field(default="", repr=False)
+    """ACL token; CONSUL_HTTP_TOKEN overrides it. It needs service:write on the two services below, and service:read and
+    node:read on all."""
+    datacenter: str = ""
+    """Datacenter to query; empty for the agent's own."""
+    coordinator_service: Annotated[str, SERVICE_NAME] = "coordinator"
+    """Service name of the masters."""
+    worker_service: Annotated[str, SERVICE_NAME] = "worker-agent"
+    """Service name of the workers."""
+    check_interval_s: Annotated[float, Range(1, 3600)] = 2.0
+    """Interval between Consul's health checks of a daemon."""
+    check_timeout_s: Annotated[float, Range(0.05, 3600), Compare("at most", "check_interval_s")] = 1.0
+    """Timeout of a health check."""
+    deregister_critical_after_s: Annotated[float, Range(60, 365 * DAY_S)] = 3600.0
+    """Consul deregisters a daemon that has been critical for this long."""
+    poll_wait_s: Annotated[float, Range(1, 600)] = 30.0
+    """How long a blocking query waits for a change."""
+
+    def check(self, report: Report, path: KeyPath) -> None:
+        """Require distinct service names."""
+        if self.worker_service == self.coordinator_service:
+            other = (*path, "coordinator_service")
+            report.reject((*path, "worker_service"), f"must differ from {report.describe(other)}", other)
+
+
+@dataclass(frozen=True, slots=True)
+class DiscoverySettings:
+    """How masters and workers find each other."""
+
+    backend: Literal["embedded", "consul"] = "embedded"
+    """"embedded" uses the [masters] tables. With "consul", daemons register in Consul and look each other up there."""
+    consul: ConsulSettings = field(default_factory=ConsulSettings)
+
+
+@dataclass(frozen=True, slots=True)
+class SecuritySettings:
+    """Authentication on all gRPC and peer ports."""
+
+    mode: Literal["mtls", "plaintext"] = "mtls"
+    """"mtls" requires a certificate from the cluster's CA, whose role sets the caller's permissions; see `clusterctl
+    certs`. "plaintext" gives every caller full access and is only allowed on loopback addresses."""
+    directory: Annotated[str, DIRECTORY] = "certificates"
+    """Location of authority.crt, ROLE-ID.crt and ROLE-ID.key, relative to the configuration file. Masters need the
+    CA key, authority.key, only to renew certificates and accept join tokens. Workers never need it."""
+
+
+STATELESS_SLOWDOWN_MAX = 4.0
+
+
+@dataclass(frozen=True, slots=True)
+class SessionSettings:
+    """Worker sessions with the leader."""
+
+    heartbeat_s: Annotated[float, Range(0.01, 60)] = 0.5
+    """Interval between a worker's heartbeats. Stateless workers multiply this and suspect_s by up to four."""
+    session_lease_s: Annotated[float, Range(0.1, 3600), Compare("at least", "heartbeat_s", 3)] = 10.0
+    """How long a worker may act without hearing from the leader."""
+    suspect_s: Annotated[
+        float, Range(0.02, 3600), Compare("at least", "heartbeat_s", 2), Compare("less than", "session_lease_s")
+    ] = 1.5
+    """The primaries of a worker fail over after it has been silent for this long."""
+    lease_margin: Annotated[float, Range(1.25, 10)] = 1.25
+    """The grantor of a lease waits this many times its duration, to allow for clock drift."""
+
+    def for_worker(self, is_stateless: bool) -> "SessionSettings":
+        """Return the timers for one kind of worker.
+
+        Nothing fails over from a stateless worker, and its tasks have their own leases. Such workers make up most of a
+        large fleet, so they send fewer heartbeats. Both timers stay well within the lease.
+        """
+        if not is_stateless:
+            return self
+        factor = max(1.0, min(STATELESS_SLOWDOWN_MAX, 0.6 * self.session_lease_s / self.suspect_s))
+        return replace(self, heartbeat_s=factor * self.heartbeat_s, suspect_s=factor * self.suspect_s)
+
+
+@dataclass(frozen=True, slots=True)
+class PlacementSettings:
+    """Placement of shards and cron jobs on workers."""
+
+    shards: Annotated[int, Range(1, 65_536)] = 64
+    """Initial shard count, and the lower limit for automatic merges. Eight per worker balance well; more cost CPU
+    time."""
+    replicas: Annotated[int, Range(1, 7)] = 2
+    """Initial number of replicas per shard. Change it later with `clusterctl rebalance --replicas`."""
+    tokens_per_weight: Annotated[int, Range(1, 4096)] = 256
+    """Hash ring tokens per unit of worker weight."""
+    load_bound: Annotated[float, Range(1.001, 10)] = 1.10
+    """No worker is assigned more than this multiple of its fair share."""
+    cron_backups: Annotated[int, Range(0, 10)] = 2
+    """Backup workers per cron job."""
+    moves_max: Annotated[int, Range(1, 10_000)] = 16
+    """Concurrent shard moves in the cluster. Repairs only wait for other repairs."""
+    moves_in_max: Annotated[int, Range(1, 10_000), Compare("at most", "moves_max")] = 4
+    """Concurrent moves to one worker."""
+    moves_out_max: Annotated[int, Range(1, 10_000), Compare("at most", "moves_max")] = 4
+    """Concurrent moves from one worker."""
+    throttle_latency_ms: Annotated[float, Range(0, 60_000)] = 250.0
+    """Throttle a worker's moves, except repairs, while its mean write latency exceeds this; 0 disables throttling."""
+    moving_fraction_max: Annotated[float, Range(0.0001, 1)] = 0.25
+    """Fraction of the key space that rebalancing may move at once."""
+    repair_delay_s: Annotated[float, Range(0, 7 * DAY_S)] = 30.0
+    """How long to wait for a lost worker before copying its shards elsewhere. A shard with one copy left is repaired
+    immediately."""
+    replica_wait_s: Annotated[float, Range(0, math.inf)] = 30.0
+    """If all replicas of a shard stopped, how long the first to return waits for a second before it serves. Its disk
+    could be out of date. With inf it waits until one returns or you run `clusterctl shards recover`. A shard's
+    only in-sync replica does not wait, such as the last of several workers that were stopped one by one."""
+    move_cooldown_s: Annotated[float, Range(0, 7 * DAY_S)] = 60.0
+    """Time before rebalancing may move the same shard again."""
+    users_max: Annotated[int, Range(2, 1_000_000_000)] = 1_200
+    """Split a shard that has more users. Requests wait during a split or merge, so shards over 256 MiB are only changed
+    by `clusterctl shards split` and `merge`."""
+    merge_below_users: Annotated[int, Range(0, 500_000_000), Compare("at most", "users_max", 1 / 2)] = 400
+    """Merge two adjacent shards that together have fewer users; 0 disables merging."""
+    merge_after_s: Annotated[float, Range(0, 7 * DAY_S)] = 600.0
+    """How long two shards must stay that small before they merge."""
+    splits_merges_max: Annotated[int, Range(1, 100)] = 1
+    """Concurrent splits and merges in the cluster."""
+    memory_percent_max: Annotated[float, Range(1, 100)] = 80.0
+    """Move shards, one at a time, off a worker whose machine uses more memory; 100 disables this."""
+
+
+@dataclass(frozen=True, slots=True)
+class MoveSettings:
+    """Deadlines of shard moves, and quarantine."""
+
+    copy_deadline_s: Annotated[float, Range(0.1, 7 * DAY_S)] = 3600.0
+    """Roll back a move whose copy takes longer."""
+    copy_stall_s: Annotated[float, Range(0.1, 7 * DAY_S)] = 20.0
+    """Roll back a move whose target accepts no data for this long, not counting throttling. Other targets are then
+    preferred for a minute."""
+    handoff_deadline_s: Annotated[float, Range(0.05, 3600), Compare("at most", "copy_deadline_s")] = 5.0
+    """Roll back a move whose old primary takes longer to hand off."""
+    quarantine_workers: Annotated[int, Range(0, 7)] = 3
+    """Quarantine a shard that is the only common cause of this many workers failing; 0 disables quarantine. The shard
+    is not placed on further workers until `clusterctl shards release`."""
+    quarantine_window_s: Annotated[float, Range(1, DAY_S)] = 600.0
+    """Period over which those failures are counted."""
+
+
+@dataclass(frozen=True, slots=True)
+class StateSettings:
+    """User state and its replication.
+
+    Failover takes about 3 s. If process pauses stay below 0.3 s, you can halve that: set
+    session.heartbeat_s = 0.2, session.suspect_s = 0.6, state.replica_lease_s = 0.5 and state.lag_timeout_s = 0.5.
+    """
+
+    replica_lease_s: Annotated[float, Range(0.05, 600), Compare("less than", "session.session_lease_s")] = 1.5
+    """How long a primary may serve reads without contacting a replica. A new primary waits for this lease to expire."""
+    lag_timeout_s: Annotated[float, Range(0.05, 600)] = 3.0
+    """Remove an in-sync replica that has not acknowledged a write for this long; writes wait until then. Low values
+    remove healthy replicas on overloaded machines."""
+    open_timeout_s: Annotated[float, Range(0.05, 600)] = 8.0
+    """The same timeout for a replica that is still opening its store. Keep it below the client timeout of 10 s."""
+    min_in_sync: Annotated[int, Range(1, 7), Compare("at most", "placement.replicas")] = 1
+    """In-sync replicas required to accept and acknowledge a write. With 2, every acknowledged write survives the
+    permanent loss of a worker. With 1, writes continue when a single copy is left."""
+    user_keys_max: Annotated[int, Range(1, 10_000_000)] = 10_000
+    """Keys per user."""
+    user_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 67_108_864
+    """Total size of one user's keys and values."""
+    value_bytes_max: Annotated[int, Range(1, 1 << 22), Compare("at most", "user_bytes_max")] = 1_048_576
+    """Largest value. It shares a 16 MiB message with the rest of its batch."""
+    request_id_ttl_s: Annotated[float, Range(1, 30 * DAY_S)] = 3600.0
+    """How long request ids are kept to deduplicate retried writes, up to 100,000 per shard."""
+    log_records_kept: Annotated[int, Range(1, 10_000_000)] = 10_000
+    """Log records kept per shard, up to 16 MiB, so that a returning replica can catch up without a full copy."""
+    delete_delay_s: Annotated[float, Range(0, 30 * DAY_S)] = 300.0
+    """Minimum time for which a worker keeps a copy it no longer hosts. It deletes the copy only after the masters
+    confirm that the key range is fully replicated elsewhere."""
+    scrub_interval_s: Annotated[float, Range(0, 366 * DAY_S)] = 86_400.0
+    """Time for one background pass over all checksums; 0 disables scrubbing. Corrupt replicas are copied again."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerSettings:
+    """Worker settings. [worker] holds the defaults; a [workers.ID] table overrides them for one worker."""
+
+    id: Annotated[str, TableName()] = ""
+    zone: Annotated[str, OPTIONAL_NAME] = ""
+    """Failure domain; empty for none. The replicas of a shard are spread across zones."""
+    weight: Annotated[float, Range(0.01, 1000)] = 1.0
+    """Share of the load relative to other workers."""
+    grpc_address: Annotated[str, WORKER_ADDRESS] = AUTOMATIC_ADDRESS
+    """Advertised gRPC address; port 0 picks a free port. If the masters are not on loopback, the default becomes the IP
+    address through which this machine reaches them. "0.0.0.0:PORT" advertises that IP address too, and listens on all
+    interfaces. The next two options work the same way."""
+    http_address: Annotated[str, WORKER_ADDRESS] = AUTOMATIC_ADDRESS
+    """Address of /health and /metrics, which are unauthenticated."""
+    gateway_address: Annotated[str, OPTIONAL_WORKER_ADDRESS] = AUTOMATIC_ADDRESS
+    """Address of the HTTP gateway, served by workers that run an app; "" disables it."""
+    grpc_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
+    """Address to listen on, if it differs from grpc_address, as with NAT or a published container port."""
+    http_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
+    """Address to listen on, if it differs from http_address."""
+    gateway_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
+    """Address to listen on, if it differs from gateway_address."""
+    gateway_tls: bool = False
+    """Serve the gateway over HTTPS with the worker's certificate."""
+    labels: StringMap = ()
+    """Labels that jobs can require, such as { disk = "nvme" }."""
+    stateless: bool = False
+    """Only run tasks. The worker gets no shards or cron jobs, so starting and stopping it moves no data."""
+    launches_max: Annotated[int, Range(1, 10_000)] = 32
+    """Concurrent cron launches, including those dispatched early. Others go to another worker or wait for a slot."""
+    output_bytes_max: Annotated[int, Range(0, 65_536), Compare("at most", "raft.command_bytes_max", 1 / 4)] = 1_024
+    """Tail of a launch's output stored in the history. It must fit in the Raft command that ends the launch."""
+    run_output_bytes_max: Annotated[int, Range(0, 1 << 30)] = 1_048_576
+    """Output kept per run for `clusterctl cron logs`. Longer output loses its middle."""
+    total_output_bytes_max: Annotated[int, Range(0, 1 << 40)] = 268_435_456
+    """Output kept for all runs together. The oldest is deleted first."""
+    stop_grace_s: Annotated[float, Range(0, 3600)] = 5.0
+    """Time between asking a run to stop and killing it. At shutdown, tasks and app hooks each get this long."""
+    app: Annotated[str, IMPORT_PATH] = ""
+    """The application whose tasks this worker runs, as "module:app"; empty for none. See worker_agent/sdk/README.md."""
+    pools: tuple[str, ...] = ()
+    """Serve only these pools of the app; empty for all."""
+    dedicated: bool = False
+    """Run only P0 tasks."""
+    handler_memory_bytes_max: Annotated[int, Range(64 << 20, 1 << 44)] = 4_294_967_296
+    """Resident memory of one handler process. It is replaced as it approaches this limit, and killed above it."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoggingSettings:
+    """Daemon logs, written to standard error."""
+
+    level: Literal["debug", "info", "warning", "error"] = "info"
+    """Lowest level to log."""
+    format: Literal["text", "json"] = "text"
+    """Format of each log line."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterConfig:
+    """The whole configuration."""
+
+    name: Annotated[str, NAME] = "cluster"
+    """Cluster name. Daemons reject peers from a cluster with a different name."""
+    data_directory: Annotated[str, DIRECTORY] = "data"
+    """Parent of each daemon's own data directory, relative to the configuration file."""
+    masters: tuple[MasterSettings, ...] = ()
+    """Sorted by id."""
+    raft: RaftSettings = field(default_factory=RaftSettings)
+    discovery: DiscoverySettings = field(default_factory=DiscoverySettings)
+    security: SecuritySettings = field(default_factory=SecuritySettings)
+    session: SessionSettings = field(default_factory=SessionSettings)
+    placement: PlacementSettings = field(default_factory=PlacementSettings)
+    moves: MoveSettings = field(default_factory=MoveSettings)
+    state: StateSettings = field(default_factory=StateSettings)
+    cron: CronSettings = field(default_factory=CronSettings)
+    alerts: AlertSettings = field(default_factory=AlertSettings)
+    tasks: TaskSettings = field(default_factory=TaskSettings)
+    llm: LlmSettings = field(default_factory=LlmSettings)
+    bottlenecks: BottleneckSettings = field(default_factory=BottleneckSettings)
+    scaling: ScalingSettings = field(default_factory=ScalingSettings)
+    cache: CacheSettings = field(default_factory=CacheSettings)
+    browser: BrowserSettings = field(default_factory=BrowserSettings)
+    health: HealthSettings = field(default_factory=HealthSettings)
+    monitoring: MonitoringSettings = field(default_factory=MonitoringSettings)
+    logging: LoggingSettings = field(default_factory=LoggingSettings)
+    provisioner: ProvisionerSettings = field(default_factory=ProvisionerSettings)
+    provisioners: Annotated[tuple[ProvisionerSettings, ...], Inherits("provisioner")] = ()
+    worker: WorkerSettings = field(default_factory=WorkerSettings)
+    workers: Annotated[tuple[WorkerSettings, ...], Inherits("worker")] = ()
+    """Sorted by id."""

@@ -1,0 +1,66 @@
+"""Translate client errors to messages and exit statuses."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import click
+
+from coordinator.common.console.session import Session
+from coordinator.common.model.errors import (
+    ConfigError,
+    CoordinatorError,
+    IndefiniteError,
+    NoLeader,
+    NotLeader,
+    Unreachable,
+    WorkerUnreachable,
+)
+from coordinator.common.rpc.errors import refusal_of
+from coordinator.common.tls.diagnosis import tls_problem
+
+EXIT_FAILED = 1
+EXIT_USAGE = 2
+EXIT_UNREACHABLE = 3
+EXIT_IN_DOUBT = 4
+
+
+def explain(error: CoordinatorError, session: Session) -> tuple[str, int]:
+    """Return the message and exit status for an error."""
+    match error:
+        case ConfigError():
+            return "\n".join(error.problems), EXIT_FAILED
+        case WorkerUnreachable():
+            return str(error), EXIT_FAILED
+        case Unreachable():
+            addresses, source = session.masters()
+            if problem := next(filter(None, (tls_problem(one, session.credentials()) for one in addresses)), ""):
+                return f"cannot connect securely to {', '.join(addresses)} (from {source}): {problem}", EXIT_FAILED
+            return (
+                f"cannot reach the cluster at {', '.join(addresses)} (from {source}); start the masters, "
+                "or specify them with --address HOST:PORT or --config FILE",
+                EXIT_UNREACHABLE,
+            )
+        case NoLeader() | NotLeader():
+            return f"{error}; a majority of the masters must run: see `clusterctl masters list`", EXIT_UNREACHABLE
+        case IndefiniteError():
+            return f"{error}; the outcome is unknown, so check before retrying", EXIT_IN_DOUBT
+        case _:
+            return str(error), EXIT_FAILED
+
+
+@contextmanager
+def report_errors(session: Session) -> Iterator[None]:
+    """Print an expected error and exit with its status. Bugs propagate with a traceback."""
+    try:
+        yield
+    except CoordinatorError as error:
+        message, exit_status = explain(error, session)
+        for line in message.splitlines():
+            # Keep each error on one line for grep and log collectors.
+            click.echo(f"error: {line}", err=True)
+        raise click.exceptions.Exit(exit_status) from error
+    except ValueError as error:
+        if (refusal := refusal_of(error)) is None:
+            raise
+        click.echo(f"error: {refusal}", err=True)
+        raise click.exceptions.Exit(EXIT_USAGE) from error

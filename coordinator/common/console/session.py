@@ -1,0 +1,115 @@
+"""State shared by all clusterctl commands: the client and the output format."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import click
+import yaml
+from google.protobuf.message import Message
+
+from coordinator.client import ClusterClient
+from coordinator.common.console.options import output_option
+from coordinator.common.console.structure import Plain, to_plain
+from coordinator.common.rpc.locator import ClusterLocator
+from coordinator.common.tls.credentials import Credentials
+
+
+@dataclass(slots=True)
+class Session(ClusterLocator):
+    """One invocation of clusterctl."""
+
+    output: str = "table"
+    timeout_s: float = 10.0
+    _client: ClusterClient | None = field(default=None, repr=False)
+
+    def client(self) -> ClusterClient:
+        """Return the client, creating it on first use."""
+        if self._client is None:
+            addresses = self.masters()[0]
+            self._client = ClusterClient(addresses, timeout_s=self.timeout_s, credentials=self.credentials())
+        return self._client
+
+    def connect(self, addresses: list[str], credentials: Credentials | None) -> None:
+        """Use these masters and credentials instead of looking for them."""
+        self.close()
+        self._client = ClusterClient(addresses, timeout_s=self.timeout_s, credentials=credentials)
+
+    def close(self) -> None:
+        """Close the client."""
+        if self._client is not None:
+            self._client.close()
+            self._client = None
+
+    def show(self, response: Message | Plain, text: Callable[[], str]) -> None:
+        """Print a response as JSON or YAML, or print `text()` for table output."""
+        if self.output == "table":
+            message = text()
+            if message:
+                click.echo(message)
+            return
+        plain = to_plain(response) if isinstance(response, Message) else response
+        if self.output == "json":
+            click.echo(json.dumps(plain, indent=2, ensure_ascii=False))
+        else:
+            click.echo(yaml.safe_dump(plain, sort_keys=False, allow_unicode=True, width=100), nl=False)
+
+    def say(self, line: str) -> None:
+        """Print a status message, unless the output is JSON or YAML."""
+        if self.output == "table":
+            click.echo(line)
+
+
+def now_unix_ms() -> int:
+    """Return the local wall-clock time in Unix milliseconds."""
+    return time.time_ns() // 1_000_000
+
+
+def _choose_output(context: click.Context, parameter: click.Parameter, value: str | None) -> None:
+    if value is not None:
+        context.ensure_object(Session).output = value
+
+
+def short_help(text: str, width: int) -> str:
+    """Return the first sentence of a help text, dropping trailing clauses to fit `width`."""
+    sentence = " ".join(text.partition("\n\n")[0].split()).partition(". ")[0].removesuffix(".")
+    while len(sentence) > width and (end := max(sentence.rfind(mark) for mark in ",;:")) > 0:
+        sentence = sentence[:end]
+    return sentence
+
+
+class Command(click.Command):
+    """A command that also accepts -o after its name."""
+
+    def make_context(
+        self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: object
+    ) -> click.Context:
+        if not any(parameter.name == "output" for parameter in self.params):
+            self.params.append(output_option(_choose_output))
+        try:
+            return super().make_context(info_name, args, parent, **extra)
+        except click.NoSuchOption as error:
+            root = parent.find_root() if parent is not None else None
+            if root is None or not any(error.option_name in option.opts for option in root.command.params):
+                raise
+            place = f"{root.info_name} {error.option_name} ... {info_name}"
+            raise click.UsageError(f"{error.option_name} goes before the command: {place}", error.ctx) from None
+
+    def get_short_help_str(self, limit: int = 45) -> str:
+        return short_help(self.short_help or self.help or "", limit)
+
+
+class Group(click.Group):
+    """A group whose subcommands are `Command` instances."""
+
+    command_class = Command
+    group_class = type
+
+    def get_short_help_str(self, limit: int = 45) -> str:
+        return short_help(self.help or "", limit)
+
+
+pass_session = click.make_pass_decorator(Session, ensure=True)

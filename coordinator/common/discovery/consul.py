@@ -1,0 +1,351 @@
+"""Discovery through Consul: daemons register with a health check and watch each other with blocking queries.
+
+An anti-entropy loop compares the desired registration with the Consul agent's every few seconds and registers again if
+they differ. This handles both outages and data loss in Consul. Query results are cached under three rules:
+
+1. An error never changes the known masters. The last result remains, with the configured masters as a fallback.
+2. Health is unknown from the first failed request until Consul has been back long enough for every daemon to register
+   and be checked again. A restarted Consul shows every instance as critical, or none at all, which says nothing about
+   the workers. Health is also unknown while Consul rejects the query, for example after a token is revoked, because the
+   cached result would never be refreshed.
+3. Only instances whose metadata names this cluster count, so clusters can share one Consul.
+
+Blocking queries follow Consul's guidelines: reset the index to 0 if it decreases, allow a sixteenth more than the
+requested wait plus a margin, and pause for QUERY_INTERVAL_S between queries in case the index changes constantly.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import random
+import re
+from dataclasses import dataclass
+from typing import Any
+
+from consul import Check
+from consul.exceptions import ACLDisabled, ACLPermissionDenied, BadRequest, ClientError
+
+from coordinator.common.config.settings import ClusterConfig, ConsulSettings, MasterSettings
+from coordinator.common.discovery.consul_access import load_access
+from coordinator.common.discovery.consul_client import ConsulClient
+from coordinator.common.discovery.interface import ConsulState, HealthySet, LayerCheck, MasterAddress, Registration
+from coordinator.common.runtime.backoff import Backoff
+
+logger = logging.getLogger(__name__)
+
+LEADER_TAG = "leader"
+LAYER_CHECK_PREFIX = "layer:"
+ANTI_ENTROPY_PERIOD_S = 3.0
+REQUEST_TIMEOUT_S = 2.0
+STOP_TIMEOUT_S = 2.0
+QUERY_INTERVAL_S = 0.1
+BACKOFF_S_MIN = 0.25
+BACKOFF_S_MAX = 5.0
+REGISTRATION = "service registration"
+REJECTIONS = (BadRequest, ClientError, ACLDisabled, ACLPermissionDenied)
+META_VALUE_CHARACTERS_MAX = 512
+"""Consul rejects longer metadata values."""
+
+
+@dataclass(frozen=True, slots=True)
+class Instance:
+    """One instance of a service, as reported by Consul."""
+
+    id: str
+    grpc_address: str
+    is_passing: bool
+    tags: frozenset[str]
+
+
+class ConsulDiscovery:
+    """The Consul implementation of `Discovery`."""
+
+    def __init__(
+        self,
+        settings: ConsulSettings,
+        masters: tuple[MasterSettings, ...],
+        cluster_name: str,
+        rng: random.Random | None = None,
+    ) -> None:
+        self._settings = settings
+        self._access = load_access(settings, os.environ)
+        self._configured = tuple(MasterAddress(master.id, master.grpc_address) for master in masters)
+        self._cluster_name = cluster_name
+        self._rng = rng or random.Random()
+        self._client: ConsulClient | None = None
+        self._desired: Registration | None = None
+        self._has_changed = asyncio.Event()
+        self._views: dict[str, tuple[Instance, ...] | None] = {}
+        """The latest result for each watched service, or None before the first."""
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._failing: dict[str, str] = {}
+        """Tasks whose last request failed, mapped to Consul's error, or to "" if it did not respond."""
+        self._states: dict[str, ConsulState] = {}
+        """The outcome of each task's last request."""
+        self._logged_rejections: set[str] = set()
+        """Rejections already logged, so that each is logged once."""
+        self._trusted_from_s = 0.0
+        """The event loop time from which Consul's health data is trusted."""
+
+    async def start(self) -> None:
+        """Start watching the masters and maintaining the registration. Return immediately."""
+        if self._client is not None:
+            return
+        self._client = ConsulClient(self._access, self._settings.datacenter)
+        self._tasks[REGISTRATION] = asyncio.create_task(self._keep_registered(self._client))
+        for service in {self._settings.coordinator_service, *self._views}:
+            self._watch(service)
+
+    async def stop(self) -> None:
+        """Stop the background tasks and deregister, within STOP_TIMEOUT_S."""
+        client, self._client = self._client, None
+        if client is None:
+            return
+        tasks, desired = list(self._tasks.values()), self._desired
+        self._tasks.clear()
+        self._desired = None
+        try:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            if desired is not None:
+                async with asyncio.timeout(STOP_TIMEOUT_S):
+                    await client.agent.service.deregister(self._service_id(desired))
+        except Exception as error:
+            logger.warning("failed to deregister from Consul at %s: %s", self._access, describe(error))
+        finally:
+            await client.close()
+
+    def reload(self, config: ClusterConfig) -> None:
+        """Use the configuration's token for further requests, unless a token file overrides it."""
+        if self._client is not None and not self._access.token_file:
+            self._client.token = config.discovery.consul.token or None
+
+    async def masters(self) -> tuple[MasterAddress, ...]:
+        """Return the leader, then healthy masters, unhealthy masters, and those known only from the configuration."""
+        seen = self._views.get(self._settings.coordinator_service) or ()
+        found: dict[str, MasterAddress] = {}
+        for instance in sorted(seen, key=lambda entry: (not entry.is_passing, LEADER_TAG not in entry.tags, entry.id)):
+            is_leader = instance.is_passing and LEADER_TAG in instance.tags
+            found.setdefault(instance.id, MasterAddress(instance.id, instance.grpc_address, is_leader=is_leader))
+        for master in self._configured:
+            found.setdefault(master.id, master)
+        return tuple(found.values())
+
+    async def register(self, registration: Registration) -> None:
+        """Set the desired registration. A background task sends it to Consul."""
+        self._desired = registration
+        self._has_changed.set()
+
+    def healthy(self, service: str) -> HealthySet:
+        """Return this cluster's instances whose membership checks pass. The first call starts watching the service."""
+        self._watch(service)
+        view = self._views.get(service)
+        is_trusted = self._client is not None and not self._failing and self._loop_time_s() >= self._trusted_from_s
+        if view is None or not is_trusted:
+            return HealthySet(known=False, refusal=self._failing.get(service, ""))
+        return HealthySet(known=True, ids=frozenset(instance.id for instance in view if instance.is_passing))
+
+    @property
+    def consul_state(self) -> ConsulState:
+        """The worst outcome among the latest requests."""
+        worst_first: tuple[ConsulState, ...] = ("token rejected", "request rejected", "unreachable", "connected")
+        return min(self._states.values(), key=worst_first.index) if self._states else "connecting"
+
+    @property
+    def settle_s(self) -> float:
+        """How long Consul's health data is ignored after an outage."""
+        # Time to register again, wait for the first check, and complete it.
+        return ANTI_ENTROPY_PERIOD_S + self._settings.check_interval_s + self._settings.check_timeout_s
+
+    async def _keep_registered(self, client: ConsulClient) -> None:
+        """Reconcile the registration at startup, on every change, and periodically."""
+        backoff = Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX, self._rng, jitter=0.5)
+        while True:
+            self._has_changed.clear()
+            delay_s = ANTI_ENTROPY_PERIOD_S
+            try:
+                async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                    await client.reread_token()
+                    await self._reconcile(client)
+                self._record_response(REGISTRATION)
+                backoff.reset()
+            except Exception as error:
+                # Catch everything: if this loop ended, the daemon would never register again.
+                self._record_failure(REGISTRATION, error)
+                delay_s = backoff.next_s()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(delay_s):
+                    await self._has_changed.wait()
+
+    async def _reconcile(self, client: ConsulClient) -> None:
+        """Register the service unless the Consul agent already has an identical entry."""
+        desired = self._desired
+        if desired is None:
+            await client.status.leader()
+            return
+        service_id = self._service_id(desired)
+        host, _, port = desired.grpc_address.rpartition(":")
+        address, tags, meta = host.strip("[]"), list(desired.tags), self._meta(desired)
+        actual = (await client.agent.services(filter_expr=f'ID == "{service_id}"')).get(service_id)
+        if actual is not None:
+            checks = await client.agent.checks(filter_expr=f'ServiceID == "{service_id}"')
+            is_same = (
+                (actual["Service"], actual["Address"], actual["Port"]) == (desired.service, address, int(port))
+                and (actual["Tags"] or []) == tags
+                and (actual["Meta"] or {}) == meta
+            )
+            layer_count = sum(check_id.startswith(LAYER_CHECK_PREFIX) for check_id in checks)
+            if is_same and len(checks) > layer_count == len(desired.layers):
+                return
+        settings = self._settings
+        await client.agent.service.register(
+            desired.service,
+            service_id=service_id,
+            address=address,
+            port=int(port),
+            tags=tags,
+            meta=meta,
+            check=Check.http(
+                f"http://{desired.http_address}{desired.health_path}",
+                interval=go_duration(settings.check_interval_s),
+                timeout=go_duration(settings.check_timeout_s),
+                deregister=go_duration(settings.deregister_critical_after_s),
+            ),
+            extra_checks=[self._layer_check(desired, layer) for layer in desired.layers],
+            replace_existing_checks=True,
+        )
+        logger.info("registered in Consul as %s of service %s, tags %s", service_id, desired.service, tags)
+
+    def _layer_check(self, registration: Registration, layer: LayerCheck) -> dict[str, object]:
+        """Build a Consul check definition."""
+        url = f"http://{registration.http_address}{layer.path}"
+        return {
+            "CheckID": f"{LAYER_CHECK_PREFIX}{self._service_id(registration)}:{layer.name}",
+            "Name": layer.name,
+            "Interval": go_duration(layer.interval_s or self._settings.check_interval_s),
+            "Timeout": go_duration(layer.timeout_s or self._settings.check_timeout_s),
+            "FailuresBeforeCritical": layer.failure_threshold,
+            **({"HTTP": url} if layer.path else {"TCP": registration.grpc_address}),
+        }
+
+    def _watch(self, service: str) -> None:
+        """Start watching a service unless it is already watched."""
+        self._views.setdefault(service, None)
+        if self._client is not None and service not in self._tasks:
+            self._tasks[service] = asyncio.create_task(self._follow(self._client, service))
+
+    async def _follow(self, client: ConsulClient, service: str) -> None:
+        """Keep the cached instances of one service up to date."""
+        backoff = Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX, self._rng, jitter=0.5)
+        index = 0
+        while True:
+            try:
+                new_index, entries = await self._query_health(client, service, index)
+                self._views[service] = self._instances(entries)
+                self._record_response(service)
+                backoff.reset()
+                index = new_index if new_index >= index else 0
+                await asyncio.sleep(QUERY_INTERVAL_S)
+            except Exception as error:
+                # Catch everything: if this loop ended, the cache would stay stale forever.
+                self._record_failure(service, error)
+                index = 0
+                await asyncio.sleep(backoff.next_s())
+
+    async def _query_health(self, client: ConsulClient, service: str, index: int) -> tuple[int, list[dict[str, Any]]]:
+        """Wait for a change after `index`, unless it is 0. Return the new index and the service's entries."""
+        wait_s = self._settings.poll_wait_s
+        while True:
+            token = client.token
+            try:
+                async with asyncio.timeout(wait_s * 17 / 16 + REQUEST_TIMEOUT_S if index else REQUEST_TIMEOUT_S):
+                    new_index, entries = await client.health.service(
+                        service, index=index or None, wait=go_duration(wait_s)
+                    )
+                return int(new_index), entries
+            except ACLPermissionDenied:
+                # Consul checks the token again when the query returns, which can be long after a rotation.
+                await client.reread_token()
+                if client.token == token:
+                    raise
+
+    def _instances(self, entries: list[dict[str, Any]]) -> tuple[Instance, ...]:
+        """Extract this cluster's instances from a health query result."""
+        instances = []
+        for entry in entries:
+            service = entry["Service"]
+            meta = service["Meta"] or {}
+            if meta.get("cluster") == self._cluster_name and meta.get("id") and meta.get("grpc_address"):
+                # A worker whose application is failing can still hold shards and run cron jobs.
+                checks = [
+                    each for each in entry["Checks"] if not each.get("CheckID", "").startswith(LAYER_CHECK_PREFIX)
+                ]
+                instances.append(
+                    Instance(
+                        id=meta["id"],
+                        grpc_address=meta["grpc_address"],
+                        is_passing=all(check["Status"] == "passing" for check in checks),
+                        tags=frozenset(service["Tags"] or ()),
+                    )
+                )
+        return tuple(instances)
+
+    def _record_response(self, task: str) -> None:
+        """Record a response, and start the settling period if it ends an outage."""
+        if set(self._failing) == {task}:
+            self._trusted_from_s = self._loop_time_s() + self.settle_s
+            logger.info("Consul at %s is reachable again", self._access)
+        self._failing.pop(task, None)
+        self._states[task] = "connected"
+
+    def _record_failure(self, task: str, error: Exception) -> None:
+        """Record and log a failed request."""
+        if isinstance(error, REJECTIONS):
+            # A rejection needs an operator. Health data stays valid unless the health query itself was rejected.
+            message = f"{task}: {describe(error)}"
+            if message not in self._logged_rejections:
+                self._logged_rejections.add(message)
+                logger.error("Consul at %s rejected a request: %s", self._access, message)
+            if task == REGISTRATION:
+                self._record_response(task)  # Consul is reachable.
+            else:
+                self._failing[task] = describe(error)
+            self._states[task] = "token rejected" if isinstance(error, ACLPermissionDenied) else "request rejected"
+            return
+        if not self._failing:
+            logger.warning("Consul at %s is unreachable (%s): %s", self._access, task, describe(error))
+        self._failing[task] = ""
+        self._states[task] = "unreachable"
+
+    def _service_id(self, registration: Registration) -> str:
+        """Return a service id that is unique even if several clusters share the Consul agent."""
+        return f"{self._cluster_name}-{registration.id}"
+
+    def _meta(self, registration: Registration) -> dict[str, str]:
+        """Build service metadata within Consul's limits on keys and values."""
+        pairs = {re.sub(r"[^A-Za-z0-9_-]", "_", name): value for name, value in registration.meta}
+        pairs |= {
+            "id": registration.id,
+            "cluster": self._cluster_name,
+            "grpc_address": registration.grpc_address,
+            "http_address": registration.http_address,
+        }
+        return {name: value[:META_VALUE_CHARACTERS_MAX] for name, value in pairs.items()}
+
+    @staticmethod
+    def _loop_time_s() -> float:
+        return asyncio.get_running_loop().time()
+
+
+def go_duration(duration_s: float) -> str:
+    """Format a duration for Consul, for example `1500ms`."""
+    return f"{round(duration_s * 1000)}ms"
+
+
+def describe(error: Exception) -> str:
+    """Format an error as one line. Timeouts have no message, so fall back to the type name."""
+    return " ".join(str(error).split()) or type(error).__name__

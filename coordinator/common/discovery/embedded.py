@@ -1,0 +1,39 @@
+"""Discovery without an external server: masters come from the configuration, and liveness from sessions."""
+
+from __future__ import annotations
+
+from coordinator.common.config.settings import ClusterConfig, MasterSettings
+from coordinator.common.discovery.interface import HealthySet, MasterAddress, Registration
+
+
+class EmbeddedDiscovery:
+    """A static list of masters. It reports no health, so it never excludes a worker."""
+
+    consul_state = None
+
+    def __init__(self, masters: tuple[MasterSettings, ...]) -> None:
+        self._masters = tuple(MasterAddress(master.id, master.grpc_address) for master in masters)
+        self.registration: Registration | None = None
+        """The latest registration. It is not published."""
+
+    async def start(self) -> None:
+        """Do nothing: this backend has no background tasks."""
+
+    async def stop(self) -> None:
+        """Clear the registration."""
+        self.registration = None
+
+    def reload(self, config: ClusterConfig) -> None:
+        """Do nothing, because this backend has no token."""
+
+    async def masters(self) -> tuple[MasterAddress, ...]:
+        """Return the masters in configuration order. The leader is unknown."""
+        return self._masters
+
+    async def register(self, registration: Registration) -> None:
+        """Store the registration. The leader learns of workers through their sessions."""
+        self.registration = registration
+
+    def healthy(self, service: str) -> HealthySet:
+        """Report health as unknown."""
+        return HealthySet(known=False)

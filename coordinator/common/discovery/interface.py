@@ -1,0 +1,94 @@
+"""The interface of a discovery backend: find masters, query health, and register this daemon."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Literal, Protocol
+
+from coordinator.common.config.settings import ClusterConfig
+
+ConsulState = Literal["connecting", "connected", "unreachable", "token rejected", "request rejected"]
+
+
+@dataclass(frozen=True, slots=True)
+class MasterAddress:
+    """The address of one master."""
+
+    id: str
+    grpc_address: str
+    is_leader: bool = False
+    """A hint from the backend, which may be stale."""
+
+
+@dataclass(frozen=True, slots=True)
+class LayerCheck:
+    """A check of a worker's application. It is shown in the backend, but does not affect cluster membership."""
+
+    name: str
+    path: str
+    """The HTTP path; empty for a TCP check of the gRPC address."""
+    interval_s: float = 0.0
+    """0 uses the backend's setting."""
+    timeout_s: float = 0.0
+    """0 uses the backend's setting."""
+    failure_threshold: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Registration:
+    """The service entry that a daemon publishes."""
+
+    service: str
+    """Name of the service: "coordinator" or "worker-agent"."""
+    id: str
+    grpc_address: str
+    http_address: str
+    tags: tuple[str, ...] = ()
+    meta: tuple[tuple[str, str], ...] = ()
+    """Sorted pairs of name and value."""
+    health_path: str = "/health"
+    """The check that decides whether the daemon is healthy for cluster membership."""
+    layers: tuple[LayerCheck, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class HealthySet:
+    """The instances of a service whose checks pass. `known` is False if the backend has no reliable answer."""
+
+    known: bool
+    ids: frozenset[str] = field(default_factory=frozenset)
+    refusal: str = ""
+    """The error, if the backend is reachable but rejects the query."""
+
+
+class Discovery(Protocol):
+    """A discovery backend. An outage never raises and never removes a daemon from the cluster."""
+
+    @property
+    def consul_state(self) -> ConsulState | None:
+        """The outcome of the latest requests to Consul, or None for another backend."""
+        ...
+
+    async def start(self) -> None:
+        """Start the background tasks. Return immediately, even if the backend is unavailable."""
+        ...
+
+    async def stop(self) -> None:
+        """Deregister (best effort, with a timeout) and stop the background tasks."""
+        ...
+
+    def reload(self, config: ClusterConfig) -> None:
+        """Use the configuration's token for further requests."""
+        ...
+
+    async def masters(self) -> tuple[MasterAddress, ...]:
+        """Return the masters, leader first if known. During an outage, return the last known list."""
+        ...
+
+    async def register(self, registration: Registration) -> None:
+        """Publish or update this daemon's registration, and maintain it until `stop`."""
+        ...
+
+    def healthy(self, service: str) -> HealthySet:
+        """Return the cached set of a service's healthy instances."""
+        ...

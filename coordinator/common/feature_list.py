@@ -1,0 +1,241 @@
+"""The static list of features. See "How to add a feature" in README.md.
+
+A feature is one package that contributes a part to each layer it needs. Parts are named as "module:attribute" and
+imported on first use. Core packages therefore have no import of a feature, and a process loads only the layers that it
+runs. Keep this module free of project imports: `clusterctl --help` reads it.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import Any, Literal, NamedTuple
+
+
+class CliCommand(NamedTuple):
+    """A top-level `clusterctl` command or group."""
+
+    name: str
+    target: str
+    """The click command, as "module:attribute"."""
+    summary: str
+    """Its line in `clusterctl --help`."""
+
+
+class Feature(NamedTuple):
+    """Where the parts of one feature are. Every part is optional."""
+
+    name: str
+    machine: str = ""
+    """A `MachinePart`: replicated tables and command handlers."""
+    control: str = ""
+    """A `ControlPart`: controllers that run on the leader."""
+    server: str = ""
+    """A `ServerPart`: gRPC services, metrics and status."""
+    roles: str = ""
+    """A mapping from full gRPC method name to the roles that may call it."""
+    commands: tuple[CliCommand, ...] = ()
+    event_kinds: tuple[str, ...] = ()
+    """The kinds that the feature writes to the event log."""
+
+
+FEATURES: tuple[Feature, ...] = (
+    Feature(
+        "cron",
+        machine="coordinator.features.cron.machine.part:PART",
+        control="coordinator.features.cron.control:PART",
+        server="coordinator.features.cron.server:PART",
+        roles="coordinator.features.cron.roles:ROLES",
+        commands=(
+            CliCommand("cron", "coordinator.features.cron.cli.commands:cron", "Manage cron jobs and their launches."),
+        ),
+        event_kinds=("cron", "launch"),
+    ),
+    Feature(
+        "alerts",
+        machine="coordinator.features.monitoring.alerts.machine:PART",
+        server="coordinator.features.monitoring.alerts.server:PART",
+        roles="coordinator.features.monitoring.alerts.roles:ROLES",
+        commands=(
+            CliCommand(
+                "alerts",
+                "coordinator.features.monitoring.alerts.cli.commands:alerts",
+                "List and silence alerts, and manage their rules.",
+            ),
+        ),
+        event_kinds=("alert",),
+    ),
+    Feature(
+        "balancing",
+        commands=(
+            CliCommand(
+                "health",
+                "coordinator.features.tasks.balancing.cli.health:health",
+                "Show the health checks of all workers, or of NODE.",
+            ),
+        ),
+    ),
+    Feature(
+        "tokens",
+        machine="coordinator.features.auth.tokens.machine:PART",
+        server="coordinator.features.auth.tokens.server:PART",
+        roles="coordinator.features.auth.tokens.roles:ROLES",
+        commands=(
+            CliCommand(
+                "tokens",
+                "coordinator.features.auth.tokens.cli.commands:tokens",
+                "Create, list or revoke bearer tokens for HTTP callers.",
+            ),
+        ),
+        event_kinds=("token",),
+    ),
+    Feature(
+        "enrolment",
+        machine="coordinator.features.auth.enrolment.machine:PART",
+        server="coordinator.features.auth.enrolment.server:PART",
+        roles="coordinator.features.auth.enrolment.roles:ROLES",
+        commands=(
+            CliCommand(
+                "join-tokens",
+                "coordinator.features.auth.enrolment.cli.commands:join_tokens",
+                "Create, list or revoke tokens that admit new workers.",
+            ),
+        ),
+    ),
+    Feature(
+        "access",
+        machine="coordinator.features.auth.access.machine:PART",
+        server="coordinator.features.auth.access.server:PART",
+        roles="coordinator.features.auth.access.roles:ROLES",
+        commands=(
+            CliCommand(
+                "audit",
+                "coordinator.features.auth.access.cli.commands:audit",
+                "Show administrative changes and refused calls.",
+            ),
+        ),
+        event_kinds=("certificate",),
+    ),
+    Feature(
+        "provisioning",
+        machine="coordinator.features.scaling.provisioning.machine:PART",
+        server="coordinator.features.scaling.provisioning.server:PART",
+        roles="coordinator.features.scaling.provisioning.roles:ROLES",
+        commands=(
+            CliCommand(
+                "instances",
+                "coordinator.features.scaling.provisioning.cli.commands:instances",
+                "List or replace the instances that the autoscaler started.",
+            ),
+        ),
+        event_kinds=("instance",),
+    ),
+    Feature(
+        "tasks",
+        machine="coordinator.features.tasks.catalog:PART",
+        server="coordinator.features.tasks.server:PART",
+        roles="coordinator.features.tasks.roles:ROLES",
+        commands=(
+            CliCommand("tasks", "coordinator.features.tasks.cli.tasks:tasks", "Submit, inspect and cancel tasks."),
+            CliCommand(
+                "queues",
+                "coordinator.features.tasks.cli.queues:queues",
+                "Inspect task queues, and replay or drop dead letters.",
+            ),
+            CliCommand(
+                "pools", "coordinator.features.tasks.cli.pools:pools", "Inspect task pools and their instances."
+            ),
+        ),
+        event_kinds=("app",),
+    ),
+    Feature(
+        "autoscaling",
+        machine="coordinator.features.scaling.autoscaling.machine:PART",
+        server="coordinator.features.scaling.autoscaling.server:PART",
+        roles="coordinator.features.scaling.autoscaling.roles:ROLES",
+        commands=(
+            CliCommand(
+                "scale",
+                "coordinator.features.scaling.autoscaling.cli.commands:scale",
+                "Inspect, control or simulate the autoscaling of pools.",
+            ),
+        ),
+        event_kinds=("scale",),
+    ),
+    Feature(
+        "bottlenecks",
+        machine="coordinator.features.scaling.bottlenecks.machine:PART",
+        server="coordinator.features.scaling.bottlenecks.server:PART",
+        roles="coordinator.features.scaling.bottlenecks.roles:ROLES",
+        commands=(
+            CliCommand(
+                "bottlenecks",
+                "coordinator.features.scaling.bottlenecks.cli.commands:bottlenecks",
+                "Show bottlenecks, their evidence and the actions taken.",
+            ),
+        ),
+        event_kinds=("bottleneck", "remediation"),
+    ),
+    Feature(
+        "monitoring",
+        server="coordinator.features.monitoring.server:PART",
+        roles="coordinator.features.monitoring.roles:ROLES",
+        commands=(
+            CliCommand(
+                "metrics",
+                "coordinator.features.monitoring.cli.metrics:metrics",
+                "Show current metrics and their history.",
+            ),
+            CliCommand(
+                "capacity",
+                "coordinator.features.monitoring.cli.capacity:capacity",
+                "Show capacity levels, and plan for more users.",
+            ),
+        ),
+    ),
+    Feature(
+        "quotas",
+        machine="coordinator.features.quotas.machine:PART",
+        server="coordinator.features.quotas.server:PART",
+        roles="coordinator.features.quotas.roles:ROLES",
+        commands=(
+            CliCommand(
+                "quota",
+                "coordinator.features.quotas.cli.commands:quota",
+                "Show or change quotas, and list the heaviest users.",
+            ),
+        ),
+        event_kinds=("quota",),
+    ),
+    Feature("ui", commands=(CliCommand("ui", "coordinator.ui.command:ui", "Serve the web dashboard until Ctrl-C."),)),
+    Feature(
+        "windows",
+        commands=(
+            CliCommand(
+                "service",
+                "coordinator.windows.cli.commands:service",
+                "Install and control Windows services on this machine.",
+            ),
+        ),
+    ),
+    Feature(
+        "edge",
+        commands=(
+            CliCommand(
+                "lb",
+                "coordinator.features.tasks.edge.cli.commands:lb",
+                "Configure nginx, HAProxy, Traefik or IIS ARR for the HTTP gateways.",
+            ),
+        ),
+    ),
+)
+
+
+def resolve(target: str) -> Any:
+    """Import and return the object named by "module:attribute"."""
+    module, _, attribute = target.partition(":")
+    return getattr(import_module(module), attribute)
+
+
+def load_parts(layer: Literal["machine", "control", "server", "roles"]) -> tuple[Any, ...]:
+    """Import every feature's part for one layer, in list order."""
+    return tuple(resolve(target) for feature in FEATURES if (target := getattr(feature, layer)))

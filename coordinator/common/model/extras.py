@@ -1,0 +1,19 @@
+"""Report a missing optional dependency in one line."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from coordinator.common.model.errors import ConfigError
+
+
+@contextmanager
+def requires_extra(extra: str, feature: str) -> Iterator[None]:
+    """Turn an ImportError in the block into a ConfigError that gives the command to install `extra`."""
+    try:
+        yield
+    except ImportError as error:
+        raise ConfigError(
+            [f"{feature} needs the {extra} extra ({error}); run `pip install 'fleet-coordinator[{extra}]'`"]
+        ) from None

@@ -1,0 +1,45 @@
+"""Validate and hash the keys that map users to shards.
+
+A key is a user id of 1 to 512 bytes of UTF-8. Its hash is the unsigned XXH3-64 of those bytes, and must be stable
+across processes, hosts and releases.
+"""
+
+from __future__ import annotations
+
+from xxhash import xxh3_64_intdigest
+
+from coordinator.common.model.errors import InvalidRequest
+
+KEY_BYTES_MAX = 512
+SYSTEM_PREFIX = "\U0010ffff" * 4
+"""Starts every reserved name. U+10FFFF is a noncharacter, and reserved names sort after all others.
+
+In place of a user, it forms a system key, whose rows the State API cannot reach. Within a user's state, it forms a
+hidden key, which only requests with `include_hidden` can reach. Both are replicated, moved and backed up as usual.
+"""
+CACHE_PREFIX = f"{SYSTEM_PREFIX}cache/"
+"""The system keys that hold cache versions. As an exception, reads and writes with `include_hidden` can reach them."""
+HASH_SPACE = 1 << 64
+"""Number of key hashes; the `hi` of the last shard."""
+
+
+def check_key(key: str, what: str = "key") -> bytes:
+    """Return the key as UTF-8.
+
+    Raises:
+        InvalidRequest: The key is empty, too long, or has lone surrogates. The message refers to it as `what`.
+    """
+    try:
+        encoded = key.encode("utf-8")
+    except AttributeError:
+        raise InvalidRequest(f"a {what} must be a string, got {type(key).__name__}") from None
+    except UnicodeEncodeError:
+        raise InvalidRequest(f"{what} {key!r} is not valid Unicode; use text that encodes as UTF-8") from None
+    if not 1 <= len(encoded) <= KEY_BYTES_MAX:
+        raise InvalidRequest(f"a {what} must have 1 to {KEY_BYTES_MAX} bytes of UTF-8, got {len(encoded)}")
+    return encoded
+
+
+def key_hash(key: str) -> int:
+    """Return the key's XXH3-64 hash, in [0, 2^64). Raises InvalidRequest for an invalid key."""
+    return xxh3_64_intdigest(check_key(key))

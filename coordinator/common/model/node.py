@@ -1,0 +1,63 @@
+"""The replicated record of a worker."""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass
+
+from coordinator.common.model.clock import NEVER_MS, WallMs
+
+
+class NodeState(enum.Enum):
+    """The lifecycle state of a worker. Values match types.proto."""
+
+    JOINING = 1
+    ACTIVE = 2
+    DRAINING = 3
+    DOWN = 4
+    LEFT = 5
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """One worker. Fields as in `Node` of types.proto."""
+
+    id: str
+    zone: str = ""
+    weight: float = 1.0
+    grpc_address: str = ""
+    http_address: str = ""
+    version: str = ""
+    incarnation: str = ""
+    state: NodeState = NodeState.JOINING
+    drain_requested: bool = False
+    suspect_since_ms: WallMs = NEVER_MS
+    state_since_ms: WallMs = NEVER_MS
+    registered_ms: WallMs = NEVER_MS
+    labels: tuple[tuple[str, str], ...] = ()
+    """Sorted pairs of name and value."""
+    configured_weight: float = 1.0
+    """The last weight from the worker's configuration. A change to it overwrites a `weight` set by an operator."""
+    min_in_sync: int = 0
+    """The worker acknowledges no write of a shard with fewer in-sync replicas; 0 if unknown."""
+    is_stateless: bool = False
+    """The worker only runs tasks."""
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the leader has marked it as unresponsive."""
+        return self.suspect_since_ms != NEVER_MS
+
+    @property
+    def may_receive(self) -> bool:
+        """True when new shards and jobs may be placed on it."""
+        return self.state is NodeState.ACTIVE and not self.is_suspect and not self.is_stateless
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether it is admitted and not suspect."""
+        return self.state in (NodeState.ACTIVE, NodeState.DRAINING) and not self.is_suspect
+
+    def has_labels(self, required: tuple[tuple[str, str], ...]) -> bool:
+        """True when it has every one of these labels."""
+        return set(required) <= set(self.labels)

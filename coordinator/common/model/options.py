@@ -1,0 +1,108 @@
+"""Annotations that declare configuration options.
+
+A configuration table is a frozen dataclass. Each field states the option's type, constraints and default, and its
+docstring becomes the comment in cluster.toml:
+
+    heartbeat_s: Annotated[float, Range(0.01, 60)] = 0.5
+
+Use `Literal` or an enum for choices, a dataclass for a nested table and a tuple of dataclasses for an array of tables.
+A field with `repr=False` is a secret: errors never show its value. For any other rule, give the class a method
+`check(self, report: Report, path: KeyPath) -> None`.
+
+`coordinator.common.config.reader` turns these annotations into pydantic validators. They are plain data so that code which
+only uses settings does not pay for importing pydantic.
+"""
+
+import json
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, Literal
+
+DAY_S = 86_400
+
+StringMap = tuple[tuple[str, str], ...]
+"""A TOML table of strings, stored as sorted pairs so that settings stay hashable."""
+
+
+@dataclass(frozen=True)
+class Range:
+    """Inclusive bounds of a number: what is known to work, not what is recommended."""
+
+    minimum: float
+    maximum: float
+
+
+@dataclass(frozen=True)
+class Compare:
+    """A bound of `factor` times another option: a key of the same table, or a dotted path from the root."""
+
+    relation: Literal["at most", "at least", "less than", "greater than"]
+    other: str
+    factor: float = 1
+
+
+@dataclass(frozen=True)
+class Check:
+    """A string validator. `function` returns None, or an error message that reads well after `key = value`."""
+
+    function: Callable[[str], str | None]
+
+
+@dataclass(frozen=True, eq=False)
+class Alias:
+    """A field that the file sets through another key, using named values."""
+
+    key: str
+    choices: Mapping[str, object]
+
+
+@dataclass(frozen=True)
+class TableName:
+    """The field that holds ID in `[section.ID]`. A tuple of such dataclasses is read from named tables."""
+
+
+@dataclass(frozen=True)
+class Inherits:
+    """Named tables that take their defaults from an earlier sibling field."""
+
+    field: str
+
+
+def matches(pattern: str, message: str) -> Check:
+    """Return a check that fails with `message` unless the whole value matches `pattern`."""
+    return Check(lambda value: None if re.fullmatch(pattern, value, re.ASCII) else message)
+
+
+_ID = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
+_ID_ADVICE = "use 1 to 63 letters, digits, dots, hyphens and underscores, starting with a letter or digit"
+_DOTTED_NAME = r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*"
+
+# Strict, because URL parsers take part of an unescaped password for the address, which errors show.
+URL_LOGIN = r"([\w.~%!$&'()*+,;=:-]*@)?"
+URL_HOST = r"[\w.-]+(:\d{1,5})?"
+URL_ADDRESS = rf"({URL_HOST}|\[[0-9A-Fa-f:]+\](:\d{{1,5}})?)"
+URL_PATH = r"([/?][^\s@#]*)?"
+
+NAME = matches(_ID, f"is not a valid name; {_ID_ADVICE}")
+OPTIONAL_NAME = matches(f"({_ID})?", f"is not a valid name; {_ID_ADVICE}")
+IMPORT_PATH = matches(f"({_DOTTED_NAME}:{_DOTTED_NAME})?", 'is not an import path; use "package.module:name"')
+DIRECTORY = matches(r"\s*[^\s\0][^\0]*", "is not a directory; use a non-empty path without NUL characters")
+NO_NUL = matches(r"[^\0]*", "contains a NUL character; remove it")
+
+
+def check_id(value: str) -> str | None:
+    """Return advice if `value` is not a valid master, worker or job id, else None."""
+    return None if re.fullmatch(_ID, value) else _ID_ADVICE
+
+
+def parse_json_object(text: str) -> dict[str, Any]:
+    """Decode a JSON object. Raises ValueError with advice."""
+    try:
+        value = json.loads(text)
+        json.dumps(value, allow_nan=False)
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"not valid JSON: {error}") from None
+    if not isinstance(value, dict):
+        raise ValueError('not a JSON object; use the form {"name": "value"}')
+    return value

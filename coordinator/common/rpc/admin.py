@@ -1,0 +1,265 @@
+"""Client namespaces for cluster administration: masters, nodes, shards and moves."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.rpc.blocking import Blocking, blocking
+from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.common.rpc.masters import LINEARIZABLE, Consistency, Masters, new_request_id
+
+RECOVER_RETRIES = 3
+"""A repair attempt can change a shard's epoch while the leader plans its recovery."""
+
+
+class AsyncMastersClient:
+    """`cluster.masters`: the members of the Raft group."""
+
+    def __init__(self, masters: Masters) -> None:
+        self._masters = masters
+
+    async def list(self) -> cluster_pb2.ListMastersResponse:
+        """List the masters with their Raft stats. Masters that do not respond are marked unreachable."""
+        return await self._masters.call(lambda link: link.cluster.ListMasters, cluster_pb2.ListMastersRequest())
+
+    async def get(self, address: str) -> cluster_pb2.Master:
+        """Fetch the stats of the master at `address` directly, without retries."""
+        link = await self._masters.connect(address, self._masters.timeout_s)
+        with translate_rpc_errors(address):
+            response = await link.cluster.GetMaster(cluster_pb2.GetMasterRequest(), timeout=self._masters.timeout_s)
+        return response.master
+
+    async def transfer(self, target_id: str = "", *, leader_id: str = "") -> cluster_pb2.TransferLeadershipResponse:
+        """Transfer leadership and return the new leader.
+
+        Args:
+            target_id: The successor. Defaults to the most up-to-date master.
+            leader_id: The master that should step down. Defaults to the current leader. The call does nothing if
+                another master already leads, which makes retries safe.
+        """
+        if not leader_id:
+            query = cluster_pb2.GetStatusRequest(consistency=LINEARIZABLE)
+            leader_id = (await self._masters.call(lambda link: link.cluster.GetStatus, query)).leader_id
+        request = cluster_pb2.TransferLeadershipRequest(target_id=target_id, leader_id=leader_id)
+        return await self._masters.call(lambda link: link.cluster.TransferLeadership, request)
+
+    async def replace(self, master_id: str, peer_address: str = "") -> cluster_pb2.ReplaceMasterResponse:
+        """Admit a master with a new, empty disk, optionally at a new peer address.
+
+        Waits up to the client's timeout for the master to catch up. Safe to retry.
+        """
+        request = cluster_pb2.ReplaceMasterRequest(master_id=master_id, peer_address=peer_address)
+        return await self._masters.call(lambda link: link.cluster.ReplaceMaster, request)
+
+
+class MastersClient(Blocking[AsyncMastersClient]):
+    """The blocking form of `AsyncMastersClient`."""
+
+    list = blocking(AsyncMastersClient.list)
+    get = blocking(AsyncMastersClient.get)
+    transfer = blocking(AsyncMastersClient.transfer)
+    replace = blocking(AsyncMastersClient.replace)
+
+
+class AsyncNodesClient:
+    """`cluster.nodes`: the workers."""
+
+    def __init__(self, masters: Masters) -> None:
+        self._masters = masters
+
+    async def list(
+        self, *, node_id: str = "", consistency: Consistency = LINEARIZABLE
+    ) -> cluster_pb2.ListNodesResponse:
+        """List all workers, or only `node_id`."""
+        request = cluster_pb2.ListNodesRequest(consistency=consistency, node_id=node_id)
+        return await self._masters.call(lambda link: link.cluster.ListNodes, request)
+
+    async def drain(
+        self, node_id: str, *, dry_run: bool = False, request_id: str = ""
+    ) -> cluster_pb2.DrainNodeResponse:
+        """Start draining a worker. Raise Refused if that is unsafe; `dry_run` only checks."""
+        request = cluster_pb2.DrainNodeRequest(
+            node_id=node_id, dry_run=dry_run, request_id=request_id or new_request_id()
+        )
+        return await self._masters.call(lambda link: link.cluster.DrainNode, request)
+
+    async def undrain(self, node_id: str, *, request_id: str = "") -> cluster_pb2.UndrainNodeResponse:
+        """Cancel a drain."""
+        request = cluster_pb2.UndrainNodeRequest(node_id=node_id, request_id=request_id or new_request_id())
+        return await self._masters.call(lambda link: link.cluster.UndrainNode, request)
+
+    async def remove(self, node_id: str, *, request_id: str = "") -> cluster_pb2.RemoveNodeResponse:
+        """Remove a worker that is down or has left."""
+        request = cluster_pb2.RemoveNodeRequest(node_id=node_id, request_id=request_id or new_request_id())
+        return await self._masters.call(lambda link: link.cluster.RemoveNode, request)
+
+    async def set_weight(
+        self, node_id: str, weight: float, *, request_id: str = ""
+    ) -> cluster_pb2.SetNodeWeightResponse:
+        """Set a worker's relative share of the load. The weight must be positive."""
+        request = cluster_pb2.SetNodeWeightRequest(
+            node_id=node_id, weight=weight, request_id=request_id or new_request_id()
+        )
+        return await self._masters.call(lambda link: link.cluster.SetNodeWeight, request)
+
+
+class NodesClient(Blocking[AsyncNodesClient]):
+    """The blocking form of `AsyncNodesClient`."""
+
+    list = blocking(AsyncNodesClient.list)
+    drain = blocking(AsyncNodesClient.drain)
+    undrain = blocking(AsyncNodesClient.undrain)
+    remove = blocking(AsyncNodesClient.remove)
+    set_weight = blocking(AsyncNodesClient.set_weight)
+
+
+class AsyncShardsClient:
+    """`cluster.shards`: key ranges and their placement."""
+
+    def __init__(self, masters: Masters) -> None:
+        self._masters = masters
+
+    async def list(
+        self,
+        *,
+        shard_ids: Iterable[int] = (),
+        node_id: str = "",
+        with_stats: bool = False,
+        consistency: Consistency = LINEARIZABLE,
+    ) -> cluster_pb2.ListShardsResponse:
+        """List shards, optionally filtered by ID or by a worker that holds or is receiving them."""
+        request = cluster_pb2.ListShardsRequest(
+            consistency=consistency, shard_ids=shard_ids, node_id=node_id, with_stats=with_stats
+        )
+        return await self._masters.call(lambda link: link.cluster.ListShards, request)
+
+    async def locate(
+        self, keys: Iterable[str], *, consistency: Consistency = LINEARIZABLE
+    ) -> cluster_pb2.LocateKeysResponse:
+        """Return the shard and replicas of each key, in input order. Accepts up to 10,000 keys."""
+        request = cluster_pb2.LocateKeysRequest(keys=keys, consistency=consistency)
+        return await self._masters.call(lambda link: link.cluster.LocateKeys, request)
+
+    async def split(self, shard_id: int, *, at: int = 0, request_id: str = "") -> cluster_pb2.SplitShardResponse:
+        """Split a shard at key hash `at`. The default is the median user, or the midpoint of an empty shard."""
+        request = cluster_pb2.SplitShardRequest(shard_id=shard_id, at=at, request_id=request_id or new_request_id())
+        return await self._masters.call(lambda link: link.cluster.SplitShard, request)
+
+    async def finish_restore(self, shard: types_pb2.Shard) -> cluster_pb2.FinishRestoreResponse:
+        """Open a loaded shard to clients. Pass `shard` as it was listed before the first import."""
+        request = cluster_pb2.FinishRestoreRequest(
+            shard_id=shard.id, backup_id=shard.restoring_from, start_epoch=shard.epoch
+        )
+        return await self._masters.call(lambda link: link.cluster.FinishRestore, request)
+
+    async def merge(
+        self, lower_shard_id: int, upper_shard_id: int, *, request_id: str = ""
+    ) -> cluster_pb2.MergeShardsResponse:
+        """Merge two adjacent shards that have the same replicas."""
+        request = cluster_pb2.MergeShardsRequest(
+            lower_shard_id=lower_shard_id, upper_shard_id=upper_shard_id, request_id=request_id or new_request_id()
+        )
+        return await self._masters.call(lambda link: link.cluster.MergeShards, request)
+
+    async def release(self, shard_id: int, *, request_id: str = "") -> cluster_pb2.ReleaseShardResponse:
+        """Release a shard from quarantine."""
+        request = cluster_pb2.ReleaseShardRequest(shard_id=shard_id, request_id=request_id or new_request_id())
+        return await self._masters.call(lambda link: link.cluster.ReleaseShard, request)
+
+    async def recover(
+        self,
+        shard_id: int,
+        *,
+        node_id: str = "",
+        empty: bool = False,
+        backup_id: str = "",
+        dry_run: bool = False,
+        accept_data_loss: bool = False,
+    ) -> cluster_pb2.RecoverShardResponse:
+        """Restart a shard from the newest copy on worker `node_id`, or `empty`, and wait until its store is ready.
+
+        With `backup_id`, the empty shard stays closed to clients until that backup is loaded into it.
+        Raises Refused if acknowledged writes could be lost and `accept_data_loss` is not set.
+        """
+        request = cluster_pb2.RecoverShardRequest(
+            shard_id=shard_id,
+            node_id=node_id,
+            empty=empty,
+            backup_id=backup_id,
+            dry_run=dry_run,
+            accept_data_loss=accept_data_loss,
+            request_id=new_request_id(),
+        )
+        for _ in range(RECOVER_RETRIES):
+            try:
+                return await self._masters.call(lambda link: link.cluster.RecoverShard, request)
+            except Refused as error:
+                if error.reason is not RefusalReason.STALE:
+                    raise
+                request.request_id = new_request_id()
+        return await self._masters.call(lambda link: link.cluster.RecoverShard, request)
+
+    async def discard(
+        self, shard_id: int, node_id: str, *, accept_data_loss: bool
+    ) -> cluster_pb2.DiscardCopiesResponse:
+        """Delete a worker's set-aside copies of a shard. Raises Refused unless `accept_data_loss` is set."""
+        request = cluster_pb2.DiscardCopiesRequest(
+            shard_id=shard_id, node_id=node_id, accept_data_loss=accept_data_loss
+        )
+        return await self._masters.call(lambda link: link.cluster.DiscardCopies, request)
+
+    async def plan_rebalance(self, *, consistency: Consistency = LINEARIZABLE) -> cluster_pb2.PlanRebalanceResponse:
+        """Return the moves the planner would start now and their effect on the balance."""
+        request = cluster_pb2.PlanRebalanceRequest(consistency=consistency)
+        return await self._masters.call(lambda link: link.cluster.PlanRebalance, request)
+
+
+class ShardsClient(Blocking[AsyncShardsClient]):
+    """The blocking form of `AsyncShardsClient`."""
+
+    list = blocking(AsyncShardsClient.list)
+    locate = blocking(AsyncShardsClient.locate)
+    finish_restore = blocking(AsyncShardsClient.finish_restore)
+    split = blocking(AsyncShardsClient.split)
+    merge = blocking(AsyncShardsClient.merge)
+    release = blocking(AsyncShardsClient.release)
+    recover = blocking(AsyncShardsClient.recover)
+    discard = blocking(AsyncShardsClient.discard)
+    plan_rebalance = blocking(AsyncShardsClient.plan_rebalance)
+
+
+class AsyncMovesClient:
+    """`cluster.moves`: shard migrations."""
+
+    def __init__(self, masters: Masters) -> None:
+        self._masters = masters
+
+    async def list(
+        self,
+        *,
+        include_ended: bool = False,
+        move_id: int = 0,
+        with_progress: bool = False,
+        consistency: Consistency = LINEARIZABLE,
+    ) -> cluster_pb2.ListMovesResponse:
+        """List active moves, or only `move_id`. `include_ended` adds recently finished moves."""
+        request = cluster_pb2.ListMovesRequest(
+            consistency=consistency, include_ended=include_ended, move_id=move_id, with_progress=with_progress
+        )
+        return await self._masters.call(lambda link: link.cluster.ListMoves, request)
+
+    async def abort(self, move_id: int, reason: str = "", *, request_id: str = "") -> cluster_pb2.AbortMoveResponse:
+        """Roll back a move. Raise Refused after its cutover."""
+        request = cluster_pb2.AbortMoveRequest(
+            move_id=move_id, reason=reason, request_id=request_id or new_request_id()
+        )
+        return await self._masters.call(lambda link: link.cluster.AbortMove, request)
+
+
+class MovesClient(Blocking[AsyncMovesClient]):
+    """The blocking form of `AsyncMovesClient`."""
+
+    list = blocking(AsyncMovesClient.list)
+    abort = blocking(AsyncMovesClient.abort)

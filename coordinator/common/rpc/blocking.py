@@ -1,0 +1,63 @@
+"""Derive the blocking API from the asyncio API.
+
+Each operation is implemented once, as a coroutine. Its blocking form takes one line and keeps the signature, the types
+and the docstring:
+
+    class NodesClient(Blocking[AsyncNodesClient]):
+        drain = blocking(AsyncNodesClient.drain)
+
+Use `blocking_iterator` for an async generator, and `blocking_handle` when the result has async methods of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from functools import wraps
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+
+from coordinator.common.rpc.loop_thread import LoopThread
+
+Wrapped = TypeVar("Wrapped")
+Result = TypeVar("Result")
+Handle = TypeVar("Handle")
+P = ParamSpec("P")
+
+
+class Blocking(Generic[Wrapped]):
+    """A thread-safe, blocking view of an asyncio object."""
+
+    def __init__(self, wrapped: Wrapped, loop: LoopThread) -> None:
+        self._wrapped = wrapped
+        self._loop = loop
+
+
+def blocking(
+    method: Callable[Concatenate[Wrapped, P], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate[Blocking[Wrapped], P], Result]:
+    """Convert an async method to one that waits for the result."""
+    return blocking_handle(method, lambda result, _: result)
+
+
+def blocking_handle(
+    method: Callable[Concatenate[Wrapped, P], Coroutine[Any, Any, Result]],
+    handle: Callable[[Result, LoopThread], Handle],
+) -> Callable[Concatenate[Blocking[Wrapped], P], Handle]:
+    """Convert an async method to one that waits for the result and wraps it in `handle`, a `Blocking` subclass."""
+
+    @wraps(method)
+    def call(self: Blocking[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> Handle:
+        return handle(self._loop.run(method(self._wrapped, *args, **kwargs)), self._loop)
+
+    return call
+
+
+def blocking_iterator(
+    method: Callable[Concatenate[Wrapped, P], AsyncGenerator[Result, None]],
+) -> Callable[Concatenate[Blocking[Wrapped], P], Generator[Result, None, None]]:
+    """Convert an async generator method to a generator method."""
+
+    @wraps(method)
+    def call(self: Blocking[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> Generator[Result, None, None]:
+        return self._loop.iterate(method(self._wrapped, *args, **kwargs))
+
+    return call

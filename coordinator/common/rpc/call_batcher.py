@@ -1,0 +1,112 @@
+"""Send concurrent changes to a master in one gRPC call, because a call costs more CPU time than a Raft commit.
+
+Each change keeps its own request id, authorization and result. Nothing waits for a batch to fill: it holds the calls
+that one event loop iteration made to the same method with the same timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any, TypeVar
+
+import grpc
+from google.protobuf.descriptor import Descriptor
+from google.protobuf.message_factory import GetMessageClass
+from grpc import aio
+
+from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc
+from coordinator.common.rpc.errors import error_of_detail
+from coordinator.common.tls import attribution
+
+BATCH_CALLS_MAX = 64
+REQUEST_BYTES_MAX = 4_096
+UNBATCHED_CALLS_MAX = 4
+"""Concurrent changes that are sent individually, so that a slow one does not delay the others' results."""
+
+Response = TypeVar("Response")
+
+
+@dataclass(slots=True)
+class _Call:
+    request: bytes
+    result: asyncio.Future[cluster_pb2.CallResult | None] = field(default_factory=asyncio.Future)
+    """None if the call was not executed and must be sent individually."""
+
+
+class CallBatcher:
+    """Batches the calls on one channel."""
+
+    def __init__(self, channel: aio.Channel) -> None:
+        self._stub = cluster_pb2_grpc.BatchServiceStub(channel)
+        self._is_supported = True
+        self._in_progress = 0
+        self._queued: dict[tuple[str, float], list[_Call]] = {}
+        self._sending: set[asyncio.Task[None]] = set()
+
+    async def call(self, unary: Callable[..., Awaitable[Response]], request: Any, timeout_s: float) -> Response:
+        """Return the result of `unary(request)`. Raises AioRpcError or CoordinatorError."""
+        method, response_type = _batchable_method(request.DESCRIPTOR)
+        options = attribution.call_options()  # A batch has no metadata per call.
+        if options or not method or not self._is_supported or request.ByteSize() > REQUEST_BYTES_MAX:
+            return await unary(request, timeout=timeout_s, **options)
+        self._in_progress += 1
+        try:
+            is_batched = self._in_progress > UNBATCHED_CALLS_MAX
+            result = await self._enqueue(method, request, timeout_s) if is_batched else None
+            if result is None:
+                return await unary(request, timeout=timeout_s)
+        finally:
+            self._in_progress -= 1
+        if result.HasField("error"):
+            raise error_of_detail(result.error)
+        response: Response = response_type.FromString(result.response)
+        return response
+
+    def _enqueue(self, method: str, request: Any, timeout_s: float) -> Awaitable[cluster_pb2.CallResult | None]:
+        key = (method, round(timeout_s, 2))
+        calls = self._queued.get(key)
+        if calls is None or len(calls) == BATCH_CALLS_MAX:
+            calls = self._queued[key] = []
+            self._sending.add(task := asyncio.create_task(self._send(*key, calls)))
+            task.add_done_callback(self._sending.discard)
+        calls.append(call := _Call(request.SerializeToString()))
+        return call.result
+
+    async def _send(self, method: str, timeout_s: float, calls: list[_Call]) -> None:
+        self._queued.pop((method, timeout_s), None)
+        calls = [call for call in calls if not call.result.cancelled()]
+        try:
+            for call, result in zip(calls, await self._exchange(method, timeout_s, calls), strict=True):
+                if not call.result.done():
+                    call.result.set_result(result)
+        except Exception as error:
+            for call in calls:
+                if not call.result.done():
+                    call.result.set_exception(error)
+        finally:
+            for call in calls:
+                call.result.cancel()  # Only if the channel was closed, which cancels a unary call too.
+
+    async def _exchange(self, method: str, timeout_s: float, calls: list[_Call]) -> list[cluster_pb2.CallResult | None]:
+        request = cluster_pb2.CallBatchRequest(method=method, requests=[call.request for call in calls])
+        try:
+            return list((await self._stub.CallBatch(request, timeout=timeout_s)).results)
+        except aio.AioRpcError as error:
+            if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
+                raise
+            self._is_supported = False  # A master that has not been upgraded yet.
+            return [None] * len(calls)
+
+
+@cache
+def _batchable_method(request: Descriptor) -> tuple[str, Any]:
+    """Return the full method name and the response class for a request type, or ("", None) if it is not a change."""
+    services = request.file.services_by_name.values()
+    methods = [method for service in services for method in service.methods if method.input_type is request]
+    if "request_id" not in request.fields_by_name or len(methods) != 1:
+        return "", None
+    [method] = methods
+    return f"/{method.containing_service.full_name}/{method.name}", GetMessageClass(method.output_type)

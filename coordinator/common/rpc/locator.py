@@ -1,0 +1,120 @@
+"""Find a cluster and the credentials for it. Shared by `connect()` and clusterctl.
+
+The configuration file is the first of: the argument, $CLUSTER_CONFIG, ./cluster.toml, this machine's quickstart.
+A running quickstart takes precedence over a ./cluster.toml that has no certificates, such as the checkout's reference
+file. It never overrides a usable file, which would send an operator's commands to the wrong cluster.
+If CLUSTER__MASTERS__* variables are set, no file is needed and the quickstart is ignored.
+
+The certificate directory is the first of: the argument, $CLUSTER_CERTIFICATES, the one in the configuration.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from coordinator.common.config.environment import CONFIG_VARIABLE, defines_masters
+from coordinator.common.config.loader import CONFIG_NAME, load
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import ConfigError
+from coordinator.common.tls.credentials import Credentials, client_credentials, load_credentials
+
+QUICKSTART_ADDRESSES = ("127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103")
+CERTIFICATES_VARIABLE = "CLUSTER_CERTIFICATES"
+PROBE_TIMEOUT_S = 0.2
+
+StrPath = str | os.PathLike[str]
+
+
+@dataclass(slots=True)
+class ClusterLocator:
+    """What the caller specified about a cluster. The methods fill in the rest and raise ConfigError if they cannot."""
+
+    config_path: StrPath | None = None
+    addresses: tuple[str, ...] = ()
+    certificate_directory: StrPath | None = None
+    identity_name: str = ""
+
+    def find_config(self, *, offline: bool = False) -> Path | None:
+        """Return the path of the configuration file, or None if there is none.
+
+        Args:
+            offline: Always prefer ./cluster.toml to the quickstart. For commands that set up a cluster's files.
+        """
+        if explicit := _explicit_path(self.config_path, CONFIG_VARIABLE):
+            return explicit
+        local, quickstart = Path(CONFIG_NAME), quickstart_config()
+        if defines_masters() or not quickstart.is_file():
+            return local if local.is_file() else None
+        if not local.is_file():
+            return quickstart
+        if offline or self.find_certificates() or not _lacks_certificates(local):
+            return local
+        return quickstart if _is_running(quickstart) else local
+
+    def load_config(self, *, offline: bool = False) -> ClusterConfig | None:
+        """Load the configuration from the file of `find_config` or from the environment, if there is one."""
+        path = self.find_config(offline=offline)
+        return load(path) if path is not None or defines_masters() else None
+
+    def find_certificates(self) -> Path | None:
+        """Return the certificate directory given as an argument or in the environment, if any."""
+        return _explicit_path(self.certificate_directory, CERTIFICATES_VARIABLE)
+
+    def masters(self) -> tuple[tuple[str, ...], str]:
+        """Return the masters' addresses and a description of their source for error messages."""
+        if self.addresses:
+            return self.addresses, "--address"
+        path = self.find_config()
+        if path is None and not defines_masters():
+            return QUICKSTART_ADDRESSES, "the quickstart's ports, because no configuration was found"
+        config = load(path)
+        if not config.masters:
+            raise ConfigError([f"{path}: no masters configured; add a [masters.ID] table"])
+        return tuple(master.grpc_address for master in config.masters), str(path or "the environment")
+
+    def credentials(self) -> Credentials | None:
+        """Load the client's credentials. Return None for a plaintext cluster."""
+        directory = self.find_certificates()
+        if not (directory is not None and self.addresses) and (config := self.load_config()):
+            return client_credentials(config, self.identity_name, directory)
+        if directory is None:
+            raise ConfigError(
+                [
+                    "no cluster configuration or client certificate found; start a local cluster with "
+                    f"`clusterctl dev`, or set ${CONFIG_VARIABLE} (--config) or ${CERTIFICATES_VARIABLE} "
+                    "(--certificate-directory)"
+                ]
+            )
+        return load_credentials(directory, self.identity_name)
+
+
+def state_directory() -> Path:
+    """Return the default directory for clusters and workers started on this machine."""
+    return Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")) / "coordinator"
+
+
+def quickstart_config() -> Path:
+    """Return the path of the quickstart's configuration in its default directory."""
+    return state_directory() / "quickstart" / CONFIG_NAME
+
+
+def _explicit_path(argument: StrPath | None, variable: str) -> Path | None:
+    path = argument or os.environ.get(variable)
+    return Path(os.path.expanduser(path)) if path else None
+
+
+def _lacks_certificates(config_path: Path) -> bool:
+    security = load(config_path).security
+    return security.mode != "plaintext" and not os.path.exists(security.directory)
+
+
+def _is_running(config_path: Path) -> bool:
+    for master in load(config_path).masters:
+        host, _, port = master.grpc_address.rpartition(":")
+        with suppress(OSError), socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S):
+            return True
+    return False

@@ -1,0 +1,292 @@
+"""Send requests to the masters, with failover, leader redirects and retries.
+
+A call tries the master that last responded, then the others. A NotLeader error that names the leader redirects the next
+attempt. The call backs off after each failed round. It is bounded by the caller's timeout and the retry budget. If no
+master accepts a connection, it fails after `UNREACHABLE_AFTER_S`, so a mistyped address is reported quickly.
+
+The client connects before it sends. A connection failure is therefore definite: nothing was sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import uuid
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias, TypeVar
+
+import grpc
+from grpc import aio
+
+from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    Expired,
+    IndefiniteError,
+    InvalidRequest,
+    NoLeader,
+    NotLeader,
+    Overloaded,
+    TimedOut,
+    Unreachable,
+)
+from coordinator.common.rpc.call_batcher import CallBatcher
+from coordinator.common.rpc.channels import FAILED_IDLE_S, channel_options, release_closed_channels
+from coordinator.common.rpc.digests import LeaderDigests
+from coordinator.common.rpc.errors import CLOSED, translate_rpc_errors
+from coordinator.common.rpc.forks import check_not_forked
+from coordinator.common.rpc.retry import WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, can_wait, may_retry
+from coordinator.common.runtime.backoff import Backoff
+from coordinator.common.tls.credentials import Credentials, open_channel
+
+CONNECT_TIMEOUT_S = 1.5
+UNREACHABLE_AFTER_S = 2.0
+ATTEMPT_S_MIN = 1.0
+"""With several masters, an attempt gets half of the remaining time, but at least this much."""
+
+Consistency: TypeAlias = cluster_pb2.Consistency.ValueType
+STALE = cluster_pb2.CONSISTENCY_STALE
+LINEARIZABLE = cluster_pb2.CONSISTENCY_LINEARIZABLE
+
+Stub = TypeVar("Stub")
+Request = TypeVar("Request")
+Response = TypeVar("Response")
+
+
+def new_request_id() -> str:
+    """Generate an ID that lets the cluster deduplicate retries of a request."""
+    return uuid.uuid4().hex
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """The connection to one master."""
+
+    address: str
+    channel: aio.Channel
+    cluster: cluster_pb2_grpc.ClusterServiceAsyncStub
+    _stubs: dict[object, Any] = field(default_factory=dict)
+
+    def stub(self, service: Callable[[aio.Channel], Stub]) -> Stub:
+        """Return the cached stub of a feature's gRPC service, for example `link.stub(CronServiceStub)`."""
+        if service not in self._stubs:
+            self._stubs[service] = service(self.channel)
+        stub: Stub = self._stubs[service]
+        return stub
+
+
+Method = Callable[[Link], aio.UnaryUnaryMultiCallable[Request, Response]]
+"""Selects an RPC, for example `lambda link: link.cluster.GetStatus`."""
+
+
+class Masters:
+    """The connections to a cluster's masters. Bound to one event loop."""
+
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        *,
+        timeout_s: float,
+        credentials: Credentials | None = None,
+        rng: random.Random | None = None,
+    ) -> None:
+        """Store the masters' gRPC addresses (host:port). Raise InvalidRequest if there are none."""
+        if not addresses:
+            raise InvalidRequest("a client needs the address of at least one master, as host:port")
+        self.addresses = tuple(dict.fromkeys(addresses))
+        self.timeout_s = timeout_s
+        self.digests = LeaderDigests()
+        """Only a worker feeds these, from its session."""
+        self._credentials = credentials
+        self._rng = rng or random.Random()
+        self._budget = RetryBudget()
+        self._links: dict[str, Link] = {}
+        self._generation = 0
+        self._retired: list[Link] = []
+        """Connections with an earlier certificate. They stay open for the calls in progress."""
+        self._preferred = self.addresses[0]
+        self._used: set[str] = set()
+        """The addresses that were asked for since the last sweep."""
+        self._sweep: asyncio.TimerHandle | None = None
+        self._closing: set[asyncio.Task[None]] = set()
+
+    async def close(self) -> None:
+        """Close all connections."""
+        links, self._retired = [*self._links.values(), *self._retired], []
+        self._links.clear()
+        if self._sweep is not None:
+            self._sweep.cancel()
+        await asyncio.gather(*(link.channel.close() for link in links), *self._closing)
+
+    async def call(
+        self, method: Method[Request, Response], request: Request, timeout_s: float | None = None
+    ) -> Response:
+        """Return the first successful response from any master.
+
+        The request may be sent more than once, so it must be read-only or carry a request ID.
+
+        Raises:
+            Unreachable: No master accepted a connection.
+            CoordinatorError: A master's non-retryable error, or the most informative error once retries run out.
+        """
+        loop = asyncio.get_running_loop()
+        bound_s = self.timeout_s if timeout_s is None else timeout_s
+        attempts = CallAttempts(self, loop.time(), bound_s, is_mutation=hasattr(request, "request_id"))
+        while True:
+            address = attempts.next_address()
+            try:
+                link = await self.connect(address, attempts.time_left_s(loop.time()))
+                response = await self._attempt(method, link, request, attempts.attempt_s(loop.time()))
+            except CoordinatorError as error:
+                await attempts.failed(address, error)
+            else:
+                self._preferred = address
+                return response
+
+    async def any(self) -> Link:
+        """Return a connection to a responsive master. Raises the same errors as `call`."""
+        await self.call(lambda link: link.cluster.GetMaster, cluster_pb2.GetMasterRequest())
+        return self._links.get(self._preferred) or await self.connect(self._preferred, self.timeout_s)
+
+    @staticmethod
+    async def _attempt(method: Method[Request, Response], link: Link, request: Request, timeout_s: float) -> Response:
+        with translate_rpc_errors(link.address):
+            return await link.stub(CallBatcher).call(method(link), request, timeout_s)
+
+    async def connect(self, address: str, timeout_s: float) -> Link:
+        """Connect to one master. Raise Unreachable if that fails or exceeds CONNECT_TIMEOUT_S."""
+        if self._credentials and (generation := self._credentials.generation()) != self._generation:
+            self._retired += self._links.values()
+            self._links, self._generation = {}, generation
+        check_not_forked()
+        self._used.add(address)
+        link = self._links.get(address)
+        if link is None:
+            self._sweep = self._sweep or asyncio.get_running_loop().call_later(FAILED_IDLE_S, self._close_failed)
+            channel = open_channel(address, channel_options(), self._credentials)
+            link = Link(address, channel, cluster_pb2_grpc.ClusterServiceStub(channel))
+            self._links[address] = link
+        if link.channel.get_state() is grpc.ChannelConnectivity.READY:
+            return link
+        try:
+            async with asyncio.timeout(min(CONNECT_TIMEOUT_S, max(timeout_s, 0.001))):
+                while (state := link.channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
+                    if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+                        raise Unreachable(f"cannot connect to {address}")
+                    if state is grpc.ChannelConnectivity.SHUTDOWN:
+                        raise IndefiniteError(CLOSED)
+                    await link.channel.wait_for_state_change(state)
+        except TimeoutError:
+            raise Unreachable(f"timed out connecting to {address}") from None
+        return link
+
+    def _close_failed(self) -> None:
+        for address in self._links.keys() - self._used:
+            if self._links[address].channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+                self._closing.add(closing := asyncio.create_task(self._links.pop(address).channel.close()))
+                closing.add_done_callback(self._closing.discard)
+                closing.add_done_callback(lambda _: release_closed_channels())
+        self._used.clear()
+        self._sweep = asyncio.get_running_loop().call_later(FAILED_IDLE_S, self._close_failed) if self._links else None
+
+    def order(self) -> list[str]:
+        """Return the addresses to try, starting with the master that last responded."""
+        others = [address for address in self.addresses if address != self._preferred]
+        return [self._preferred, *others]
+
+    def take_retry(self, now_s: float) -> bool:
+        """Spend one token of the retry budget. Return False if none is left."""
+        return self._budget.take(now_s)
+
+    def backoff(self) -> Backoff:
+        """Create the backoff for a new call."""
+        return Backoff(WAIT_S_FIRST, WAIT_S_MAX, self._rng)
+
+
+class CallAttempts:
+    """The retry state of one call to the masters."""
+
+    def __init__(self, masters: Masters, now_s: float, timeout_s: float, *, is_mutation: bool) -> None:
+        self._masters = masters
+        self._is_mutation = is_mutation
+        self._started_at_s = now_s
+        self._deadline_s = now_s + timeout_s
+        self._timeout_s = timeout_s
+        self._backoff = masters.backoff()
+        self._todo: list[str] = []
+        """The addresses not yet tried in this round."""
+        self._hint = ""
+        """The leader address from the last response."""
+        self._best_error: CoordinatorError | None = None
+        """The most informative error so far, or None if no master has been reached."""
+        self._cause: CoordinatorError | None = None
+        """The latest error in which a master said why it cannot serve the call."""
+
+    def time_left_s(self, now_s: float) -> float:
+        """Return the seconds until the deadline, or 0 after it."""
+        return max(0.0, self._deadline_s - now_s)
+
+    def attempt_s(self, now_s: float) -> float:
+        """Return an attempt's timeout, leaving time for another master if this one hangs."""
+        left_s = self.time_left_s(now_s)
+        return left_s if len(self._masters.addresses) == 1 else min(left_s, max(ATTEMPT_S_MIN, left_s / 2))
+
+    def next_address(self) -> str:
+        """Return the next address to try."""
+        if self._hint:
+            hint, self._hint = self._hint, ""
+            return hint
+        if not self._todo:
+            self._todo = self._masters.order()
+        return self._todo.pop(0)
+
+    async def failed(self, address: str, error: CoordinatorError) -> None:
+        """Record a failure and wait until the next attempt is due. Raise the final error if there is none."""
+        if not may_retry(error):
+            raise error
+        loop = asyncio.get_running_loop()
+        self._remember(error)
+        if isinstance(error, NotLeader) and error.leader_address not in ("", address):
+            self._hint = error.leader_address
+        if self.time_left_s(loop.time()) <= 0:
+            raise self._final()
+        if isinstance(error, Overloaded) and error.retry_after_s:
+            # Wait even if other masters are untried: they would pass most calls on to the same leader.
+            wait_s = error.retry_after_s + self._backoff.next_s()
+            if not self._can_wait(wait_s, loop.time()):
+                raise self._final()
+            await asyncio.sleep(wait_s)
+            return
+        if self._todo or (self._hint and self._masters.take_retry(loop.time())):
+            return
+        if self._best_error is None and loop.time() - self._started_at_s >= UNREACHABLE_AFTER_S:
+            raise self._final()
+        wait_s = self._backoff.next_s()
+        if not self._can_wait(wait_s, loop.time()) or not self._masters.take_retry(loop.time()):
+            raise self._final()
+        await asyncio.sleep(wait_s)
+
+    def _can_wait(self, wait_s: float, now_s: float) -> bool:
+        return can_wait(wait_s, self.time_left_s(now_s), self._timeout_s)
+
+    def _remember(self, error: CoordinatorError) -> None:
+        """Record an error. A write's indefinite outcome is never replaced by a later error."""
+        if isinstance(error, Expired) and self._best_error is not None:
+            return  # The last attempt often has too little time left. An earlier error names the cause.
+        if isinstance(error, NoLeader | Overloaded):
+            self._cause = error
+        is_indefinite = self._is_mutation and self._best_error is not None and not self._best_error.DEFINITE
+        if not isinstance(error, Unreachable) and not is_indefinite:
+            self._best_error = error
+
+    def _final(self) -> CoordinatorError:
+        tried = ", ".join(self._masters.addresses)
+        if self._best_error is None:
+            return Unreachable(f"no master is reachable; tried {tried}")
+        if not isinstance(self._best_error, TimedOut):
+            return self._best_error
+        if self._cause is not None and not self._is_mutation:
+            return self._cause
+        cause = f"; another attempt failed: {self._cause}" if self._cause else ""
+        return TimedOut(f"timed out after {self._timeout_s:g} s; tried {tried}{cause}")

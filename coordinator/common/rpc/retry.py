@@ -1,0 +1,66 @@
+"""The retry policy: which errors to retry, when, and how often. Time and randomness are injected.
+
+Exponential backoff with full jitter (Brooker 2015) keeps clients from retrying in lockstep. A per-client budget keeps
+retries from dominating the load during a long outage.
+"""
+
+from __future__ import annotations
+
+from coordinator.common.model import errors
+from coordinator.common.model.errors import CoordinatorError
+
+WAIT_S_FIRST = 0.05
+WAIT_S_MAX = 1.0
+BUDGET_TOKENS = 20.0
+BUDGET_TOKENS_PER_S = 2.0
+"""A retry costs one token: bursts of 20, and 2 per second sustained."""
+RETRY_RESERVE_S = 0.25
+
+
+def may_retry(error: CoordinatorError) -> bool:
+    """Return whether a retry is safe and may succeed.
+
+    Every mutation carries a request ID and is applied at most once, so unknown outcomes are retryable. Refusals are
+    not.
+    """
+    return isinstance(
+        error,
+        errors.NotLeader
+        | errors.NoLeader
+        | errors.NotPrimary
+        | errors.TooFewReplicas
+        | errors.Expired
+        | errors.Overloaded
+        | errors.Unreachable
+        | errors.OutcomeUnknown
+        | errors.TimedOut,
+    )
+
+
+def can_wait(wait_s: float, left_s: float, timeout_s: float) -> bool:
+    """Return whether a call that has `left_s` of its `timeout_s` can wait and still finish a retry.
+
+    A retry just before the deadline would time out, and so turn a write's definite failure into an unknown outcome.
+    """
+    return wait_s + min(RETRY_RESERVE_S, timeout_s / 4) < left_s
+
+
+class RetryBudget:
+    """A token bucket that limits a client's retries. Invariant: 0 <= tokens <= tokens_max."""
+
+    def __init__(self, tokens_max: float = BUDGET_TOKENS, tokens_per_s: float = BUDGET_TOKENS_PER_S) -> None:
+        self._tokens_max = tokens_max
+        self._tokens_per_s = tokens_per_s
+        self._tokens = tokens_max
+        self._counted_at_s: float | None = None
+
+    def take(self, now_s: float) -> bool:
+        """Spend one token. Return False if none is left."""
+        if self._counted_at_s is not None:
+            earned = max(0.0, now_s - self._counted_at_s) * self._tokens_per_s
+            self._tokens = min(self._tokens_max, self._tokens + earned)
+        self._counted_at_s = now_s
+        if self._tokens < 1.0:
+            return False
+        self._tokens -= 1.0
+        return True

@@ -1,0 +1,184 @@
+"""A pool with one connection per worker, used by clients and by workers that forward requests.
+
+The pool connects before a request is sent. A connection failure is therefore definite: nothing was sent. Idle
+connections are closed because workers come and go.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import Any
+
+import grpc
+from grpc import aio
+
+from coordinator.api.v1 import (
+    dispatch_pb2_grpc,
+    launch_pb2_grpc,
+    quota_pb2_grpc,
+    state_pb2,
+    state_pb2_grpc,
+    task_pb2_grpc,
+)
+from coordinator.common.model.errors import Unreachable
+from coordinator.common.rpc.channels import FAILED_IDLE_S, channel_options, release_closed_channels
+from coordinator.common.rpc.forks import check_not_forked
+from coordinator.common.rpc.state.pipeline import Pipeline
+from coordinator.common.rpc.state.types import Message
+from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.credentials import Credentials, open_channel
+
+CONNECT_TIMEOUT_S = 1.5
+IDLE_S = 600.0
+"""Longer than any call except an open-ended stream."""
+SHARD_METADATA = "coordinator-shard"
+"""The metadata key for "ID:EPOCH": the target shard and the sender's latest known epoch."""
+
+
+@dataclass(slots=True, eq=False)
+class WorkerLink:
+    """The connection to one worker."""
+
+    address: str
+    channel: aio.Channel
+    state: state_pb2_grpc.StateServiceAsyncStub
+    pipeline: Pipeline
+    """Carries state operations."""
+    launches: launch_pb2_grpc.LaunchServiceAsyncStub
+    tasks: task_pb2_grpc.TaskServiceAsyncStub
+    dispatch: dispatch_pb2_grpc.DispatchServiceAsyncStub
+    quotas: quota_pb2_grpc.QuotaServiceAsyncStub
+    used_at_s: float
+    streams: int = 0
+    """The number of open-ended streams, which keep the connection from being closed as idle."""
+
+    def ask(self, request: Message, timeout_s: float, shard_id: int, epoch: int) -> Any:
+        """Start one attempt and return a cancellable awaitable. `epoch` is the shard's latest known epoch.
+
+        Fails with the errors of `Pipeline.ask` or with a gRPC error.
+        """
+        match request:
+            case state_pb2.WriteRequest():
+                operation = state_pb2.Operation(write=request)
+            case state_pb2.ReadRequest():
+                operation = state_pb2.Operation(read=request)
+            case state_pb2.ScanRequest():
+                operation = state_pb2.Operation(scan=request)
+            case state_pb2.DescribeUserRequest():  # A separate RPC: it is rare, and open to more roles.
+                metadata = ((SHARD_METADATA, f"{shard_id}:{epoch}"),)
+                return self.state.DescribeUser(request, timeout=timeout_s, metadata=metadata)
+        return self.pipeline.ask(operation, timeout_s, shard_id, epoch)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the last connection attempt failed."""
+        return self.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+
+    def is_idle(self, now_s: float) -> bool:
+        """Return whether the link has been unused for long enough to close it."""
+        unused_s = now_s - self.used_at_s
+        return not self.streams and (unused_s > IDLE_S or (unused_s > FAILED_IDLE_S and self.has_failed))
+
+    async def close(self) -> None:
+        """Close the pipeline and the channel."""
+        try:
+            await self.pipeline.close()
+        finally:
+            await self.channel.close()
+
+
+class WorkerLinks:
+    """A pool of worker connections. Bound to one event loop."""
+
+    def __init__(self, credentials: Credentials | None) -> None:
+        self._credentials = credentials
+        self._links: dict[str, WorkerLink] = {}
+        self._generation = 0
+        self._retired: list[WorkerLink] = []
+        """Connections with an earlier certificate. They stay open for the calls in progress."""
+        self._closing: set[asyncio.Task[None]] = set()
+        self._sweep: asyncio.TimerHandle | None = None
+
+    async def close(self) -> None:
+        """Close all connections."""
+        if self._sweep is not None:
+            self._sweep.cancel()
+        links, self._retired = [*self._links.values(), *self._retired], []
+        self._links.clear()
+        await asyncio.gather(*(link.close() for link in links), *self._closing)
+
+    def is_open(self, address: str) -> bool:
+        """Return whether the connection to a worker is ready."""
+        link = self._links.get(address)
+        return link is not None and link.channel.get_state() is grpc.ChannelConnectivity.READY
+
+    def expect(self, address: str) -> None:
+        """Open the stream to a worker in advance, so that the first operation does not wait for it."""
+        self._link(address).pipeline.open()
+
+    async def connect(self, address: str, timeout_s: float) -> WorkerLink:
+        """Connect to a worker. Raise Unreachable if that fails or exceeds CONNECT_TIMEOUT_S."""
+        link = self._link(address)
+        if link.channel.get_state() is grpc.ChannelConnectivity.READY:
+            return link
+        try:
+            async with asyncio.timeout(min(CONNECT_TIMEOUT_S, max(timeout_s, 0.001))):
+                while (state := link.channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
+                    if state in (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN):
+                        raise Unreachable(f"cannot connect to worker at {address}")
+                    await link.channel.wait_for_state_change(state)
+        except TimeoutError:
+            raise Unreachable(f"timed out connecting to worker at {address}") from None
+        return link
+
+    def _link(self, address: str) -> WorkerLink:
+        check_not_forked()
+        now_s = asyncio.get_running_loop().time()
+        if self._credentials and (generation := self._credentials.generation()) != self._generation:
+            self._retired += self._links.values()
+            self._links, self._generation = {}, generation
+        link = self._links.get(address)
+        if link is None:
+            channel = open_channel(address, channel_options(), self._credentials, Role.WORKER)
+            stub = state_pb2_grpc.StateServiceStub(channel)
+            link = self._links[address] = WorkerLink(
+                address,
+                channel,
+                stub,
+                Pipeline(address, stub.Pipeline),
+                launch_pb2_grpc.LaunchServiceStub(channel),
+                task_pb2_grpc.TaskServiceStub(channel),
+                dispatch_pb2_grpc.DispatchServiceStub(channel),
+                quota_pb2_grpc.QuotaServiceStub(channel),
+                now_s,
+            )
+            self._close_idle(now_s)
+            self._schedule_sweep()
+        link.used_at_s = now_s
+        return link
+
+    def _schedule_sweep(self) -> None:
+        if self._sweep is None:
+            self._sweep = asyncio.get_running_loop().call_later(FAILED_IDLE_S, self._close_failed)
+
+    def _close_failed(self) -> None:
+        self._sweep = None
+        self._close_idle(asyncio.get_running_loop().time())
+        if self._links:  # Any call on a working link can be the one that starts the redialling.
+            self._schedule_sweep()
+
+    def _close_idle(self, now_s: float) -> None:
+        idle = [link for link in (*self._links.values(), *self._retired) if link.is_idle(now_s)]
+        self._links = {address: link for address, link in self._links.items() if link not in idle}
+        self._retired = [link for link in self._retired if link not in idle]
+        if idle:
+            self._closing.add(closing := asyncio.create_task(_close(idle), name="close idle worker connections"))
+            closing.add_done_callback(self._closing.discard)
+
+
+async def _close(links: list[WorkerLink]) -> None:
+    have_failed = any(link.has_failed for link in links)
+    await asyncio.gather(*(link.close() for link in links))
+    if have_failed:
+        release_closed_channels()

@@ -1,0 +1,88 @@
+"""Crash-safe file writes. All functions block on disk I/O."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from pathlib import Path
+
+if sys.platform == "win32":
+    from coordinator.common.runtime.windows import acl
+    from coordinator.common.runtime.windows import files as windows_files
+
+SYNC_BYTES = 1 << 20
+"""Large files are synced in pieces of this size, so that a log's fsync never queues behind many dirty pages."""
+PRIVATE_FILE_MODE = 0o600
+PRIVATE_DIRECTORY_MODE = 0o700
+"""Data files hold job environments, run output and user state, so only their owner may read them."""
+
+
+def make_private_directory(path: Path) -> None:
+    """Create a directory that only its owner can access, or restrict an existing one. Raises OSError."""
+    # On Windows, mode 0700 would discard the access that a service's account inherits from the parent.
+    path.mkdir(0o777 if sys.platform == "win32" else PRIVATE_DIRECTORY_MODE, parents=True, exist_ok=True)
+    # A mounted volume can belong to another user. The files created in it are still private.
+    with contextlib.suppress(PermissionError):
+        if sys.platform == "win32":
+            acl.restrict(path)
+        else:
+            path.chmod(path.stat().st_mode & PRIVATE_DIRECTORY_MODE)
+
+
+def touch_private(path: Path, *, exist_ok: bool = True) -> None:
+    """Create an empty file that only its owner can access, unless it exists. Raises OSError."""
+    if sys.platform == "win32":
+        windows_files.touch_private(path, exist_ok=exist_ok)
+    else:
+        path.touch(PRIVATE_FILE_MODE, exist_ok)
+
+
+def replace_file(source: Path, target: Path) -> None:
+    """Rename a file atomically. Close both files first, because Windows cannot rename open ones. Raises OSError."""
+    if sys.platform == "win32":
+        windows_files.replace_file(source, target)
+    else:
+        source.replace(target)
+
+
+def sync_directory(directory: Path) -> None:
+    """Make file creations, renames and removals in `directory` durable."""
+    if sys.platform == "win32":
+        windows_files.sync_directory(directory)
+        return
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def write_and_sync(path: Path, content: bytes) -> None:
+    """Write a file in place and fsync it. This is not atomic and does not sync the directory."""
+    touch_private(path)
+    with path.open("wb") as file:
+        for start in range(0, max(len(content), 1), SYNC_BYTES):
+            file.write(content[start : start + SYNC_BYTES])
+            file.flush()
+            os.fsync(file.fileno())
+
+
+def write_durably(path: Path, content: bytes) -> None:
+    """Replace a file atomically and durably. After a crash or an OSError it holds either the old or the new content."""
+    temporary = path.with_name(path.name + ".new")
+    try:
+        write_and_sync(temporary, content)
+    except OSError:
+        temporary.unlink(missing_ok=True)  # On a full disk, other files need the space.
+        raise
+    replace_file(temporary, path)
+    sync_directory(path.parent)
+
+
+def read_if_exists(path: Path) -> bytes | None:
+    """Return the file's content, or None if it does not exist."""
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return None

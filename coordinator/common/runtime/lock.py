@@ -1,0 +1,82 @@
+"""Allow only one daemon per data directory.
+
+The operating system releases the lock when the process exits, even after a crash. The lock file is never deleted. It
+contains the holder's process id, for error messages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+from types import TracebackType
+from typing import BinaryIO
+
+import filelock
+
+from coordinator.common.model.errors import DefiniteError
+from coordinator.common.runtime.files import make_private_directory
+
+FILE_NAME = "lock"
+
+
+class DirectoryLocked(DefiniteError):
+    """Another daemon uses the data directory."""
+
+    GRPC_STATUS = "FAILED_PRECONDITION"
+
+
+class DirectoryLock:
+    """An exclusive lock on a directory, usable as a context manager."""
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / FILE_NAME
+        self._file: BinaryIO | None = None
+
+    def acquire(self) -> None:
+        """Create the directory if needed and lock it without blocking.
+
+        Raises:
+            DirectoryLocked: The lock is already held.
+            OSError: The directory cannot be created or written.
+        """
+        make_private_directory(self._path.parent)
+        # Mode "w" would erase the current holder's process id.
+        file = os.fdopen(os.open(self._path, os.O_RDWR | os.O_CREAT, 0o644), "r+b")
+        try:
+            lock_file(file)
+        except OSError:
+            file.seek(1)  # Windows locks the first byte against reads, so it is only padding.
+            holder = file.read(32).decode("ascii", "replace").strip()
+            file.close()
+            raise DirectoryLocked(
+                f"directory {self._path.parent} is in use by another daemon"
+                f"{f' (process {holder})' if holder else ''}; stop it, or use a different data_directory"
+            ) from None
+        self._file = file
+        # The process id is informational, so a full disk must not prevent locking.
+        with contextlib.suppress(OSError):
+            os.ftruncate(file.fileno(), 0)
+            os.write(file.fileno(), f" {os.getpid()}\n".encode("ascii"))
+
+    def release(self) -> None:
+        """Release the lock if it is held."""
+        if self._file is not None:
+            self._file.close()
+            self._file = None
+
+    def __enter__(self) -> DirectoryLock:
+        self.acquire()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self.release()
+
+
+def lock_file(file: BinaryIO) -> None:
+    """Lock an open file until it is closed. Raises BlockingIOError if it is already locked."""
+    # filelock.FileLock would truncate the file, and callers keep data in it.
+    if not filelock.lock_descriptor(file.fileno(), blocking=False):
+        raise BlockingIOError("the file is already locked")

@@ -1,0 +1,128 @@
+"""Daemon logging: one line of text or JSON per record, with UTC timestamps.
+
+A cause id links related records. Pass it as `extra={"cause": ...}`, or use `with cause(...)` to set it for a block and
+the tasks started in it.
+
+    2026-01-05T10:30:00.123Z INFO    w1 worker_agent.agent: launch loop_01 ended cause=cron/loop_01/4711
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import sys
+from collections.abc import Iterator
+from contextvars import ContextVar
+from datetime import UTC, datetime
+from typing import TextIO
+
+from coordinator.common.config.settings import LoggingSettings
+from coordinator.common.model.errors import ConfigError
+
+LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+QUIET_LOGGERS = ("aiohttp.access", "asyncio", "grpc", "pysyncobj", "urllib3", "consul")
+"""Noisy libraries, limited to warnings and errors."""
+
+_cause: ContextVar[str] = ContextVar("cause", default="")
+
+
+@contextlib.contextmanager
+def cause(cause_id: str) -> Iterator[None]:
+    """Attach `cause_id` to every record in the block that has no cause of its own."""
+    token = _cause.set(cause_id)
+    try:
+        yield
+    finally:
+        _cause.reset(token)
+
+
+def configure(settings: LoggingSettings, daemon_id: str, stream: TextIO | None = None) -> None:
+    """Configure logging for the process, replacing any earlier call's handler.
+
+    `stream` defaults to standard error. Raises ConfigError for an unknown level or format.
+    """
+    problems = []
+    if settings.level not in LEVELS:
+        problems.append(f"logging.level is {settings.level!r}; use one of {', '.join(LEVELS)}")
+    if settings.format not in ("text", "json"):
+        problems.append(f"logging.format is {settings.format!r}; use text or json")
+    if problems:
+        raise ConfigError(problems)
+    handler = logging.StreamHandler(sys.stderr if stream is None else stream)
+    handler.setFormatter(JsonFormatter(daemon_id) if settings.format == "json" else TextFormatter(daemon_id))
+    root = logging.getLogger()
+    for old in list(root.handlers):
+        if isinstance(old.formatter, JsonFormatter | TextFormatter):
+            root.removeHandler(old)
+    root.addHandler(handler)
+    set_level(settings.level)
+    logging.captureWarnings(True)
+
+
+def set_level(level: str) -> None:
+    """Set the process's log level to one of LEVELS."""
+    logging.getLogger().setLevel(LEVELS[level])
+    for name in QUIET_LOGGERS:
+        logging.getLogger(name).setLevel(max(logging.WARNING, LEVELS[level]))
+
+
+class TextFormatter(logging.Formatter):
+    """Formats a record as one line, followed by an indented traceback if it has one."""
+
+    def __init__(self, daemon_id: str) -> None:
+        super().__init__()
+        self._daemon_id = daemon_id
+
+    def format(self, record: logging.LogRecord) -> str:
+        parts = [_time(record), f"{record.levelname:<7}", self._daemon_id, f"{record.name}:", _message(record)]
+        if cause_id := _cause_id(record):
+            parts.append(f"cause={_one_line(cause_id)}")
+        line = " ".join(parts)
+        if trace := _trace(self, record):
+            line += "\n" + "\n".join(f"    {part}" for part in trace.splitlines())
+        return line
+
+
+class JsonFormatter(logging.Formatter):
+    """Formats a record as one JSON object. Omits `cause` and `exception` when empty."""
+
+    def __init__(self, daemon_id: str) -> None:
+        super().__init__()
+        self._daemon_id = daemon_id
+
+    def format(self, record: logging.LogRecord) -> str:
+        fields = {
+            "time": _time(record),
+            "level": record.levelname.lower(),
+            "daemon": self._daemon_id,
+            "logger": record.name,
+            "message": record.getMessage(),
+        }
+        if cause_id := _cause_id(record):
+            fields["cause"] = cause_id
+        if trace := _trace(self, record):
+            fields["exception"] = trace
+        return json.dumps(fields, separators=(",", ":"), ensure_ascii=False)
+
+
+def _time(record: logging.LogRecord) -> str:
+    at = datetime.fromtimestamp(record.created, UTC)
+    return at.strftime("%Y-%m-%dT%H:%M:%S.") + f"{at.microsecond // 1_000:03}Z"
+
+
+def _cause_id(record: logging.LogRecord) -> str:
+    return str(getattr(record, "cause", "") or _cause.get())
+
+
+def _message(record: logging.LogRecord) -> str:
+    return _one_line(record.getMessage())
+
+
+def _one_line(text: str) -> str:
+    """Escape control characters so that untrusted input cannot forge a log line."""
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
+
+
+def _trace(formatter: logging.Formatter, record: logging.LogRecord) -> str:
+    return formatter.formatException(record.exc_info) if record.exc_info and record.exc_info[0] else ""

@@ -1,0 +1,103 @@
+"""The roles allowed to call each gRPC method. A method listed neither here nor by a feature is denied to everyone.
+
+Masters may call the whole master API, because a follower forwards calls to the leader after authorizing the caller. A
+worker may open a session only under its own id (server/rpc/sessions.py compares the Hello with the certificate).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache
+
+from coordinator.common.feature_list import load_parts
+from coordinator.common.model.errors import Forbidden, Unauthenticated
+from coordinator.common.tls.certificates import Identity, Role
+
+READERS = frozenset({Role.OPERATOR, Role.READER, Role.SERVICE, Role.WORKER, Role.MASTER})
+OPERATORS = frozenset({Role.OPERATOR, Role.MASTER})
+SUBMITTERS = frozenset({Role.OPERATOR, Role.SERVICE, Role.MASTER})
+_EVERYBODY = frozenset(Role)
+# Workers need user state because they host applications and forward calls. Readers may see only its size.
+_STATE_CONTENTS = frozenset({Role.OPERATOR, Role.SERVICE, Role.WORKER})
+_STATE_SIZES = _STATE_CONTENTS | {Role.READER}
+
+_CLUSTER = "/coordinator.api.v1.ClusterService/"
+_STATE = "/coordinator.api.v1.StateService/"
+
+_CORE_ROLES: dict[str, frozenset[Role]] = {
+    _CLUSTER + "GetStatus": READERS,
+    _CLUSTER + "ListMasters": READERS,
+    _CLUSTER + "GetMaster": READERS,
+    _CLUSTER + "ListNodes": READERS,
+    _CLUSTER + "DrainNode": OPERATORS,
+    _CLUSTER + "UndrainNode": OPERATORS,
+    _CLUSTER + "RemoveNode": OPERATORS,
+    _CLUSTER + "SetNodeWeight": OPERATORS,
+    _CLUSTER + "ListShards": READERS,
+    _CLUSTER + "LocateKeys": READERS,
+    _CLUSTER + "SplitShard": OPERATORS,
+    _CLUSTER + "MergeShards": OPERATORS,
+    _CLUSTER + "ReleaseShard": OPERATORS,
+    _CLUSTER + "RecoverShard": OPERATORS,
+    _CLUSTER + "DiscardCopies": OPERATORS,
+    _CLUSTER + "PlanRebalance": READERS,
+    _CLUSTER + "ChangeSettings": OPERATORS,
+    _CLUSTER + "ListMoves": READERS,
+    _CLUSTER + "AbortMove": OPERATORS,
+    _CLUSTER + "TransferLeadership": OPERATORS,
+    _CLUSTER + "ReplaceMaster": OPERATORS,
+    # A backup contains all replicated state, including job secrets.
+    _CLUSTER + "Backup": OPERATORS,
+    _CLUSTER + "FinishRestore": OPERATORS,
+    _CLUSTER + "StreamEvents": READERS,
+    _STATE + "Write": _STATE_CONTENTS,
+    _STATE + "Read": _STATE_CONTENTS,
+    _STATE + "Scan": _STATE_CONTENTS,
+    _STATE + "DescribeUser": _STATE_SIZES,
+    _STATE + "Execute": _STATE_CONTENTS,
+    _STATE + "Pipeline": _STATE_CONTENTS,
+    _STATE + "ListUsers": _STATE_CONTENTS,
+    _STATE + "ExportUsers": frozenset({Role.OPERATOR}),
+    _STATE + "ImportUsers": frozenset({Role.OPERATOR}),
+    # Each call in a batch is authorized separately.
+    "/coordinator.api.v1.BatchService/CallBatch": READERS,
+    "/coordinator.api.v1.ReplicationService/Open": frozenset({Role.WORKER}),
+    "/coordinator.api.v1.SessionService/Open": frozenset({Role.WORKER}),
+    "/grpc.health.v1.Health/Check": _EVERYBODY,
+    "/grpc.health.v1.Health/List": _EVERYBODY,
+    "/grpc.health.v1.Health/Watch": _EVERYBODY,
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": READERS,
+}
+
+
+@cache
+def allowed_roles() -> Mapping[str, frozenset[Role]]:
+    """Return the allowed roles by full method name, for the core and every feature."""
+    return {method: roles for table in (*load_parts("roles"), _CORE_ROLES) for method, roles in table.items()}
+
+
+def is_allowed(role: Role | None, method: str) -> bool:
+    """Return whether `role` may call `method`. None, a caller without an identity, is always denied."""
+    return role is not None and role in allowed_roles().get(method, frozenset())
+
+
+@cache
+def is_audited(method: str) -> bool:
+    """Return whether a method is an administrative change, or exports secrets. Refusals are audited for all methods."""
+    name = method.rpartition("/")[2]
+    if name.startswith(("Get", "List")) or name == "ImportUsers":  # A restore is recorded once, by FinishRestore.
+        return False
+    is_for_operators = allowed_roles().get(method, READERS) <= OPERATORS
+    return is_for_operators or name in ("TriggerJob", "ResolveDeadLetters", "RenewCertificate", "RegisterApp")
+
+
+def check(caller: Identity | None, cluster: str, method: str) -> None:
+    """Authorize a call. Raises Unauthenticated or Forbidden."""
+    if caller is None:
+        raise Unauthenticated("the caller's certificate has no role; create one with `clusterctl certs issue`")
+    if caller.cluster != cluster:
+        raise Unauthenticated(f"{caller.uri} belongs to another cluster; use a certificate for {cluster!r}")
+    if not is_allowed(caller.role, method):
+        allowed = " or ".join(sorted(role.value for role in allowed_roles().get(method, frozenset()))) or "none"
+        call = method.rpartition(".")[2]
+        raise Forbidden(f"{caller.uri} may not call {call}: its role is {caller.role.value}; required role: {allowed}")

@@ -1,0 +1,70 @@
+"""Slow down failure detection while many workers are late at once.
+
+The likely cause is then a shared one: a saturated host, network or leader. Failovers and copies would add load and
+make more workers late. Like Kubernetes in an unhealthy zone, the leader slows down but does not stop, so a real loss of
+a zone still fails over. Damping only delays decisions, so it cannot violate a lease, and it ends by itself.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from coordinator.common.config.settings import SessionSettings
+from coordinator.common.model import Monotonic
+from coordinator.core.control.liveness import ADMITTED
+from coordinator.core.machine.state import State
+
+LATE_WORKERS_MIN = 5
+LATE_SHARE_MIN = 0.2
+SLOWDOWN = 4
+"""The factor by which the suspicion and expiry timeouts grow."""
+ROUND_S = 0.1
+FAILOVERS_PER_ROUND = 8
+"""Applies with or without damping. Hundreds of failovers in one log entry would stall every master."""
+
+
+class Damping:
+    """Decides when failure detection is damped, and limits the rate of failovers."""
+
+    def __init__(self, settings: SessionSettings, responsive: Callable[[Monotonic], frozenset[str]]) -> None:
+        self._settings = settings
+        self._responsive = responsive
+        self.ends_at = Monotonic(-math.inf)
+        """One session lease after many workers were last found late."""
+        self._checked_at = -math.inf
+        self._late = self._admitted = 0
+        self._round_ends_at = Monotonic(-math.inf)
+        self._failovers = 0
+
+    def is_active(self, now: Monotonic) -> bool:
+        """Return whether reactions are damped."""
+        return now < self.ends_at
+
+    def check(self, now: Monotonic, state: State) -> None:
+        """Count the late workers, and start or extend damping. Call this when a worker has missed its deadline."""
+        if now < self._checked_at + self._settings.suspect_s / 16:
+            return
+        self._checked_at = now
+        admitted = {node.id for node in state.nodes.values() if node.state in ADMITTED}
+        late = len(admitted - self._responsive(now))
+        if late >= max(LATE_WORKERS_MIN, LATE_SHARE_MIN * len(admitted)):
+            self._late, self._admitted = late, len(admitted)
+            self.ends_at = Monotonic(now + self._settings.session_lease_s)
+
+    def reserve_failover(self, now: Monotonic) -> Monotonic | None:
+        """Count a failover and return None, or return when to ask again."""
+        if now >= self._round_ends_at:
+            self._round_ends_at, self._failovers = Monotonic(now + ROUND_S), 0
+        self._failovers += 1
+        return self._round_ends_at if self._failovers > FAILOVERS_PER_ROUND else None
+
+    def problems(self, now: Monotonic) -> tuple[str, ...]:
+        """Return a warning while damping is active."""
+        if not self.is_active(now):
+            return ()
+        return (
+            f"{self._late} of {self._admitted} workers missed heartbeats at once, so failover waits "
+            f"{SLOWDOWN * self._settings.suspect_s:g} s and balancing is suspended until they recover or are down; "
+            "check the network and the CPU load of the workers and the leader",
+        )

@@ -1,0 +1,299 @@
+"""Combine all of a leader's controllers into one state machine.
+
+Ordering rules
+- Other controllers learn of a session only after its Welcome, so nothing is sent to a worker before that. They receive
+  its events only while it is the worker's current session, so a replaced session cannot act for a new process.
+- Within a step, membership's actions come first, and assignments precede feature dispatches.
+- A worker receives its assignment after the Welcome and after every change. Rapid changes are coalesced: the first is
+  sent immediately, the next after a delay proportional to the worker's shard count, since assignments are sent in full.
+
+Membership receives every event. Other controllers receive only the event types that they subscribe to, which matters
+most for heartbeats, by far the most frequent event.
+"""
+
+from __future__ import annotations
+
+import random
+
+from coordinator.api.v1 import session_pb2
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import Monotonic, Move, Shard, WallMs
+from coordinator.core.control.assignment import AssignmentIndex, build_assignment, is_urgent
+from coordinator.core.control.bootstrap import BootstrapControl
+from coordinator.core.control.feature import LeaderContext, Subscription, control_parts
+from coordinator.core.control.interface import (
+    Action,
+    Applied,
+    Controller,
+    Dispatch,
+    Event,
+    GoodbyeReceived,
+    HeartbeatReceived,
+    LaunchReported,
+    PlanReady,
+    ProposalEnded,
+    ReplicasReported,
+    SendAssignment,
+    SessionClosed,
+    SessionOpened,
+    StatsReported,
+    Step,
+    Tokens,
+)
+from coordinator.core.control.liveness import NodeLive
+from coordinator.core.control.membership import Membership
+from coordinator.core.control.planning import InlinePlanning, Planning
+from coordinator.core.control.shards.balance import BalanceControl
+from coordinator.core.control.shards.copies import CopyControl
+from coordinator.core.control.shards.memory_pressure import MemoryPressureControl
+from coordinator.core.control.shards.moves import MoveControl
+from coordinator.core.control.shards.replicas import ReplicaControl
+from coordinator.core.control.shards.reports import FailoverHints, Reports
+from coordinator.core.control.shards.split_merge import SplitMergeControl
+from coordinator.core.control.shards.stalls import Stalls
+from coordinator.core.control.shards.stats import CopyProgress, CorruptCopy, StatsTracker
+from coordinator.core.control.shards.throttle import MoveThrottle
+from coordinator.core.control.timers import earliest
+from coordinator.core.machine.state import State
+from coordinator.core.placement.plan import Plan
+from coordinator.core.placement.planner import Planner
+
+BYTES_PER_SUCCESSOR = 256
+"""A successor hint takes at most 75 bytes, so all hints fit in a third of the maximum command size."""
+PAUSE_S_MIN = 0.005
+MOVES_PAUSE_S_MIN = 0.05
+"""Minimum interval between non-urgent assignments. Moves run concurrently, and a worker reprocesses all its shards for
+each assignment.
+"""
+PAUSE_S_PER_SHARD = 0.000_05
+"""Building and sending costs about 10 us per shard, so this limits it to a fifth of the leader's time."""
+_SHARD_EVENTS = (Applied, ProposalEnded, SessionOpened, SessionClosed, ReplicasReported, StatsReported)
+"""The shard controllers share replica reports, stats and stalls, so each must run after any event that updates them."""
+
+
+class LeaderControl:
+    """The controllers of one term. The initial state must include every acknowledged write."""
+
+    def __init__(
+        self,
+        state: State,
+        config: ClusterConfig,
+        tokens: Tokens,
+        now: Monotonic,
+        wall: WallMs,
+        rng: random.Random,
+        *,
+        leader_id: str = "",
+        term: int = 0,
+        planning: Planning | None = None,
+    ) -> None:
+        self._state = state
+        self._now = now
+        self._index = AssignmentIndex(state)
+        self._reports = Reports()
+        self._stats = StatsTracker()
+        self._membership = Membership(
+            state,
+            config.session,
+            tokens,
+            now,
+            index=self._index,
+            losses=FailoverHints(self._reports, config.moves, config.raft.command_bytes_max // BYTES_PER_SUCCESSOR),
+            needs_discovery=config.discovery.backend == "consul",
+            leader_id=leader_id,
+            term=term,
+        )
+        planning = planning or InlinePlanning(Planner(config.placement))
+        is_damped = self._membership.damping.is_active
+        stalls = Stalls()
+        memory_pressure = MemoryPressureControl(
+            state, config.placement, self._stats, self._membership.metrics, self._reports, tokens, now, stalls
+        )
+        self._throttle = MoveThrottle(config.placement)
+        self._balance = BalanceControl(
+            state,
+            config.placement,
+            tokens,
+            now,
+            planning,
+            crowded=memory_pressure.crowded,
+            stalls=stalls,
+            throttle=self._throttle,
+            is_damped=is_damped,
+        )
+        self._replicas = ReplicaControl(
+            state,
+            self._reports,
+            tokens,
+            now,
+            config.raft.command_bytes_max,
+            self._membership.responsive,
+            config.placement.replica_wait_s,
+        )
+        self.copies = CopyControl(
+            state, self._reports, tokens, self._membership.responsive, config.placement.replica_wait_s
+        )
+        self._split_merge = SplitMergeControl(state, config.placement, self._stats, tokens, is_damped)
+        context = LeaderContext(state, config, tokens, now, wall, rng, planning)
+        self._subscriptions = (
+            Subscription(BootstrapControl(state, config, tokens, rng), (Applied, ProposalEnded)),
+            Subscription(self._replicas, _SHARD_EVENTS, self._replicas.problems),
+            Subscription(self.copies, (Applied, ProposalEnded, SessionOpened, ReplicasReported, StatsReported)),
+            Subscription(MoveControl(state, config.moves, self._reports, tokens, now, stalls), _SHARD_EVENTS),
+            Subscription(self._balance, (*_SHARD_EVENTS, PlanReady), lambda: self._throttle.problems(self._now)),
+            Subscription(self._split_merge, _SHARD_EVENTS, self._split_merge.problems),
+            Subscription(memory_pressure, (Applied, ProposalEnded)),
+            *(subscription for part in control_parts() for subscription in part.controllers(context)),
+        )
+        self._subscribers: dict[type[Event], list[Controller]] = {}
+        self._wakes: dict[Controller, Monotonic | None] = {self._membership: now}
+        """When each controller next wants `on_advance`, in calling order."""
+        for subscription in self._subscriptions:
+            self._wakes[subscription.controller] = now
+            for event_type in subscription.events:
+                self._subscribers.setdefault(event_type, []).append(subscription.controller)
+        self._unsent: set[str] = set()
+        """Workers whose assignment changed since it was sent."""
+        self._urgent: set[str] = set()
+        """The subset to send promptly, because the change is urgent or their peers already have it."""
+        self._sent_at: dict[str, Monotonic] = {}
+        self._next_send_at = now
+        """Earliest time for the next non-urgent assignments."""
+
+    # Queries from the API and the driver
+
+    def live(self, node_id: str, now: Monotonic | None = None) -> NodeLive | None:
+        """Return a worker's session status, or None if it has not connected in this term."""
+        return self._membership.live(node_id, self._now if now is None else now)
+
+    def sessions(self, now: Monotonic | None = None) -> dict[str, NodeLive]:
+        """Return the session status of every worker that has connected in this term, by id."""
+        return self._membership.sessions(self._now if now is None else now)
+
+    def metrics(self, node_id: str) -> session_pb2.NodeMetrics | None:
+        """Return a worker's latest metrics, or None before its first heartbeat in this term."""
+        return self._membership.metrics(node_id)
+
+    def plan(self) -> Plan | None:
+        """Return the latest placement plan, if any."""
+        return self._balance.plan()
+
+    def problems(self) -> tuple[str, ...]:
+        """Return the controllers' warnings for `clusterctl status`."""
+        found = (problem for subscription in self._subscriptions for problem in subscription.problems())
+        return (*self._membership.damping.problems(self._now), *found)
+
+    def shard_stats(self, shard: Shard) -> session_pb2.ShardStats | None:
+        """Return a shard's statistics, or None if its primary has not reported any."""
+        return self._stats.of(shard)
+
+    def progress(self, move: Move) -> CopyProgress | None:
+        """Return a move's copy progress, or None if it is not copying or has not reported."""
+        return self._stats.progress(self._state, move)
+
+    def corrupt_copies(self) -> tuple[CorruptCopy, ...]:
+        """Return the corrupt last replicas that are still serving their intact data."""
+        return self._stats.corrupt_copies(self._state)
+
+    def assignment(self, node_id: str) -> session_pb2.Assignment:
+        """Build a worker's assignment as of the last applied entry, using the index."""
+        return build_assignment(self._state, node_id, self._index)
+
+    # Controller
+
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+        """Handle an event."""
+        self._now = now
+        actions: list[Action] = []
+        is_published = self._is_published(event)
+        if is_published and isinstance(event, HeartbeatReceived):
+            self._throttle.take(now, event.node_id, event.heartbeat.metrics.write_ms)
+        elif is_published:
+            self._reports.take(event)
+            self._stats.take(now, event)
+        if isinstance(event, Applied):
+            self._state = event.state
+            affected = self._index.take(event.state, event.changes)
+            self._unsent |= affected
+            self._urgent |= affected if is_urgent(event.changes) else set()
+        self._collect(actions, self._membership, self._membership.on_event(now, wall, event))
+        if is_published:
+            self._publish(now, wall, event, actions)
+        return self._finish(now, wall, actions)
+
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+        """Handle expired timers."""
+        self._now = now
+        actions: list[Action] = []
+        for controller, wake in self._wakes.items():
+            # The exclusions of the balancer change on other controllers' timers, and an idle cluster has few events.
+            if controller is self._balance or (wake is not None and wake <= now):
+                self._collect(actions, controller, controller.on_advance(now, wall))
+        return self._finish(now, wall, actions)
+
+    def _is_published(self, event: Event) -> bool:
+        """Return False for events of a session that is not yet welcomed or has been replaced."""
+        match event:
+            case SessionOpened():
+                return False
+            case (
+                HeartbeatReceived()
+                | SessionClosed()
+                | GoodbyeReceived()
+                | ReplicasReported()
+                | StatsReported()
+                | LaunchReported()
+            ):
+                return self._membership.is_current(event.node_id, event.session)
+            case _:
+                return True
+
+    def _publish(self, now: Monotonic, wall: WallMs, event: Event, actions: list[Action]) -> None:
+        for controller in self._subscribers.get(type(event), ()):
+            self._collect(actions, controller, controller.on_event(now, wall, event))
+
+    def _collect(self, actions: list[Action], controller: Controller, step: Step) -> None:
+        actions += step.actions
+        self._wakes[controller] = step.next_wake
+
+    def _finish(self, now: Monotonic, wall: WallMs, actions: list[Action]) -> Step:
+        for opened in self._membership.take_welcomed():
+            self._unsent.add(opened.hello.node.id)
+            self._urgent.add(opened.hello.node.id)
+            self._sent_at.pop(opened.hello.node.id, None)
+            self._reports.take(opened)
+            self._publish(now, wall, opened, actions)
+        assignments, send_at = self._send_assignments(now)
+        dispatches = [action for action in actions if isinstance(action, Dispatch)]
+        first = [action for action in actions if not isinstance(action, Dispatch)]
+        deliverable = [dispatch for dispatch in dispatches if self._membership.session_of(dispatch.node_id) is not None]
+        return Step((*first, *assignments, *deliverable), earliest(*self._wakes.values(), send_at))
+
+    def _send_assignments(self, now: Monotonic) -> tuple[list[Action], Monotonic | None]:
+        """Return the assignments that are due, and the time at which the next one is.
+
+        They are sent together: a replica that learned of its removal before its primary would block the primary's
+        writes.
+        """
+        if self._unsent and not self._urgent and now < self._next_send_at:
+            return [], self._next_send_at
+        actions: list[Action] = []
+        next_at: Monotonic | None = None
+        for node_id in sorted(self._unsent):
+            session = self._membership.session_of(node_id)
+            if session is None:
+                self._unsent.discard(node_id)
+                self._urgent.discard(node_id)
+                continue
+            sent_at = self._sent_at.get(node_id)
+            pause_s = max(PAUSE_S_MIN, PAUSE_S_PER_SHARD * len(self._state.shard_index.get(node_id, ())))
+            if sent_at is not None and now < sent_at + pause_s:
+                next_at = earliest(next_at, Monotonic(sent_at + pause_s))
+                self._urgent.add(node_id)  # Its peers receive theirs now.
+                continue
+            self._unsent.discard(node_id)
+            self._urgent.discard(node_id)
+            self._sent_at[node_id] = now
+            self._next_send_at = Monotonic(now + MOVES_PAUSE_S_MIN)
+            actions.append(SendAssignment(session, node_id))
+        return actions, next_at

@@ -1,0 +1,145 @@
+"""Worker liveness records. This is soft state that each new leader rebuilds."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from coordinator.api.v1 import session_pb2, types_pb2
+from coordinator.common.config.settings import SessionSettings
+from coordinator.common.model import Monotonic, Node, NodeState
+from coordinator.common.model.codec import node_from_proto
+from coordinator.core.control.interface import SessionOpened
+
+ADMITTED = (NodeState.ACTIVE, NodeState.DRAINING)
+REGISTERED = (NodeState.JOINING, NodeState.ACTIVE, NodeState.DRAINING)
+
+
+@dataclass(frozen=True, slots=True)
+class NodeLive:
+    """A worker's session status, as exposed through the API."""
+
+    connected: bool
+    """True while its session is open and welcomed."""
+    heartbeat_age_s: float | None
+    """Seconds since its last heartbeat; None when there was none under this leader."""
+    metrics: session_pb2.NodeMetrics
+    applied_generation: int
+    incarnation: str
+
+
+@dataclass(slots=True)
+class LivenessRecord:
+    """The leader's session state for one worker. Invariant: `welcomed` implies that `session` is open."""
+
+    opened: SessionOpened
+    """The Hello of the latest session."""
+    last_seen_at: Monotonic
+    """When its last message of any kind arrived."""
+    granted_at: Monotonic | None = None
+    """When this leader last granted a lease to any incarnation of the worker."""
+    session: int | None = None
+    """Number of the open session; None when it is closed."""
+    welcomed: bool = False
+    is_registering: bool = False
+    """True while this session's RegisterNode is in flight."""
+    registered: bool = False
+    """True once this session's RegisterNode was applied. Remaining differences from the Hello are intentional."""
+    heartbeat_at: Monotonic | None = None
+    """When the last heartbeat of this session came."""
+    metrics: session_pb2.NodeMetrics = field(default_factory=session_pb2.NodeMetrics)
+    applied_generation: int = 0
+    goodbye: str | None = None
+    """The reason in its Goodbye, if it sent one."""
+    is_expiring: bool = False
+    """True once its expiry or departure has been proposed. No more leases may be granted."""
+
+    @property
+    def incarnation(self) -> str:
+        """The incarnation in the latest Hello."""
+        return self.opened.hello.node.incarnation
+
+    @property
+    def node(self) -> types_pb2.Node:
+        """The worker's self-description in the latest Hello."""
+        return self.opened.hello.node
+
+    def is_record_of(self, record: Node | None) -> bool:
+        """Return whether the replicated record has this session's incarnation."""
+        return record is not None and record.incarnation == self.incarnation
+
+    def must_register(self, record: Node | None) -> bool:
+        """Return whether the replicated record is missing, is DOWN or LEFT, or differs from the Hello."""
+        if record is None or record.incarnation != self.incarnation or record.state not in REGISTERED:
+            return True
+        reported = node_from_proto(self.node)
+        if self.registered:
+            return False
+        return (record.grpc_address, record.http_address, record.zone, record.version, record.labels) != (
+            reported.grpc_address,
+            reported.http_address,
+            reported.zone,
+            reported.version,
+            reported.labels,
+        ) or record.configured_weight != reported.weight
+
+
+def responsive_workers(
+    records: Mapping[str, LivenessRecord], now: Monotonic, settings: SessionSettings
+) -> frozenset[str]:
+    """Return the workers with an open session and a heartbeat in the last `suspect_s / 2`.
+
+    When one worker becomes suspect, another that stopped at the same moment has been silent for at least `suspect_s`
+    minus one heartbeat interval. That is at least `suspect_s / 2`, so it is excluded.
+
+    A stateless worker's heartbeat may be overdue by the same time as any other's. With a longer allowance, a stalled
+    fleet would not count as late (damping.py) until its shard holders had been suspected.
+    """
+    overdue_s_max = settings.suspect_s / 2 - settings.heartbeat_s
+    silence_s_max = {False: settings.suspect_s / 2, True: settings.for_worker(True).heartbeat_s + overdue_s_max}
+    return frozenset(
+        node_id
+        for node_id, liveness in records.items()
+        if liveness.welcomed
+        and liveness.heartbeat_at is not None
+        and now - liveness.heartbeat_at < silence_s_max[liveness.node.is_stateless]
+    )
+
+
+def hello_problem(
+    now: Monotonic, older: LivenessRecord | None, hello: session_pb2.Hello, settings: SessionSettings
+) -> str:
+    """Return an error message if another live process is using this worker id, otherwise an empty string."""
+    node = hello.node
+    if older is None or older.session is None or older.incarnation == node.incarnation:
+        return ""
+    is_responsive = now - older.last_seen_at < settings.for_worker(older.node.is_stateless).suspect_s
+    if is_responsive and older.goodbye is None and older.node.grpc_address != node.grpc_address:
+        return (
+            f"worker id {node.id!r} is in use by a live process at {older.node.grpc_address}; give the one at "
+            f"{node.grpc_address} an id of its own, or stop the other first"
+        )
+    return ""
+
+
+def close_reason(liveness: LivenessRecord, record: Node | None) -> tuple[str, bool]:
+    """Return (reason, final) if a welcomed session must close. The reason is empty if it may continue."""
+    if record is None:
+        return "the worker was removed from the cluster", True
+    if record.incarnation != liveness.incarnation:
+        return "another process registered with this worker's id", False
+    if record.state is NodeState.LEFT:
+        return "the worker has left the cluster", True
+    if record.state is NodeState.DOWN:
+        if liveness.goodbye is not None:
+            return f"stopped: {liveness.goodbye}", False
+        return "session lease expired; open a new session", False
+    return "", False
+
+
+def describe_silence(now: Monotonic, elected_at: Monotonic, record: Node, liveness: LivenessRecord | None) -> str:
+    """Describe how long a worker has been unresponsive."""
+    if liveness is None or not liveness.is_record_of(record):
+        return f"no heartbeat since the leader was elected {now - elected_at:.1f} s ago"
+    stream = "its stream is open" if liveness.session is not None else "its stream is closed"
+    return f"no heartbeat for {now - liveness.last_seen_at:.1f} s, {stream}"

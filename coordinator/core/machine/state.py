@@ -1,0 +1,123 @@
+"""The replicated state as one immutable value.
+
+Each change creates a new `State` that shares structure with the old one, using the hash array mapped tries of
+`immutables`. A failed command therefore cannot leave a partial change, and a snapshot can be written while later
+commands are applied.
+
+Map order differs between masters, so sort before iterating. Derived fields are not saved in snapshots.
+Features keep their rows in `tables` (table.py).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, Generic, TypeVar
+
+from immutables import Map
+
+from coordinator.api.v1 import command_pb2
+from coordinator.common.model import NEVER_MS, AdmittedMaster, ClusterSettings, LogRecord, Move, Node, Shard, WallMs
+from coordinator.core.machine.shard_index import ShardIndex
+
+Row = TypeVar("Row")
+
+
+@dataclass(frozen=True, slots=True)
+class CachedResult:
+    """The result of a request, cached to deduplicate retries."""
+
+    request_id: str
+    index: int
+    at_ms: WallMs
+    result: command_pb2.CommandResult
+
+
+@dataclass(frozen=True, slots=True)
+class State:
+    """The replicated state after applying the log entry at `index`."""
+
+    cluster_id: str = ""
+    index: int = 0
+    time_ms: WallMs = NEVER_MS
+    settings: ClusterSettings = field(default_factory=ClusterSettings)
+    nodes: Map[str, Node] = field(default_factory=Map)
+    shards: Map[int, Shard] = field(default_factory=Map)
+    moves: Map[int, Move] = field(default_factory=Map)
+    """Moves in progress, by id."""
+    ended_moves: Map[int, Move] = field(default_factory=Map)
+    """The latest moves that ended, by id; bounded."""
+    masters: Map[str, AdmittedMaster] = field(default_factory=Map)
+    """Masters whose disk was replaced, by id."""
+    events: Map[int, LogRecord] = field(default_factory=Map)
+    """The event log by sequence number; bounded, without gaps."""
+    results: Map[str, CachedResult] = field(default_factory=Map)
+    """Cached results by request id; bounded by count and age (machine.py)."""
+    result_order: Map[int, str] = field(default_factory=Map)
+    """Request ids by insertion position, without gaps. The last position is next_result_position - 1."""
+    next_result_position: int = 1
+    next_shard_id: int = 1
+    next_move_id: int = 1
+    next_event_sequence: int = 1
+    move_of_shard: Map[int, int] = field(default_factory=Map)
+    """Id of the move in progress, by shard id. Derived."""
+    shard_index: ShardIndex = field(default_factory=Map)
+    """Shard ids by worker. Derived."""
+    cluster_version: int = 1
+    """Commands introduced up to this version are enabled. Invariant: it never decreases."""
+    tables: Map[str, Map[Any, Any]] = field(default_factory=Map)
+    """Feature tables and indexes by name. Invariant: empty ones are absent, so equal contents compare equal."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeChanged:
+    """A worker was created (`before` is None), updated, or deleted (`after` is None)."""
+
+    before: Node | None
+    after: Node | None
+
+
+@dataclass(frozen=True, slots=True)
+class ShardChanged:
+    """A shard was created, updated or deleted."""
+
+    before: Shard | None
+    after: Shard | None
+
+
+@dataclass(frozen=True, slots=True)
+class MoveChanged:
+    """A move started, advanced, or ended (`after.has_ended`)."""
+
+    before: Move | None
+    after: Move
+
+
+@dataclass(frozen=True, slots=True)
+class SettingsChanged:
+    """The settings were replaced."""
+
+    before: ClusterSettings
+    after: ClusterSettings
+
+
+@dataclass(frozen=True, slots=True)
+class RowChanged(Generic[Row]):
+    """A row of a feature table was created (`before` is None), updated, or deleted (`after` is None)."""
+
+    before: Row | None
+    after: Row | None
+
+
+Change = NodeChanged | ShardChanged | MoveChanged | RowChanged[Any] | SettingsChanged
+"""A command's effect on one object."""
+
+
+@dataclass(frozen=True, slots=True)
+class Transition:
+    """The outcome of applying one log entry."""
+
+    state: State
+    result: command_pb2.CommandResult
+    changes: tuple[Change, ...] = ()
+    records: tuple[LogRecord, ...] = ()
+    """The events that it appended to the event log."""

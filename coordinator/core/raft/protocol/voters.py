@@ -1,0 +1,156 @@
+"""Decide which disk votes for each master.
+
+A quorum is always a majority of the configured masters. Only the disk (data directory) that represents a master can
+change. A lost disk takes its votes and acknowledgements with it, so its empty replacement must not vote until those can
+no longer matter.
+
+Rules:
+1. **Learner.** A disk has a random id and starts as a learner. It receives the log and responds, but does not vote or
+   campaign. Its acknowledgements count toward neither commits nor the lease.
+2. **Bootstrap.** A learner with an empty log becomes a voter once it is connected to *all* other masters and none has
+   any history (a term or an entry). Had this master ever voted or acknowledged, the recipient would have persisted a
+   term first. So a majority of empty disks never elects a leader while a master with history may exist. A master that
+   was present at bootstrap but connected to a peer too late is admitted by the leader (rule 3 and
+   coordinator/server/initial_voters.py).
+3. **Replacement.** An AdmitMaster command names a master's new disk. The old disk is revoked as soon as the entry is in
+   a log, committed or not. A master with the entry ignores the old disk's votes and acknowledgements, unless the entry
+   is later overwritten, and the old disk itself stops participating (Raft thesis 4.2.2). The new disk becomes a voter
+   only after it applies the entry, and thus knows that it is committed. It abstains for the rest of that term. The
+   current disk may be admitted again to change its address.
+
+Why rule 3 is safe with 2f + 1 masters. The admission, in term T, is committed by f + 1 disks that include neither the
+old disk nor the new one.
+- Lost acknowledgements. A committed entry that the old disk acknowledged is on f other disks. Any f + 1 of the other 2f
+  include one of those, so no master is elected without the entry. The new disk has it too, because it has the log up to
+  its admission.
+- Lost votes. A candidate that counts the old disk's vote in a term after T lacks the admission. It needs f - 1 more
+  votes from the remaining 2f - 1 disks, but f + 1 of them hold the admission and reject it. They cannot have voted
+  before receiving the admission, because they would then have rejected entries from term T.
+
+This is the argument for single-server changes in thesis 4.1. Revoking the old disk and promoting the new one are two
+changes, and the second happens only after the first is committed.
+
+At most one admission is pending at a time; otherwise enough disks could be revoked to lose the quorum permanently.
+Neither a sole master nor a majority can be replaced this way: restore a backup instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from coordinator.common.model import AdmittedMaster
+from coordinator.core.machine.state import State
+from coordinator.core.raft.protocol.entry import is_command, payload_of
+from coordinator.core.raft.storage.journal import Journal
+
+
+def _no_admitted_masters(state: State) -> Mapping[str, AdmittedMaster]:
+    return {}
+
+
+def _no_admission(payload: bytes) -> tuple[str, str] | None:
+    return None
+
+
+@dataclass(frozen=True, slots=True)
+class Membership:
+    """The local disk's identity, and accessors for the membership data in states and commands."""
+
+    disk_id: str = ""
+    is_voter: bool = True
+    admitted: Callable[[State], Mapping[str, AdmittedMaster]] = _no_admitted_masters
+    """Returns the masters whose disk was replaced, by id."""
+    admission: Callable[[bytes], tuple[str, str] | None] = _no_admission
+    """Returns `(master_id, disk_id)` for a serialized AdmitMaster command, and None for any other."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Admission:
+    """An admission that is in the log but not yet applied."""
+
+    index: int
+    master_id: str
+    disk_id: str
+
+
+class Voters:
+    """One master's view of the voting disks. `disk_of(id)` returns the disk id from a peer's hello."""
+
+    def __init__(self, self_id: str, membership: Membership, journal: Journal, disk_of: Callable[[str], str]) -> None:
+        self.is_voter = membership.is_voter
+        """Whether the local disk was promoted, by bootstrap or by admission."""
+        self._self_id = self_id
+        self._membership = membership
+        self._journal = journal
+        self._disk_of = disk_of
+        self._state = State()
+        self._applied_index = 0
+        self._pending: list[_Admission] = []
+        self._scanned_index = 0
+        self._scanned_truncations = journal.truncations
+
+    def applied(self, state: State, index: int) -> None:
+        """Record the state after applying the log up to `index`."""
+        self._state, self._applied_index = state, index
+
+    def disk_for(self, master_id: str) -> str:
+        """Return a master's disk id according to the local log, or "" if it still has its original disk."""
+        self._scan()
+        for admission in reversed(self._pending):
+            if admission.master_id == master_id:
+                return admission.disk_id
+        return self.disk_in_state(master_id)
+
+    def disk_in_state(self, master_id: str) -> str:
+        """Return a master's disk id according to the applied state, or "" if it still has its original disk."""
+        admitted = self._membership.admitted(self._state).get(master_id)
+        return admitted.disk_id if admitted is not None else ""
+
+    def is_current_disk(self, peer_id: str) -> bool:
+        """Return whether a connected peer has the disk that represents it. Learners exclude themselves (rule 1)."""
+        expected = self.disk_for(peer_id)
+        return not expected or expected == self._disk_of(peer_id)
+
+    @property
+    def is_active_voter(self) -> bool:
+        """Whether the local disk may vote, campaign and acknowledge."""
+        return self.is_voter and self.disk_for(self._self_id) in ("", self._membership.disk_id)
+
+    @property
+    def is_admitted(self) -> bool:
+        """Whether the applied state names the local disk."""
+        return self.disk_in_state(self._self_id) == self._membership.disk_id
+
+    @property
+    def replaced_by(self) -> str:
+        """The disk that replaced the local one according to the applied state, or ""."""
+        named = self.disk_in_state(self._self_id)
+        return named if named != self._membership.disk_id else ""
+
+    @property
+    def has_pending_admission(self) -> bool:
+        """Whether the log contains an admission that is not yet applied."""
+        self._scan()
+        return bool(self._pending)
+
+    def admission(self, entry: bytes) -> tuple[str, str] | None:
+        """Return `(master_id, disk_id)` if the log entry is an admission, otherwise None."""
+        return self._membership.admission(payload_of(entry)) if is_command(entry) else None
+
+    def _scan(self) -> None:
+        """Scan new log entries for admissions. After a truncation, rescan all unapplied entries."""
+        journal = self._journal
+        if self._scanned_truncations != journal.truncations:
+            self._scanned_truncations, self._scanned_index = journal.truncations, 0
+            self._pending.clear()
+        if self._pending and self._pending[0].index <= self._applied_index:
+            self._pending = [pending for pending in self._pending if pending.index > self._applied_index]
+        first = max(self._scanned_index, self._applied_index, journal[0][1] - 1) + 1
+        self._scanned_index = journal[-1][1]
+        if first > self._scanned_index:
+            return
+        for command, index, _ in journal[first - journal[0][1] :]:
+            found = self.admission(command)
+            if found is not None:
+                self._pending.append(_Admission(index, *found))

@@ -1,0 +1,86 @@
+"""Raft monitoring statistics, cheap enough to update on the hot path."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from dataclasses import dataclass, field
+
+from coordinator.core.raft.protocol.clocks import ClockStats
+from coordinator.core.raft.transport.frames import Message
+
+SYNC_BOUNDS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0)
+"""Bucket bounds for fsync latency: 0.1 ms is a good NVMe disk, 10 ms a spinning one, 1 s a failing one."""
+
+
+class DurationHistogram:
+    """A histogram of durations in seconds. Invariant: `counts` has one bucket per bound, plus an overflow bucket."""
+
+    def __init__(self, bounds: tuple[float, ...] = SYNC_BOUNDS_S) -> None:
+        self.bounds = bounds
+        self.counts = [0] * (len(bounds) + 1)
+        self.sum_s = 0.0
+
+    def observe(self, seconds: float) -> None:
+        """Record one duration."""
+        self.counts[bisect_left(self.bounds, seconds)] += 1
+        self.sum_s += seconds
+
+    def buckets(self) -> list[tuple[str, float]]:
+        """Return `(upper bound, cumulative count)` pairs in ascending order, ending with "+Inf"."""
+        total = 0
+        buckets: list[tuple[str, float]] = []
+        for bound, count in zip((*map(str, self.bounds), "+Inf"), self.counts, strict=True):
+            total += count
+            buckets.append((bound, total))
+        return buckets
+
+
+def message_type(message: Message) -> str:
+    """Return a message's metric label. PySyncObj uses one type for both appends and snapshot chunks."""
+    return "install_snapshot" if "serialized" in message else str(message["type"])
+
+
+@dataclass(slots=True)
+class Traffic:
+    """Counts of peer messages, by type."""
+
+    sent: Counter[str] = field(default_factory=Counter)
+    received: Counter[str] = field(default_factory=Counter)
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotStats:
+    """The newest snapshot on disk."""
+
+    index: int = 0
+    """Last log index that it includes, or 0 if there is no snapshot."""
+    size_bytes: int = 0
+    state_unix_s: float = 0.0
+    """Time of the newest log entry that it includes."""
+
+
+@dataclass(frozen=True, slots=True)
+class RaftStats:
+    """Monitoring details that supplement `RaftStatus`."""
+
+    last_index: int
+    """Index of the last log entry."""
+    commit_index: int
+    applied_index: int
+    has_lease: bool
+    elections: int
+    """Elections started by this process."""
+    pre_votes: int
+    """Pre-vote rounds started by this process."""
+    syncs: DurationHistogram
+    """Journal fsync latency."""
+    traffic: Traffic
+    proposals: int
+    """Local proposals awaiting a result."""
+    queued_bytes: dict[str, int]
+    """Size of each connected peer's send queue, by id."""
+    peer_lag: dict[str, int]
+    """Entries that each follower has not acknowledged, by id. Empty except on the leader."""
+    snapshot: SnapshotStats
+    clocks: ClockStats

@@ -1,0 +1,55 @@
+"""Create a master's data directory from a backup, as if the master had just taken a snapshot.
+
+The snapshot ends with two no-op entries, and the new cluster's log continues from them. All masters get the same
+snapshot, so any of them can be elected.
+
+The write order is identity, term, snapshot. After an interrupted restore, the master finds a term without a log and
+refuses to start (journal.py). A second restore also fails, because the directory is not empty.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.runtime.files import make_private_directory, write_durably
+from coordinator.core.machine.state import State
+from coordinator.core.raft.protocol.entry import NO_OP
+from coordinator.core.raft.storage.files import SNAPSHOT_NAME
+from coordinator.core.raft.storage.identity import Identity
+from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.storage.snapshot import Snapshot, encode_file
+
+IGNORED_NAMES = frozenset({"lock", "lost+found"})
+"""Names that may exist in a data directory that has no state."""
+
+
+def require_empty(directory: Path) -> None:
+    """Raise Refused if the data directory contains any state."""
+    if not directory.exists():
+        return
+    found = sorted(path.name for path in directory.iterdir() if path.name not in IGNORED_NAMES)
+    if found:
+        raise Refused(
+            RefusalReason.PRECONDITION,
+            f"{directory} has state ({found[0]}{', ...' if len(found) > 1 else ''}); "
+            "restore never overwrites data: move the directory away first",
+        )
+
+
+def restore_data_directory(directory: Path, owner: str, masters: Iterable[str], state: State, term: int) -> None:
+    """Create the data directory of `owner`, given as "<cluster name>/<master id>". Raises Refused or OSError."""
+    require_empty(directory)
+    make_private_directory(directory)
+    identity = Identity(directory)
+    identity.set_cluster_id(state.cluster_id)
+    identity.set_masters(masters)
+    identity.become_voter()
+    journal = Journal(directory, owner)
+    try:
+        journal.setCurrentTerm(term, None)
+    finally:
+        journal.close()
+    before, last = (NO_OP, state.index, term), (NO_OP, state.index + 1, term)
+    write_durably(directory / SNAPSHOT_NAME, encode_file(Snapshot(before, last, state)))

@@ -1,0 +1,428 @@
+"""The peer transport: one asyncio connection per pair of masters, carrying the frames of frames.py.
+
+Dialing. The master with the higher id dials. It retries with exponential backoff: 50 to 200 ms while the peer is
+unreachable, and up to 5 s while the peer rejects it. A new connection from a peer replaces the old one, which may be
+half-open.
+
+Handshake. Both sides first send PeerHello. Each checks the protocol version, the cluster name, the cluster id (if both
+know it), the addressee, and that the sender is a configured master. A failure is logged and closes the connection.
+
+Limits. At most 64 connections can be unidentified, and each gets 4 KiB and 2 s for its hello. Later frames are limited
+to 16 MiB. A connection whose send queue exceeds SEND_BYTES_MAX is dropped, and the engine resends after it reconnects.
+Appends pause much earlier, at CONGESTED_BYTES, so a follower is not dropped just for being slow. The frames of one
+event loop iteration share a write, but an append response flushes immediately.
+
+Liveness. A link sends a keepalive after a quarter of `idle_s` without traffic, and closes after receiving nothing for
+`idle_s`.
+
+Mutual TLS. Both sides present a certificate from the cluster CA, and the dialer verifies the peer's name. On both
+sides, `check_hello` requires a certificate for the master role, this cluster and the id in the hello. The time and
+connection limits also apply during the TLS handshake.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import socket
+import ssl
+import uuid
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from pysyncobj.node import Node
+from pysyncobj.transport import Transport
+
+from coordinator.api.v1 import peer_pb2
+from coordinator.common.model.errors import ConfigError
+from coordinator.common.runtime.backoff import Backoff
+from coordinator.common.tls import audit
+from coordinator.common.tls.certificates import Identity
+from coordinator.common.tls.credentials import Credentials
+from coordinator.common.tls.policy import parse_peer
+from coordinator.common.tls.tls import reason_of
+from coordinator.core.raft.stats import Traffic, message_type
+from coordinator.core.raft.transport.address import PeerAddress, parse_address
+from coordinator.core.raft.transport.frames import (
+    KEEP_ALIVE,
+    PROTOCOL_VERSION,
+    Message,
+    ProtocolViolation,
+    pack,
+    to_frame,
+)
+from coordinator.core.raft.transport.link import HELLO_S_MAX, NO_HELLO, SEND_BYTES_MAX, Link
+from coordinator.core.raft.transport.listener import listen
+
+CONGESTED_BYTES = 2 << 20
+UNIDENTIFIED_MAX = 64
+BACKLOG = 100
+REDIAL_S_MIN = 0.05
+REDIAL_S_MAX = 0.2
+"""Well below an election timeout: if the leader fails just after a master restarts, the remaining two must connect
+before either can be elected.
+"""
+REFUSED_S_MAX = 5.0
+"""Maximum backoff after a rejection, which needs an operator to fix. Each attempt adds a line to the peer's log."""
+ACCEPT_RETRY_S = 1.0
+
+log = logging.getLogger(__name__)
+
+
+def _same(link: Link) -> Link:
+    return link
+
+
+class PeerTransport(Transport):  # type: ignore[misc]
+    """PySyncObj's Transport, implemented with `Link` connections.
+
+    The owner sets these callbacks:
+        on_activity: Called after messages were delivered or a link closed.
+        on_unsent: Called with a message that could not be sent.
+        on_failure: Called with an exception raised by the engine.
+        describe: Adds the local disk's identity to an outgoing hello.
+        check_peer: Raises ProtocolViolation to reject an incoming hello.
+    """
+
+    def __init__(
+        self,
+        own: PeerAddress,
+        peers: tuple[PeerAddress, ...],
+        cluster_name: str,
+        idle_s: float,
+        *,
+        credentials: Credentials | None = None,
+    ) -> None:
+        super().__init__(None, None, None)
+        self.self_id = own.id
+        self.loop: asyncio.AbstractEventLoop
+        self.nodes: dict[str, Node] = {peer.id: Node(peer.id) for peer in peers}
+        self.on_activity: Callable[[], None] = lambda: None
+        self.on_unsent: Callable[[Node, Message], None] = lambda node, message: None
+        self.on_failure: Callable[[Exception], None] = lambda error: None
+        self.describe: Callable[[peer_pb2.PeerHello], None] = lambda hello: None
+        self.check_peer: Callable[[peer_pb2.PeerHello], None] = lambda hello: None
+        self.hellos: dict[str, peer_pb2.PeerHello] = {}
+        """The latest hello from each peer, by id."""
+        self._address_overrides: dict[str, PeerAddress] = {}
+        self.traffic = Traffic()
+        self._own = own
+        self._peers = peers
+        self._cluster_name = cluster_name
+        self._idle_s = idle_s
+        self._incarnation = uuid.uuid4().hex
+        self._credentials = credentials
+        self._listeners: list[socket.socket] = []
+        self._acceptors: list[asyncio.Task[None]] = []
+        self._handshakes: dict[asyncio.Task[None], socket.socket] = {}
+        """Accepted sockets whose transport is still being set up."""
+        self._dialers: list[asyncio.Task[None]] = []
+        self._links: dict[str, Link] = {}
+        self._unidentified: set[Link] = set()
+        self._open: dict[Link, None] = {}
+        """An ordered set of the links with an open socket, including those that are closing."""
+        self._checked_at = 0.0
+        self._is_stopped = False
+
+    # Lifecycle
+
+    async def bind(self) -> None:
+        """Bind the peer port without listening yet. Raises ConfigError if it is unavailable."""
+        self.loop = asyncio.get_running_loop()
+        own = self._own
+        try:
+            self._listeners = await listen(own.host, own.port)
+        except OSError as error:
+            problem = f"peer port {own.host}:{own.port} of master {own.id} cannot be used: {error.strerror or error}"
+            raise ConfigError([f"{problem}; free the port or change peer_address or peer_bind"]) from None
+
+    async def open(self) -> None:
+        """Start accepting and dialing."""
+        for listener in self._listeners:
+            listener.listen(BACKLOG)
+            self._acceptors.append(self.loop.create_task(self._accept(listener), name="accept peers"))
+        self._checked_at = self.loop.time()
+        for peer in self._peers:
+            if self.self_id > peer.id:
+                self._dialers.append(self.loop.create_task(self._dial(peer), name=f"dial {peer.id}"))
+
+    async def close(self) -> None:
+        """Stop all tasks and close all sockets. Idempotent."""
+        self._is_stopped = True
+        for listener in self._listeners:
+            # Where supported, this ends `_accept` cleanly. Cancelling it could leak a socket that it just accepted.
+            with contextlib.suppress(OSError):
+                listener.shutdown(socket.SHUT_RDWR)
+        if self._acceptors:
+            await asyncio.wait(self._acceptors, timeout=0.05)
+        tasks = [*self._dialers, *self._acceptors, *self._handshakes]
+        accepted = list(self._handshakes.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self._dialers.clear()
+        self._acceptors.clear()
+        for listener in self._listeners:
+            listener.close()
+        self._listeners.clear()
+        for link in list(self._open):
+            link.abort()
+        if self._open:
+            await asyncio.wait([link.lost for link in self._open], timeout=1.0)
+        for connection in accepted:
+            connection.close()
+
+    async def _accept(self, listener: socket.socket) -> None:
+        while True:
+            try:
+                connection, remote = await self.loop.sock_accept(listener)
+            except ConnectionError:
+                continue
+            except OSError as error:
+                if self._is_stopped:
+                    return
+                # Probably out of file descriptors. Clients wait in the backlog until some are free.
+                log.warning("%s: cannot accept connections: %s", self.self_id, error.strerror or error)
+                await asyncio.sleep(ACCEPT_RETRY_S)
+                continue
+            address = f"{remote[0]}:{remote[1]}"
+            if len(self._handshakes) + len(self._unidentified) >= UNIDENTIFIED_MAX:
+                log.warning("%s: closed the connection to %s: too many unidentified connections", self.self_id, address)
+                connection.close()
+                continue
+            handshake = self.loop.create_task(self._handshake(connection, address), name=f"handshake {address}")
+            self._handshakes[handshake] = connection
+            handshake.add_done_callback(lambda done: self._handshakes.pop(done, None))
+
+    async def _handshake(self, connection: socket.socket, address: str) -> None:
+        """Wrap an accepted socket in a link, after the TLS handshake if enabled. The loop closes it on failure."""
+        link = Link(self, "")
+        context = self._credentials.loaded.server_context if self._credentials else None
+        try:
+            async with asyncio.timeout(HELLO_S_MAX):
+                await self.loop.connect_accepted_socket(lambda: link, connection, ssl=context)
+        except TimeoutError:
+            problem = f"no TLS handshake within {HELLO_S_MAX:g} s"
+            log.warning("%s: closed the connection to %s: %s", self.self_id, address, problem)
+            self._abandon(link)
+        except OSError as error:
+            log.warning("%s: closed the connection to %s: %s", self.self_id, address, reason_of(error))
+            self._abandon(link)
+
+    def _abandon(self, link: Link) -> None:
+        """Abort a link whose setup failed or timed out, in case it was established anyway.
+
+        After a process stall, the hello and the timeout can be handled in the same iteration. The event loop then
+        closes the transport without notifying the link, which would still look healthy.
+        """
+        link.abort()
+        self.socket_closed(link)
+
+    async def _dial(self, peer: PeerAddress) -> None:
+        backoff = Backoff(REDIAL_S_MIN, REDIAL_S_MAX)
+        last_problem = ""
+        while True:
+            problem, backoff.delay_s_max = "", REDIAL_S_MAX
+            address = self._address_overrides.get(peer.id, peer)
+            link = Link(self, peer.id)
+            try:
+                async with asyncio.timeout(HELLO_S_MAX):
+                    make: Callable[[], Link] = partial(_same, link)
+                    await self.loop.create_connection(
+                        make,
+                        address.host,
+                        address.port,
+                        ssl=self._credentials.loaded.client_context if self._credentials else None,
+                        server_hostname=self._credentials.peer_name(peer.id) if self._credentials else None,
+                    )
+            except (OSError, TimeoutError, ValueError) as error:
+                # ValueError means an invalid host name such as "10.0.0..7". Keep trying, since `move` may correct it.
+                problem = reason_of(error)
+                if isinstance(error, ssl.SSLError):
+                    backoff.delay_s_max = REFUSED_S_MAX
+                self._abandon(link)
+            else:
+                await link.closed
+                if link.peer is not None:
+                    backoff.reset()
+                    last_problem = ""
+                elif link.hello_timed_out:
+                    # The peer's kernel accepted the connection but its process is stalled. It may resume at any time.
+                    problem = NO_HELLO
+                else:
+                    problem = "peer closed the connection without a hello; see its log for the reason"
+                    backoff.delay_s_max = REFUSED_S_MAX
+            if problem and problem != last_problem:
+                remote = f"master {peer.id} at {address.host}:{address.port}"
+                log.warning("%s: cannot connect to %s: %s", self.self_id, remote, problem)
+                last_problem = problem
+            await asyncio.sleep(backoff.next_s())
+
+    def check(self, now: float) -> None:
+        """Close idle or revoked links and send keepalives. Call several times per `idle_s`."""
+        if now - self._checked_at > self._idle_s / 2:
+            # This process was stalled, so the silence says nothing about the peers.
+            for link in self._links.values():
+                link.received_at = now
+        self._checked_at = now
+        for link in list(self._links.values()):
+            if problem := self._check_certificate(link):
+                link.reject(problem)
+            elif now - link.received_at > self._idle_s:
+                link.reject(f"nothing received for {self._idle_s:g} s")
+            elif now - link.sent_at > self._idle_s / 4:
+                link.write(KEEP_ALIVE)
+
+    def _check_certificate(self, link: Link) -> str:
+        """Return why the peer's certificate is no longer accepted, or ""."""
+        if self._credentials is None or not link.certificate:
+            return ""
+        peer = parse_peer(link.certificate)
+        if problem := self._credentials.find_problem(peer):
+            audit.refused(peer.name, "Raft", problem, link.name)
+        return problem
+
+    # LinkOwner interface
+
+    def hello(self, to_id: str) -> peer_pb2.PeerFrame:
+        """Build this master's hello frame."""
+        frame = peer_pb2.PeerFrame(
+            hello=peer_pb2.PeerHello(
+                protocol_version=PROTOCOL_VERSION,
+                from_id=self.self_id,
+                to_id=to_id,
+                cluster_name=self._cluster_name,
+                incarnation=self._incarnation,
+            )
+        )
+        self.describe(frame.hello)
+        return frame
+
+    def check_hello(self, hello: peer_pb2.PeerHello, expected_id: str, certified: Identity | None) -> Node:
+        """Validate a hello and return the peer, or raise ProtocolViolation. `expected_id` is "" on inbound links."""
+        if hello.protocol_version != PROTOCOL_VERSION:
+            version = hello.protocol_version
+            raise ProtocolViolation(f"peer uses protocol {version}, this master uses {PROTOCOL_VERSION}")
+        if hello.cluster_name != self._cluster_name:
+            raise ProtocolViolation(f"peer belongs to cluster {hello.cluster_name!r}, expected {self._cluster_name!r}")
+        if hello.to_id != self.self_id:
+            raise ProtocolViolation(f"peer dialed master {hello.to_id!r}, but this is {self.self_id!r}")
+        node = self.nodes.get(hello.from_id)
+        if node is None or (expected_id and hello.from_id != expected_id):
+            expected = expected_id or "one of " + ", ".join(sorted(self.nodes))
+            raise ProtocolViolation(f"peer identifies as {hello.from_id!r}, expected {expected}")
+        if self._credentials is not None and certified != self._credentials.peer(hello.from_id):
+            subject = certified.uri if certified is not None else "an unknown identity"
+            audit.refused(subject, "Raft", f"it identifies as master {hello.from_id}")
+            raise ProtocolViolation(f"peer identifies as {hello.from_id!r}, but its certificate is for {subject}")
+        self.check_peer(hello)
+        self.hellos[hello.from_id] = hello
+        return node
+
+    def socket_opened(self, link: Link) -> None:
+        """Start tracking a link's socket."""
+        self._open[link] = None
+
+    def socket_closed(self, link: Link) -> None:
+        """Stop tracking a link's socket."""
+        self._open.pop(link, None)
+
+    def admit(self, link: Link) -> str:
+        """Register an unidentified connection. Returns the reason for rejecting it, or ""."""
+        if self._is_stopped:
+            return "this master is shutting down"
+        if len(self._unidentified) >= UNIDENTIFIED_MAX:
+            return "too many unidentified connections"
+        if problem := self._check_certificate(link):
+            return problem
+        self._unidentified.add(link)
+        return ""
+
+    def established(self, link: Link) -> None:
+        """Activate a link after its handshake, replacing any older link to the same peer."""
+        assert link.peer is not None
+        self._unidentified.discard(link)
+        older = self._links.pop(link.peer.id, None)
+        if older:
+            self._onNodeDisconnected(link.peer)
+            older.abort()
+        self._links[link.peer.id] = link
+        log.info("%s: connected to master %s", self.self_id, link.name)
+        self._onNodeConnected(link.peer)
+
+    def disconnected(self, link: Link) -> None:
+        """Remove a closed link, and notify the engine if it was the active one."""
+        self._unidentified.discard(link)
+        if link.peer is not None and self._links.get(link.peer.id) is link:
+            del self._links[link.peer.id]
+            log.info("%s: lost the connection to master %s", self.self_id, link.peer.id)
+            self._onNodeDisconnected(link.peer)
+            self.on_activity()
+
+    def deliver(self, node: Node, message: Message) -> None:
+        """Pass a message to the engine."""
+        self.traffic.received[message_type(message)] += 1
+        self._onMessageReceived(node, message)
+
+    # Called by PySyncObj and Consensus
+
+    @property
+    def connected_ids(self) -> tuple[str, ...]:
+        """Sorted ids of the connected peers."""
+        return tuple(sorted(self._links))
+
+    @property
+    def queued_bytes(self) -> dict[str, int]:
+        """Size of each connected peer's send queue, by id."""
+        return {id: link.queued_bytes for id, link in sorted(self._links.items())}
+
+    def election_timeout_s_min(self, id: str) -> float:
+        """Return the minimum election timeout from a peer's latest hello, or infinity if unknown."""
+        hello = self.hellos.get(id)
+        return (
+            hello.election_timeout_ms_min / 1_000 if hello is not None and hello.election_timeout_ms_min else math.inf
+        )
+
+    def disk_of(self, id: str) -> str:
+        """Return the disk id from a peer's latest hello, or "" if it never connected."""
+        return self.hellos[id].disk_id if id in self.hellos else ""
+
+    def move(self, id: str, address: str) -> None:
+        """Override a peer's address. An empty `address` restores the configured one."""
+        before = self._address_overrides.pop(id, None)
+        if address:
+            self._address_overrides[id] = parse_address(id, address)
+        if before != self._address_overrides.get(id) and self.self_id > id and (link := self._links.get(id)):
+            link.abort()
+
+    def is_congested(self, node: Node) -> bool:
+        """Return whether a peer is disconnected or its send queue exceeds CONGESTED_BYTES."""
+        link = self._links.get(node.id)
+        return link is None or link.queued_bytes > CONGESTED_BYTES
+
+    def send(self, node: Node, message: Message) -> bool:
+        link = self._links.get(node.id)
+        if link is None:
+            self.on_unsent(node, message)
+            return False
+        if link.queued_bytes > SEND_BYTES_MAX:
+            link.reject(f"send queue overflow: {link.queued_bytes} bytes unread")
+            self.on_unsent(node, message)
+            return False
+        self.traffic.sent[message_type(message)] += 1
+        link.write(pack(to_frame(message)))
+        if message["type"] == "next_node_idx":
+            # The leader is waiting, and this loop iteration may go on to apply hundreds of commands.
+            link.flush()
+        return True
+
+    def addNode(self, node: Any) -> None:
+        raise NotImplementedError("the masters are fixed by the configuration")
+
+    dropNode = addNode
+
+    def destroy(self) -> None:
+        """Do nothing. PySyncObj calls this, but `close` does the cleanup."""

@@ -1,0 +1,148 @@
+"""What a feature adds to the master daemon, and what the daemon offers in return.
+
+This module is outside `server/` because features sit below the daemon and must not import it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any, Protocol, TypeVar
+
+from grpc import aio
+from prometheus_client import CollectorRegistry
+
+from coordinator.api.v1 import cluster_pb2, command_pb2, session_pb2
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.feature_list import load_parts
+from coordinator.common.model import Clock, WallMs
+from coordinator.common.model.errors import NotLeader
+from coordinator.core.machine.state import State, Transition
+
+T = TypeVar("T")
+Call = aio.ServicerContext[Any, Any]
+
+
+class Master(Protocol):
+    """A feature's access to the replicated state, on any master.
+
+    `call` supplies the deadline. Outside an RPC, pass None for the default deadline.
+    """
+
+    @property
+    def clock(self) -> Clock:
+        """The master's clock."""
+        ...
+
+    @property
+    def config(self) -> ClusterConfig:
+        """The configuration that the master started with."""
+        ...
+
+    @property
+    def self_id(self) -> str:
+        """This master's id."""
+        ...
+
+    @property
+    def leader_id(self) -> str:
+        """The leader's id; empty if it is unknown or disconnected."""
+        ...
+
+    @property
+    def certificate_expires_ms(self) -> WallMs:
+        """When this master's certificate expires; 0 without TLS."""
+        ...
+
+    @property
+    def channel(self) -> Callable[[str], aio.Channel]:
+        """Returns the channel to another master, by id."""
+        ...
+
+    def shared(self, create: Callable[[Master], T]) -> T:
+        """Return this master's one result of `create(master)`, for state that services and tasks share."""
+        ...
+
+    async def read(self, consistency: cluster_pb2.Consistency.ValueType, call: Call | None) -> State:
+        """Return the state at the requested consistency."""
+        ...
+
+    @property
+    def heartbeat(self) -> Callable[[str], session_pb2.NodeMetrics | None]:
+        """Returns a worker's latest metrics on the leader. None if they are out of date, and on other masters."""
+        ...
+
+    async def submit(self, command: command_pb2.Command, request_id: str, call: Call | None) -> command_pb2.Applied:
+        """Propose a command and wait until it is applied. Raises Refused or another CoordinatorError."""
+        ...
+
+    async def submit_all(
+        self, requests: Sequence[tuple[command_pb2.Command, str]], call: Call | None
+    ) -> list[command_pb2.Applied]:
+        """Submit (command, request id) pairs in batches. Raises the first refusal after all have been applied."""
+        ...
+
+
+def require_leader(master: Master) -> None:
+    """Raise NotLeader, which redirects the client, unless this master leads."""
+    if master.leader_id != master.self_id:
+        address = next((each.grpc_address for each in master.config.masters if each.id == master.leader_id), "")
+        raise NotLeader(f"{master.self_id} is not the leader", master.leader_id, address)
+
+
+@dataclass(frozen=True)
+class Service:
+    """A gRPC service. The daemon adds health checks, reflection, authorization and error mapping."""
+
+    name: str
+    """The full name, such as "coordinator.api.v1.CronService"."""
+    servicer: Callable[[Master], Any]
+    add_to_server: Callable[[Any, Any], None]
+    """The generated `add_..._to_server` function."""
+
+
+@dataclass(frozen=True)
+class MetricsContext:
+    """What a feature needs to export Prometheus metrics."""
+
+    master: Master
+    registry: CollectorRegistry
+    state: Callable[[], State]
+    is_leading: Callable[[], bool]
+    on_transition: Callable[[Callable[[Transition], None]], None]
+    """Registers a callback for every applied log entry."""
+
+
+@dataclass(frozen=True)
+class ServerPart:
+    """Services, metrics and status. Everything runs on the Raft event loop and must not block it."""
+
+    services: Sequence[Service] = ()
+    tasks: Sequence[Callable[[Master], Coroutine[Any, Any, None]]] = ()
+    """I/O that every master does. Cancelled at shutdown; an uncaught exception stops the master."""
+    leader_tasks: Sequence[Callable[[Master], Coroutine[Any, Any, None]]] = ()
+    """I/O that only the leader does. Cancelled when its term ends; an uncaught exception stops the master."""
+    heartbeat_observers: Sequence[Callable[[Master], Callable[[str, session_pb2.Heartbeat], None]]] = ()
+    """Each returns a function that the leader calls with the worker id and message of every heartbeat."""
+    cache_digests: Mapping[str, Callable[[Master, State, str], bytes]] = field(default_factory=dict)
+    """Each returns the digest of what the worker with this id caches (client/digests.py). Called per heartbeat."""
+    expositions: Sequence[Callable[[Master], Coroutine[Any, Any, str]]] = ()
+    """Each returns text for `/metrics` that is too large to render without yielding."""
+    register_metrics: Callable[[MetricsContext], None] = lambda context: None
+    problems: Callable[[State, WallMs], Iterable[str]] = lambda state, now_ms: ()
+    """Returns warnings for `clusterctl status`."""
+    drain_problems: Callable[[State, str], Iterable[str]] = lambda state, node_id: ()
+    """Returns the reasons why a worker cannot be drained safely."""
+    http_posts: Mapping[str, Callable[[Master, bytes], Coroutine[Any, Any, bytes]]] = field(default_factory=dict)
+    """POST handlers by path. The HTTP port is neither encrypted nor authenticated."""
+    fill_status: Callable[[cluster_pb2.GetStatusResponse, State], None] = lambda response, state: None
+    fill_nodes: Callable[[Sequence[cluster_pb2.NodeView], State], None] = lambda views, state: None
+    health: Callable[[State], Mapping[str, Any]] = lambda state: {}
+    """Returns extra keys for the `/health` document."""
+
+
+@cache
+def server_parts() -> tuple[ServerPart, ...]:
+    """Return the server part of every feature."""
+    return load_parts("server")

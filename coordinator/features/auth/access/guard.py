@@ -1,0 +1,250 @@
+"""Keep one daemon's access policy and certificates current. Masters and workers both run a Guard.
+
+The policy is enforced from memory and saved to disk, so requests do not depend on the masters, and a restart without
+them forgets no revocation. File I/O has its own task, so a hung disk cannot delay a revocation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from cryptography.hazmat.primitives.serialization import Encoding
+from google.protobuf.message import DecodeError
+
+from coordinator.api.v1 import access_pb2 as api
+from coordinator.api.v1.access_pb2_grpc import DaemonAccessServiceServicer
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.rpc.digests import ACCESS_POLICY
+from coordinator.common.rpc.masters import Masters
+from coordinator.common.runtime.backoff import Backoff
+from coordinator.common.runtime.files import read_if_exists, write_durably
+from coordinator.common.runtime.grpc_handlers import Context
+from coordinator.common.runtime.threads import in_thread
+from coordinator.common.runtime.ticks import until_tick_s
+from coordinator.common.tls import certificates
+from coordinator.common.tls.audit import AuditLog
+from coordinator.common.tls.credentials import Credentials
+from coordinator.common.tls.interceptor import AuthorizationInterceptor
+from coordinator.common.tls.policy import Policy, is_trusted
+from coordinator.features.auth.access.client import fetch_policy, renew_certificate
+
+SERVICE_NAME = "coordinator.api.v1.DaemonAccessService"
+POLICY_FILE = "access-policy.bin"
+POLL_S = 1.0
+FILES_POLL_S = 5.0
+"""How often the certificate files are checked for changes. SIGHUP loads them at once."""
+FETCH_PAUSE_S = 0.05
+"""Limits the load that unknown callers can put on the masters."""
+FETCH_TIMEOUT_S = 3.0
+"""Half of it goes to the first master, so a hung one delays a revocation by 1.5 s."""
+REFRESH_WAIT_S = 1.0
+RENEWAL_RETRY_S_MAX = 600.0
+RECORDS_MAX = 10_000
+
+Fetch = Callable[[api.GetAccessPolicyRequest], Awaitable[api.GetAccessPolicyResponse]]
+
+_log = logging.getLogger(__name__)
+
+
+class Guard(DaemonAccessServiceServicer):
+    """Owns a daemon's interceptor and audit log, and serves DaemonAccessService.
+
+    Args:
+        fetch: Reads the policy locally, on a master.
+        cluster_id: Returns the cluster that a worker's data belongs to, or "". Other clusters' policies are ignored.
+        masters: A worker's connections, whose digests let the leader confirm the policy instead of being polled.
+    """
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        daemon_id: str,
+        credentials: Credentials | None,
+        *,
+        fetch: Fetch | None = None,
+        cluster_id: Callable[[], str] = lambda: "",
+        masters: Masters | None = None,
+    ) -> None:
+        directory = Path(config.data_directory) / daemon_id
+        addresses = [master.grpc_address for master in config.masters]
+        self.interceptor = AuthorizationInterceptor(credentials, self._refresh_policy)
+        self._credentials = credentials
+        self._masters = masters or Masters(addresses, timeout_s=FETCH_TIMEOUT_S, credentials=credentials)
+        self._owns_masters = masters is None
+        self._fetch = fetch or partial(fetch_policy, self._masters, timeout_s=FETCH_TIMEOUT_S)
+        self._cluster_id = cluster_id
+        self._audit = AuditLog(directory / "audit", daemon_id)
+        self._path = directory / POLICY_FILE
+        self._saved_digest = b""
+        self._installed_bundle = b""
+        self._is_current = True
+        """Whether the last fetch succeeded."""
+        self._fetch_wanted = asyncio.Event()
+        self._next_fetch_done = asyncio.Event()
+        self._policy_changed = asyncio.Event()
+        self._renewal_backoff = Backoff(POLL_S, RENEWAL_RETRY_S_MAX)
+        self._renew_at_s = 0.0
+        self._problems: dict[str, str] = {}
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def start(self) -> None:
+        """Load the saved policy and start the background tasks. Call it before accepting connections."""
+        self._audit.open()
+        if (credentials := self._credentials) is None:
+            return
+        credentials.stop_polling()
+        try:
+            content = await in_thread(read_if_exists, self._path)
+            saved = api.AccessPolicy.FromString(content or b"")
+            self._saved_digest = saved.digest
+            saved.digest = b""  # Fetch it again, in case the file is damaged.
+            credentials.policy = Policy(saved)
+        except DecodeError:
+            _log.error("%s is corrupt; revocations are not enforced until the masters answer", self._path)
+        self._tasks = [asyncio.create_task(run(credentials)) for run in (self._follow_policy, self._maintain_files)]
+
+    async def stop(self) -> None:
+        """Stop the background tasks and flush the audit log."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._owns_masters:
+            await self._masters.close()
+        await self._audit.close()
+
+    async def reload(self) -> None:
+        """Load the certificate files now. Raises ConfigError, and keeps the old ones, if they are invalid."""
+        if self._credentials is not None and await in_thread(self._credentials.reload):
+            _log.info("loaded new certificates from %s", self._credentials.files.certificate.parent)
+            self.interceptor.end_refused_streams()
+
+    async def GetAccessStatus(
+        self, request: api.GetAccessStatusRequest, context: Context
+    ) -> api.GetAccessStatusResponse:
+        if (credentials := self._credentials) is None:
+            return api.GetAccessStatusResponse()
+        return api.GetAccessStatusResponse(
+            certificate=credentials.loaded.leaf.certificate.public_bytes(Encoding.PEM),
+            trust_bundle=credentials.loaded.bundle,
+            revoked_unix_ms=credentials.policy.revoked_ms,
+            problem="; ".join(self._problems.values()),
+            has_ca_key=await in_thread(certificates.ca_files(credentials.files.ca.parent)[1].exists),
+        )
+
+    async def ListAuditRecords(
+        self, request: api.ListAuditRecordsRequest, context: Context
+    ) -> api.ListAuditRecordsResponse:
+        records = await self._audit.read(min(request.limit or 100, RECORDS_MAX), request.kind)
+        return api.ListAuditRecordsResponse(records=records)
+
+    # The policy
+
+    async def _refresh_policy(self) -> bool:
+        """Wait for a linearizable fetch that starts after this call, and return whether it succeeded."""
+        self._fetch_wanted.set()
+        return self._is_current and await _wait(self._next_fetch_done, REFRESH_WAIT_S) and self._is_current
+
+    async def _follow_policy(self, credentials: Credentials) -> None:
+        while True:
+            done, self._next_fetch_done = self._next_fetch_done, asyncio.Event()
+            is_wanted, started_s = self._fetch_wanted.is_set(), time.monotonic()
+            self._fetch_wanted.clear()
+            before = credentials.policy
+            try:
+                self._is_current = await self._update_policy(credentials, is_wanted)
+            except CoordinatorError as error:
+                _log.debug("cannot fetch the access policy: %s", error)
+                self._is_current = False
+            self.interceptor.end_refused_streams(started_s if self._is_current else 0.0)
+            done.set()
+            await asyncio.sleep(FETCH_PAUSE_S)
+            # Poll once more after a change, to check the membership of streams that opened during the fetch.
+            digest = before.message.digest if self._is_current and credentials.policy is before else None
+            await self._masters.digests.wait_for_poll(ACCESS_POLICY, digest, POLL_S, self._fetch_wanted)
+
+    async def _update_policy(self, credentials: Credentials, is_linearizable: bool) -> bool:
+        known = credentials.policy.message
+        response = await self._fetch(
+            api.GetAccessPolicyRequest(
+                known_digest=known.digest, known_index=known.index, is_linearizable=is_linearizable
+            )
+        )
+        if response.HasField("policy"):
+            if self._cluster_id() not in ("", response.policy.cluster_id):
+                return False
+            if response.policy.trust_bundle != known.trust_bundle:
+                self._renew_at_s = 0.0
+                self._renewal_backoff.reset()
+            credentials.policy = Policy(response.policy)
+            self._policy_changed.set()
+        return True
+
+    # Files
+
+    async def _maintain_files(self, credentials: Credentials) -> None:
+        while True:
+            self._policy_changed.clear()
+            await self._attempt("save the access policy", self._save_policy(credentials))
+            await self._attempt("update the trusted CAs", self._install_bundle(credentials))
+            await self._attempt("load the certificate files", self.reload())
+            if not _needs_renewal(credentials):
+                self._problems.pop("renew the certificate", None)
+                self._renewal_backoff.reset()
+            elif time.monotonic() >= self._renew_at_s:
+                self._renew_at_s = time.monotonic() + self._renewal_backoff.next_s()
+                await self._attempt("renew the certificate", self._renew(credentials))
+            await _wait(self._policy_changed, POLL_S if self._problems else until_tick_s(FILES_POLL_S))
+
+    async def _attempt(self, action: str, work: Awaitable[None]) -> None:
+        try:
+            await work
+        except (CoordinatorError, OSError) as error:
+            if (problem := f"cannot {action}: {error}") != self._problems.get(action):
+                _log.warning("%s", problem)
+            self._problems[action] = problem
+        else:
+            self._problems.pop(action, None)
+
+    async def _save_policy(self, credentials: Credentials) -> None:
+        if (policy := credentials.policy.message).digest not in (b"", self._saved_digest):
+            await in_thread(write_durably, self._path, policy.SerializeToString())
+            self._saved_digest = policy.digest
+
+    async def _install_bundle(self, credentials: Credentials) -> None:
+        policy, loaded = credentials.policy.message, credentials.loaded
+        # Install each bundle once, or daemons that share a directory would undo each other's updates.
+        if not policy.digest or policy.trust_bundle in (b"", self._installed_bundle):
+            return
+        # A backup that was restored with a new CA still names the old one.
+        if is_trusted(loaded.leaf, policy.trust_bundle):
+            await in_thread(certificates.install_bundle, credentials.files.ca.parent, policy.trust_bundle)
+            self._installed_bundle = policy.trust_bundle
+
+    async def _renew(self, credentials: Credentials) -> None:
+        loaded = credentials.loaded
+        response = await renew_certificate(self._masters)
+        await self.reload()
+        if credentials.loaded is loaded:  # Otherwise the files were replaced in the meantime, perhaps with a new key.
+            await in_thread(certificates.write_public, credentials.files.certificate, response.certificate)
+            await self.reload()
+
+
+def _needs_renewal(credentials: Credentials) -> bool:
+    loaded = credentials.loaded
+    # Renew well before `clusterctl status` and the alerts warn of the expiry.
+    is_expiring = credentials.expires_ms / 1_000 - time.time() < 2 * certificates.RENEWAL_WINDOW.total_seconds()
+    return is_expiring or not is_trusted(loaded.leaf, certificates.split_bundle(loaded.bundle)[0])
+
+
+async def _wait(event: asyncio.Event, timeout_s: float) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    return event.is_set()

@@ -1,0 +1,87 @@
+"""The replicated revocations and trust bundle. Rows are protobuf messages and must not be modified."""
+
+from __future__ import annotations
+
+import hashlib
+from copy import copy
+
+from coordinator.api.v1.access_pb2 import AccessPolicy
+from coordinator.api.v1.access_types_pb2 import Revocation, SetTrustBundle, TrustBundle
+from coordinator.common.model import NodeState
+from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.tls.certificates import Role
+from coordinator.core.machine.draft import Draft
+from coordinator.core.machine.feature import MachinePart
+from coordinator.core.machine.nodes import check_name
+from coordinator.core.machine.state import RowChanged, State
+from coordinator.core.machine.table import Table
+from coordinator.features.auth.enrolment.machine import ENROLMENTS, delete_all_tokens, revoke_enrolment
+from coordinator.features.scaling.provisioning.machine import MANAGED_INSTANCES
+
+
+class AccessChanged(RowChanged[Revocation | TrustBundle]):
+    """A revocation or the trust bundle changed."""
+
+
+REVOCATIONS = Table[tuple[str, str], Revocation](
+    "revocations", lambda row: (row.role, row.id), copy, copy, AccessChanged
+)
+TRUST_BUNDLES = Table[str, TrustBundle]("trust_bundles", lambda row: "", copy, copy, AccessChanged)
+"""Has at most one row."""
+
+
+def policy_sources(state: State) -> tuple[object, ...]:
+    """Return the immutable objects that `build_policy` reads."""
+    return state.cluster_id, state.nodes, ENROLMENTS.of(state), REVOCATIONS.of(state), TRUST_BUNDLES.of(state)
+
+
+def build_policy(state: State) -> AccessPolicy:
+    """Extract the policy that daemons enforce."""
+    keys = {row.node_id: row.key_hash for row in ENROLMENTS.of(state).values() if not row.is_revoked}
+    left = {node.id for node in state.nodes.values() if node.state is NodeState.LEFT}
+    policy = AccessPolicy(
+        cluster_id=state.cluster_id,
+        revocations=REVOCATIONS.sorted_rows(state),
+        members=sorted({*state.nodes, *keys} - left),
+        enrolled_keys=keys,
+        trust_bundle=_trust_bundle(state),
+    )
+    policy.digest = hashlib.sha256(policy.SerializeToString(deterministic=True)).digest()
+    policy.index, policy.time_unix_ms = state.index, state.time_ms
+    return policy
+
+
+def _trust_bundle(state: State | Draft) -> bytes:
+    return TRUST_BUNDLES.of(state).get("", TrustBundle()).pem
+
+
+def _revoke(draft: Draft, command: Revocation) -> None:
+    if command.role not in (roles := [role.value for role in Role]):
+        raise Refused(RefusalReason.INVALID, f"invalid role {command.role[:64]!r}; use one of {', '.join(roles)}")
+    check_name("id", command.id)
+    REVOCATIONS.put(draft, Revocation(role=command.role, id=command.id, revoked_unix_ms=draft.time_ms))
+    if command.role == Role.WORKER.value:
+        revoke_enrolment(draft, command.id)
+    draft.record("certificate", command.id, f"{command.role} certificates revoked")
+
+
+def _revoke_removed(draft: Draft, node_id: str) -> None:
+    # An autoscaled instance loses access with its enrolment. A row for each would grow the table without limit.
+    if draft.cluster_version >= 2 and node_id not in MANAGED_INSTANCES.of(draft):
+        REVOCATIONS.put(draft, Revocation(role=Role.WORKER.value, id=node_id, revoked_unix_ms=draft.time_ms))
+
+
+def _set_trust_bundle(draft: Draft, command: SetTrustBundle) -> None:
+    if command.expected_pem != _trust_bundle(draft):
+        raise Refused(RefusalReason.STALE, "another rotation changed the trusted CAs; see `clusterctl certs status`")
+    if not command.pem.startswith(command.expected_pem.partition(b"-----END")[0]):
+        delete_all_tokens(draft)  # They pin the CA that signed until now.
+    TRUST_BUNDLES.put(draft, TrustBundle(pem=command.pem))
+    draft.record("certificate", "CA", "trusted CAs changed")
+
+
+PART = MachinePart(
+    handlers={2: {"revoke_certificates": _revoke, "set_trust_bundle": _set_trust_bundle}},
+    tables=(REVOCATIONS, TRUST_BUNDLES),
+    on_node_removed=_revoke_removed,
+)

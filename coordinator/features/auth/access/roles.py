@@ -1,0 +1,16 @@
+"""Which roles may call the access methods."""
+
+from coordinator.common.tls.authorization import OPERATORS, READERS
+
+_ACCESS = "/coordinator.api.v1.AccessService/"
+_DAEMON = "/coordinator.api.v1.DaemonAccessService/"
+
+ROLES = {
+    _ACCESS + "GetAccessPolicy": READERS,
+    _ACCESS + "RenewCertificate": READERS,
+    _ACCESS + "RevokeCertificates": OPERATORS,
+    _ACCESS + "SetTrustBundle": OPERATORS,
+    _ACCESS + "InstallCaKey": OPERATORS,
+    _DAEMON + "GetAccessStatus": READERS,
+    _DAEMON + "ListAuditRecords": OPERATORS,
+}

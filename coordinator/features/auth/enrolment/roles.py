@@ -1,0 +1,13 @@
+"""Which roles may call the enrolment methods."""
+
+from coordinator.common.tls.authorization import OPERATORS
+from coordinator.common.tls.certificates import Role
+
+_SERVICE = "/coordinator.api.v1.EnrolmentService/"
+
+ROLES = {
+    _SERVICE + "CreateJoinToken": OPERATORS,
+    _SERVICE + "ListJoinTokens": OPERATORS,
+    _SERVICE + "RevokeJoinToken": OPERATORS,
+    _SERVICE + "GetWorkerConfig": frozenset({Role.WORKER}),
+}

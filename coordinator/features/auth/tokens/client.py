@@ -1,0 +1,48 @@
+"""The client namespace for tokens."""
+
+from __future__ import annotations
+
+from coordinator.api.v1 import token_pb2, token_types_pb2
+from coordinator.api.v1.token_pb2_grpc import TokenServiceStub
+from coordinator.common.rpc.blocking import Blocking, blocking
+from coordinator.common.rpc.masters import Masters, new_request_id
+from coordinator.features.auth.tokens.model import DEFAULT_TTL_S, hash_secret, new_secret
+
+
+class AsyncTokensClient:
+    """`cluster.tokens`: bearer tokens for HTTP callers."""
+
+    def __init__(self, masters: Masters) -> None:
+        self._masters = masters
+
+    async def create(self, name: str, *, role: str = "service", ttl_s: float = DEFAULT_TTL_S) -> str:
+        """Create a token and return its secret. Only the hash is sent, so the secret cannot be retrieved later."""
+        secret = new_secret()
+        token = token_types_pb2.CreateToken(name=name, role=role, secret_hash=hash_secret(secret), ttl_s=ttl_s)
+        request = token_pb2.CreateTokenRequest(token=token, request_id=new_request_id())
+        await self._masters.call(lambda link: link.stub(TokenServiceStub).CreateToken, request)
+        return secret
+
+    async def list(self) -> token_pb2.ListTokensResponse:
+        """List the tokens without their hashes."""
+        request = token_pb2.ListTokensRequest()
+        return await self._masters.call(lambda link: link.stub(TokenServiceStub).ListTokens, request)
+
+    async def revoke(self, name: str, *, request_id: str = "") -> token_pb2.RevokeTokenResponse:
+        """Delete a token."""
+        request = token_pb2.RevokeTokenRequest(name=name, request_id=request_id or new_request_id())
+        return await self._masters.call(lambda link: link.stub(TokenServiceStub).RevokeToken, request)
+
+    async def sync(self, known_digest: bytes = b"") -> token_pb2.SyncTokensResponse:
+        """Fetch the tokens with their hashes, unless the digest is unchanged. Used by `TokenVerifier`."""
+        request = token_pb2.SyncTokensRequest(known_digest=known_digest)
+        return await self._masters.call(lambda link: link.stub(TokenServiceStub).SyncTokens, request)
+
+
+class TokensClient(Blocking[AsyncTokensClient]):
+    """The blocking form of `AsyncTokensClient`."""
+
+    create = blocking(AsyncTokensClient.create)
+    list = blocking(AsyncTokensClient.list)
+    revoke = blocking(AsyncTokensClient.revoke)
+    sync = blocking(AsyncTokensClient.sync)

@@ -1,0 +1,142 @@
+"""The client namespace for cron."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import aclosing
+
+from coordinator.api.v1 import cron_pb2, launch_pb2, types_pb2
+from coordinator.api.v1.cron_pb2_grpc import CronServiceStub
+from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.rpc.admin import AsyncNodesClient
+from coordinator.common.rpc.blocking import Blocking, blocking, blocking_iterator
+from coordinator.common.rpc.masters import LINEARIZABLE, Consistency, Masters, new_request_id
+from coordinator.common.rpc.workers import WorkerLinks
+from coordinator.features.cron import output_reader
+
+
+class AsyncCronClient:
+    """`cluster.cron`: jobs and their launches."""
+
+    def __init__(self, masters: Masters, workers: WorkerLinks) -> None:
+        self._masters = masters
+        self._workers = workers
+
+    async def list(
+        self, *, job_id: str = "", next: int = 0, consistency: Consistency = LINEARIZABLE
+    ) -> cron_pb2.ListJobsResponse:
+        """List all jobs, or only `job_id`, each with its `next` scheduled times (0 means 1)."""
+        request = cron_pb2.ListJobsRequest(consistency=consistency, job_id=job_id, next=next)
+        return await self._masters.call(lambda link: link.stub(CronServiceStub).ListJobs, request)
+
+    async def apply(
+        self,
+        jobs: Iterable[types_pb2.CronJobSpec],
+        *,
+        dry_run: bool = False,
+        prune: bool = False,
+        request_id: str = "",
+    ) -> cron_pb2.ApplyJobsResponse:
+        """Create or replace jobs. `dry_run` only reports the changes.
+
+        `prune` deletes all other jobs created through the API. Jobs from the configuration file are kept.
+        """
+        request = cron_pb2.ApplyJobsRequest(
+            jobs=jobs, dry_run=dry_run, prune=prune, request_id=request_id or new_request_id()
+        )
+        return await self._masters.call(lambda link: link.stub(CronServiceStub).ApplyJobs, request)
+
+    async def delete(self, job_id: str, *, request_id: str = "") -> cron_pb2.DeleteJobResponse:
+        """Delete a job and its history."""
+        request = cron_pb2.DeleteJobRequest(job_id=job_id, request_id=request_id or new_request_id())
+        return await self._masters.call(lambda link: link.stub(CronServiceStub).DeleteJob, request)
+
+    async def set_paused(self, job_id: str, paused: bool, *, request_id: str = "") -> cron_pb2.SetJobPausedResponse:
+        """Pause or resume a job."""
+        request = cron_pb2.SetJobPausedRequest(job_id=job_id, paused=paused, request_id=request_id or new_request_id())
+        return await self._masters.call(lambda link: link.stub(CronServiceStub).SetJobPaused, request)
+
+    async def trigger(
+        self, job_id: str, *, force: bool = False, scheduled_at_unix_ms: int = 0, request_id: str = ""
+    ) -> cron_pb2.TriggerJobResponse:
+        """Launch a job now, optionally for a past scheduled time.
+
+        Raises Refused if its overlap policy skips the launch, unless `force` is set.
+        """
+        request = cron_pb2.TriggerJobRequest(
+            job_id=job_id,
+            force=force,
+            scheduled_at_unix_ms=scheduled_at_unix_ms,
+            request_id=request_id or new_request_id(),
+        )
+        return await self._masters.call(lambda link: link.stub(CronServiceStub).TriggerJob, request)
+
+    async def cancel(
+        self, job_id: str, *, scheduled_at_unix_ms: int = 0, reason: str = "", request_id: str = ""
+    ) -> cron_pb2.CancelLaunchesResponse:
+        """Stop a job's running launches and drop its waiting ones, optionally for one scheduled time only."""
+        request = cron_pb2.CancelLaunchesRequest(
+            job_id=job_id,
+            scheduled_at_unix_ms=scheduled_at_unix_ms,
+            reason=reason,
+            request_id=request_id or new_request_id(),
+        )
+        return await self._masters.call(lambda link: link.stub(CronServiceStub).CancelLaunches, request)
+
+    async def history(
+        self,
+        *,
+        job_id: str = "",
+        latest: int = 0,
+        missed: bool = False,
+        since_unix_ms: int = 0,
+        omit_output: bool = False,
+        consistency: Consistency = LINEARIZABLE,
+    ) -> cron_pb2.ListLaunchesResponse:
+        """List the `latest` launches (0 means 100), newest first. `missed` selects those that did not run."""
+        request = cron_pb2.ListLaunchesRequest(
+            consistency=consistency,
+            job_id=job_id,
+            latest=latest,
+            missed=missed,
+            since_unix_ms=since_unix_ms,
+            omit_output=omit_output,
+        )
+        return await self._masters.call(lambda link: link.stub(CronServiceStub).ListLaunches, request)
+
+    async def logs(
+        self, job_id: str, scheduled_at_unix_ms: int, *, attempt: int = 0, follow: bool = False
+    ) -> AsyncGenerator[launch_pb2.ReadOutputResponse, None]:
+        """Yield the output of a launch attempt (0 means the latest) from the worker that ran it.
+
+        A gap in `offset_bytes` marks discarded output. With `follow`, continue until the run ends.
+        """
+
+        async def find_launch() -> types_pb2.Launch:
+            response = await self.history(job_id=job_id, latest=10_000, since_unix_ms=scheduled_at_unix_ms)
+            for launch in response.launches:
+                if launch.scheduled_at_unix_ms == scheduled_at_unix_ms:
+                    return launch
+            raise Refused(RefusalReason.NOT_FOUND, f"{job_id} has no launch scheduled at {scheduled_at_unix_ms} ms")
+
+        async def find_address(worker_id: str) -> str:
+            nodes = (await AsyncNodesClient(self._masters).list(node_id=worker_id)).nodes
+            return nodes[0].node.grpc_address
+
+        reader = output_reader.RunOutputReader(self._workers, find_launch, find_address, self._masters.timeout_s)
+        async with aclosing(reader.read(attempt, follow=follow)) as chunks:
+            async for chunk in chunks:
+                yield chunk
+
+
+class CronClient(Blocking[AsyncCronClient]):
+    """The blocking form of `AsyncCronClient`."""
+
+    list = blocking(AsyncCronClient.list)
+    apply = blocking(AsyncCronClient.apply)
+    delete = blocking(AsyncCronClient.delete)
+    set_paused = blocking(AsyncCronClient.set_paused)
+    trigger = blocking(AsyncCronClient.trigger)
+    cancel = blocking(AsyncCronClient.cancel)
+    history = blocking(AsyncCronClient.history)
+    logs = blocking_iterator(AsyncCronClient.logs)

@@ -1,0 +1,82 @@
+"""Apply the jobs in cluster.toml once per leader term.
+
+A configured job is applied if it is missing, or if it differs and its source is still "config". A job that the API has
+changed is left alone. A job with source "config" that the file no longer lists is deleted. Because this runs once per
+term, a leader never undoes an API edit. All masters need the same file, or each failover applies the new leader's jobs;
+`clusterctl status` reports masters whose file differs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+from coordinator.api.v1 import command_pb2
+from coordinator.common.model import Monotonic, WallMs
+from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Step, Tokens
+from coordinator.core.control.proposals import Outcome, Proposals
+from coordinator.core.machine.state import State
+from coordinator.features.cron.codec import job_spec_from_proto, job_spec_to_proto
+from coordinator.features.cron.machine.tables import JOBS
+from coordinator.features.cron.model import CronJobSpec
+
+CONFIG_SOURCE = "config"
+PROPOSALS_MAX = 100
+"""Jobs in flight at once. Each event scans them, so this bounds the work for a file with thousands of jobs."""
+
+
+class ConfigJobsControl:
+    """Reconciles the replicated jobs with the configured ones, then stays idle."""
+
+    def __init__(self, state: State, specs: Sequence[CronJobSpec], tokens: Tokens) -> None:
+        self._state = state
+        self._specs = specs
+        self._proposals = Proposals("config", tokens)
+        self._todo: dict[str, CronJobSpec | None] | None = None
+        """Jobs to apply, or to delete (None), by id. None until the cluster is bootstrapped."""
+        self._problems: list[str] = []
+
+    def problems(self) -> Sequence[str]:
+        """Return one warning per configured job that the state machine refused."""
+        return self._problems
+
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+        """Track the state and the outcome of proposals."""
+        if isinstance(event, Applied):
+            self._state = event.state
+        elif isinstance(event, ProposalEnded) and (ended := self._proposals.end(now, event)) and self._todo:
+            job_id = ended.subject.removeprefix("job/")
+            if ended.outcome is Outcome.REFUSED:
+                self._problems.append(f"cron job {job_id} of the configuration was refused: {ended.reason}")
+            if ended.outcome in (Outcome.APPLIED, Outcome.REFUSED):
+                del self._todo[job_id]
+        return self.on_advance(now, wall)
+
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+        """Propose the remaining changes."""
+        if self._todo is None and self._state.cluster_id:
+            self._todo = self._differences()
+        if not self._todo:
+            return Step()
+        return Step(tuple(self._apply_jobs(now)), self._proposals.next_free(now))
+
+    def _differences(self) -> dict[str, CronJobSpec | None]:
+        # A protobuf round trip gives the specs the same defaults and order that the state has.
+        wanted = {spec.id: job_spec_from_proto(job_spec_to_proto(spec)) for spec in self._specs}
+        todo: dict[str, CronJobSpec | None] = {}
+        for job_id in sorted({*wanted, *JOBS.of(self._state)}):
+            spec, job = wanted.get(job_id), JOBS.of(self._state).get(job_id)
+            if job is None or (job.source == CONFIG_SOURCE and job.spec != spec):
+                todo[job_id] = spec
+        return todo
+
+    def _apply_jobs(self, now: Monotonic) -> Iterator[Action]:
+        for job_id, spec in islice((self._todo or {}).items(), PROPOSALS_MAX):
+            if not self._proposals.is_free(now, self._state.index, f"job/{job_id}"):
+                continue
+            if spec is None:
+                command = command_pb2.Command(delete_job=command_pb2.DeleteJob(job_id=job_id))
+            else:
+                apply = command_pb2.ApplyJob(spec=job_spec_to_proto(spec), source=CONFIG_SOURCE)
+                command = command_pb2.Command(apply_job=apply)
+            yield from self._proposals.propose(now, self._state.index, f"job/{job_id}", command)

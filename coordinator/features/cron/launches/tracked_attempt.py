@@ -1,0 +1,79 @@
+"""The leader's in-memory state for each attempt, and the rule for declaring an attempt lost.
+
+This state is not replicated. A new leader starts without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from coordinator.common.model import Monotonic, Node, NodeState
+from coordinator.core.control.interface import Action
+from coordinator.features.cron.launches.reports import Report, build_ack, evaluate_report
+from coordinator.features.cron.model import Launch, LaunchState
+
+
+@dataclass(slots=True)
+class TrackedAttempt:
+    """Delivery and reporting state of a current or pending attempt."""
+
+    begin_at: Monotonic
+    """Earliest start of a WAITING launch. Monotonic, so wall clock steps do not affect it."""
+    ready_since: Monotonic | None = None
+    """When the launch began waiting for a worker. The start deadline counts from here."""
+    unfit: dict[str, str] = field(default_factory=dict)
+    """Workers that cannot run the job, with their reasons."""
+    dispatched_at: Monotonic | None = None
+    """Start of the dispatch timeout: the planned start, or the last heartbeat listing the attempt. None if unsent."""
+    is_undelivered: bool = False
+    """True if the worker has been disconnected since this attempt was committed, so it cannot have started it."""
+    stop_sent_at: Monotonic | None = None
+    """When a stop was last sent in the worker's current session, or None."""
+    report: Report | None = None
+    """The latest report not yet proposed."""
+    proposed: Report | None = None
+    """The report whose proposal is in flight."""
+    loss_reason: str = ""
+    """Why the worker no longer has the run. Empty while it may still have it."""
+    backoff_until: Monotonic | None = None
+    """Earliest time for a new proposal after one failed or was refused."""
+
+    @property
+    def has_final_report(self) -> bool:
+        """Whether the attempt's final report has arrived."""
+        return any(report is not None and report.is_final for report in (self.report, self.proposed))
+
+    def carry_over(self, now: Monotonic, successor: TrackedAttempt, before: Launch, after: Launch) -> None:
+        """Preserve the start deadline and the unfit workers across declined attempts."""
+        if before.earlier_attempts == after.earlier_attempts:
+            is_declined = before.state is LaunchState.COMMITTED
+            successor.unfit = dict(self.unfit)
+            successor.ready_since = now if is_declined and self.ready_since is None else self.ready_since
+
+
+def lost_reason(launch: Launch, tracked: TrackedAttempt, node: Node | None, may_move: Callable[[], bool]) -> str | None:
+    """Return why the attempt is lost, or None while it may be running.
+
+    `node` is its worker, or None if that was removed. `may_move` tells whether another worker can take it now.
+    """
+    if node is None or node.state in (NodeState.DOWN, NodeState.LEFT):
+        return f"{launch.worker} is {'removed' if node is None else node.state.name.lower()}"
+    if tracked.loss_reason or launch.state is LaunchState.RUNNING:
+        return tracked.loss_reason or None
+    if launch.cancel_reason:
+        return None
+    if node.is_suspect and tracked.is_undelivered and may_move():
+        return f"{launch.worker} is disconnected and never received the dispatch"
+    return None
+
+
+def attempt_phase(launch: Launch) -> tuple[int, bool]:
+    """Return a value that changes when an attempt is assigned or the launch returns to WAITING."""
+    return (launch.attempt, launch.state is LaunchState.WAITING)
+
+
+def ack_pending(tracked: TrackedAttempt | None, launch: Launch | None) -> list[Action]:
+    """Build acks for the pending reports of an attempt that has ended."""
+    waiting = () if tracked is None else (tracked.proposed, tracked.report)
+    return [build_ack(report, evaluate_report(launch, report) or "") for report in waiting if report is not None]

@@ -1,0 +1,110 @@
+"""Command handlers for job definitions, pausing and ownership.
+
+`decided_until` is the job's watermark: all scheduled times up to it have been decided. A resume, or a change of
+schedule or time zone, closes all earlier times (skipped.py). They are recorded as skipped and never launched. Likewise,
+a pause cancels scheduled launches that have not started.
+
+Other edits close nothing. Times still waiting for jitter, a worker or a leader are decided under the new definition.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from coordinator.api.v1 import command_pb2
+from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.core.machine.draft import Draft
+from coordinator.core.machine.nodes import check_name
+from coordinator.features.cron.codec import job_spec_from_proto
+from coordinator.features.cron.machine.launches import cancel_unstarted
+from coordinator.features.cron.machine.skipped import JOB_PAUSED, skip_reason, skip_until_now
+from coordinator.features.cron.machine.tables import JOBS, drop_job, put_job, require_job
+from coordinator.features.cron.model import CronJob, CronJobSpec
+
+
+def _check_spec(spec: CronJobSpec) -> None:
+    """Validate a definition. The schedule and time zone need a calendar, so they are validated before the proposal."""
+    check_name("job id", spec.id)
+    if not spec.schedule:
+        raise Refused(RefusalReason.INVALID, f"job {spec.id}: schedule is empty")
+    if bool(spec.command) + bool(spec.python) + bool(spec.task) != 1:
+        raise Refused(RefusalReason.INVALID, f"job {spec.id}: exactly one of command, python and task must be given")
+    ranges = (
+        ("priority_class", 0 <= spec.priority_class <= 6, "0 to 6"),
+        ("timeout_s", spec.timeout_s > 0, "more than 0"),
+        ("start_deadline_s", spec.start_deadline_s > 0, "more than 0"),
+        ("catch_up_window_s", spec.catch_up_window_s > 0, "more than 0"),
+        ("catch_up_limit", 1 <= spec.catch_up_limit <= 1000, "1 to 1000"),
+        ("attempts_max", 1 <= spec.attempts_max <= 100, "1 to 100"),
+        ("overlap_limit", 1 <= spec.overlap_limit <= 1000, "1 to 1000"),
+        ("jitter_s", spec.jitter_s >= 0, "0 or more"),
+    )
+    for name, is_in_range, wanted in ranges:
+        if not is_in_range:
+            raise Refused(RefusalReason.INVALID, f"job {spec.id}: {name} = {getattr(spec, name)}; use {wanted}")
+
+
+def apply_job(draft: Draft, command: command_pb2.ApplyJob) -> None:
+    """Create or replace a job's definition."""
+    try:
+        spec = job_spec_from_proto(command.spec)
+    except ValueError as error:
+        raise Refused(RefusalReason.INVALID, f"job {command.spec.id}: {error}") from None
+    _check_spec(spec)
+    before = JOBS.of(draft).get(spec.id)
+    if before is None:
+        put_job(
+            draft,
+            CronJob(
+                spec=spec,
+                source=command.source or "api",
+                decided_until_ms=draft.time_ms,
+                created_ms=draft.time_ms,
+                updated_ms=draft.time_ms,
+                generation=draft.index,
+            ),
+        )
+        draft.record("cron", spec.id, f"created: {spec.schedule} ({spec.time_zone})")
+    elif before.spec != spec:
+        if (before.spec.schedule, before.spec.time_zone) != (spec.schedule, spec.time_zone):
+            before = skip_until_now(draft, before, skip_reason(draft, before))
+        source, now_ms = command.source or "api", draft.time_ms
+        put_job(draft, replace(before, spec=spec, source=source, updated_ms=now_ms, generation=draft.index))
+        draft.record("cron", spec.id, f"changed: {spec.schedule} ({spec.time_zone})")
+
+
+def delete_job(draft: Draft, command: command_pb2.DeleteJob) -> None:
+    """Delete a job and its history."""
+    drop_job(draft, require_job(draft, command.job_id))
+    draft.record("cron", command.job_id, "deleted")
+
+
+def set_job_paused(draft: Draft, command: command_pb2.SetJobPaused) -> None:
+    """Pause or resume a job."""
+    job = require_job(draft, command.job_id)
+    if job.paused == command.paused:
+        return
+    if not command.paused:
+        job = skip_until_now(draft, job, JOB_PAUSED)
+    put_job(draft, replace(job, paused=command.paused, generation=draft.index))
+    if command.paused:
+        cancel_unstarted(draft, job.id, JOB_PAUSED)
+    draft.record("cron", job.id, "paused" if command.paused else "resumed")
+
+
+def assign_jobs(draft: Draft, command: command_pb2.AssignJobs) -> None:
+    """Set the owners and backups of jobs."""
+    for assignment in command.assignments:
+        job = JOBS.of(draft).get(assignment.job_id)
+        if job is None:
+            continue
+        if assignment.owner:
+            draft.node(assignment.owner)
+        backups = tuple(assignment.backups)
+        if assignment.owner in backups or len(set(backups)) != len(backups):
+            raise Refused(
+                RefusalReason.INVALID, f"job {job.id}: owner {assignment.owner} and backups {backups} must be distinct"
+            )
+        put_job(draft, replace(job, owner=assignment.owner, backups=backups))
+        if job.owner != assignment.owner:
+            draft.record("cron", job.id, f"owner changed from {job.owner or 'none'} to {assignment.owner or 'none'}")

@@ -1,0 +1,33 @@
+"""Register cron's tables and command handlers with the state machine."""
+
+from __future__ import annotations
+
+from coordinator.core.machine.feature import MachinePart
+from coordinator.features.cron.machine import invariants, jobs, launches, pause
+from coordinator.features.cron.machine.tables import JOBS, LAUNCH_COUNTS, LAUNCH_TIMES, LAUNCHES
+
+PART = MachinePart(
+    handlers={
+        1: {
+            "apply_job": jobs.apply_job,
+            "delete_job": jobs.delete_job,
+            "set_job_paused": jobs.set_job_paused,
+            "assign_jobs": jobs.assign_jobs,
+            "commit_launch": launches.commit_launch,
+            "record_no_launch": launches.record_no_launch,
+            "start_launch": launches.start_launch,
+            "finish_launch": launches.finish_launch,
+            "lose_launch": launches.lose_launch,
+            "assign_launch": launches.assign_launch,
+            "cancel_launch": launches.cancel_launch,
+            "decline_launch": launches.decline_launch,
+        }
+    },
+    tables=(JOBS, LAUNCHES),
+    indexes=(LAUNCH_TIMES, LAUNCH_COUNTS),
+    on_settings_changed=pause.on_settings_changed,
+    pause_after_restore=pause.pause_after_restore,
+    forget_workers=pause.forget_workers,
+    validate=invariants.validate,
+    validate_step=invariants.validate_step,
+)

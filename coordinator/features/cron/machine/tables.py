@@ -1,0 +1,134 @@
+"""Cron's replicated tables, and the write functions that maintain their indexes and retention."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import replace
+
+from coordinator.common.model import WallMs
+from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.core.machine.draft import Draft
+from coordinator.core.machine.state import RowChanged, State
+from coordinator.core.machine.table import Index, Table
+from coordinator.features.cron.codec import job_from_proto, job_to_proto, launch_from_proto, launch_to_proto
+from coordinator.features.cron.model import CronJob, Launch, LaunchState
+
+LAUNCHES_PRUNED_AT_ONCE_MAX = 100
+"""Bounds the cost of one command after retention is shortened. Later commands prune the rest."""
+
+LaunchKey = tuple[str, WallMs]
+"""(job id, scheduled time): the identity of a launch."""
+
+
+class JobChanged(RowChanged[CronJob]):
+    """A job was created, updated or deleted."""
+
+
+class LaunchChanged(RowChanged[Launch]):
+    """A launch was created or updated. Pruning emits no event, so `after` is never None."""
+
+    after: Launch
+
+
+def _launch_times(state: State) -> dict[str, tuple[WallMs, ...]]:
+    times: dict[str, list[WallMs]] = {}
+    for job_id, time_ms in LAUNCHES.of(state):
+        times.setdefault(job_id, []).append(time_ms)
+    return {job_id: tuple(sorted(of_job)) for job_id, of_job in times.items()}
+
+
+def _sorted_launch_keys(state: State) -> Iterator[LaunchKey]:
+    times = LAUNCH_TIMES.of(state)
+    return ((job_id, time_ms) for job_id in sorted(times) for time_ms in times[job_id])
+
+
+JOBS: Table[str, CronJob] = Table("jobs", lambda job: job.id, job_to_proto, job_from_proto, JobChanged)
+LAUNCHES: Table[LaunchKey, Launch] = Table(
+    "launches", lambda launch: launch.key, launch_to_proto, launch_from_proto, LaunchChanged, _sorted_launch_keys
+)
+"""Launch history, bounded per job. Launches in progress are always kept."""
+LAUNCH_TIMES: Index[str, tuple[WallMs, ...]] = Index("launch_times", _launch_times)
+"""Scheduled times of the kept launches, ascending, by job id."""
+LAUNCH_COUNTS: Index[LaunchState, int] = Index(
+    "launch_counts", lambda state: Counter(launch.state for launch in LAUNCHES.of(state).values())
+)
+"""Number of kept launches by state. Zero counts are absent."""
+
+
+def require_job(source: State | Draft, job_id: str) -> CronJob:
+    """Return a job. Raises Refused if it does not exist."""
+    job = JOBS.of(source).get(job_id)
+    if job is None:
+        raise Refused(RefusalReason.NOT_FOUND, f"there is no cron job {job_id!r}; see `clusterctl cron list`")
+    return job
+
+
+def put_job(draft: Draft, job: CronJob) -> None:
+    """Insert or replace a job, and stamp its generation if it changed."""
+    if job.generation != draft.index and job != JOBS.of(draft).get(job.id):
+        job = replace(job, generation=draft.index)
+    JOBS.put(draft, job)
+
+
+def drop_job(draft: Draft, job: CronJob) -> None:
+    """Delete a job and its launches."""
+    JOBS.delete(draft, job.id)
+    times = LAUNCH_TIMES.of(draft)
+    if job.id in times:
+        with LAUNCHES.of(draft).mutate() as launches:
+            for time_ms in times[job.id]:
+                _count(draft, launches.pop((job.id, time_ms)), -1)
+            LAUNCHES.store(draft, launches.finish())
+        LAUNCH_TIMES.store(draft, times.delete(job.id))
+
+
+def put_launch(draft: Draft, launch: Launch) -> None:
+    """Insert or replace a launch, and prune the job's ended launches that are past retention."""
+    before = LAUNCHES.of(draft).get(launch.key)
+    if launch == before:
+        return
+    LAUNCHES.put(draft, launch)
+    _count(draft, launch, 1)
+    times = list(LAUNCH_TIMES.of(draft).get(launch.job_id, ()))
+    if before is None:
+        insort(times, launch.scheduled_at_ms)
+    else:
+        _count(draft, before, -1)
+    for _ in range(LAUNCHES_PRUNED_AT_ONCE_MAX):
+        if (pruned := _next_to_prune(draft, launch.job_id, times)) is None:
+            break
+        _count(draft, pruned, -1)
+        LAUNCHES.store(draft, LAUNCHES.of(draft).delete(pruned.key))
+        del times[bisect_left(times, pruned.scheduled_at_ms)]
+    LAUNCH_TIMES.store(draft, LAUNCH_TIMES.of(draft).set(launch.job_id, tuple(times)))
+
+
+def _count(draft: Draft, launch: Launch, change: int) -> None:
+    counts = LAUNCH_COUNTS.of(draft)
+    count = counts.get(launch.state, 0) + change
+    LAUNCH_COUNTS.store(draft, counts.set(launch.state, count) if count else counts.delete(launch.state))
+
+
+def _next_to_prune(draft: Draft, job_id: str, times: list[WallMs]) -> Launch | None:
+    """Return the job's next ended launch that is past retention, or None. The latest launch is always kept.
+
+    Among consecutive launches, the one that ended first is pruned first. Otherwise the result of a run that took hours
+    would be pruned on arrival, being older than the hundreds of times that were skipped meanwhile.
+    """
+    too_old_ms = draft.time_ms - round(draft.settings.launches_kept_s * 1_000)
+    if len(times) <= draft.settings.launches_kept and times[0] >= too_old_ms:
+        return None
+    first: Launch | None = None
+    place = 0
+    for number in range(len(times) - 1):
+        launch = LAUNCHES.of(draft)[(job_id, times[number])]
+        if first is not None and launch.state.has_ended and launch.finished_ms >= first.finished_ms:
+            break
+        if launch.state.has_ended:
+            first, place = launch, number
+    if first is None:
+        return None
+    is_kept = len(times) - place <= draft.settings.launches_kept and first.finished_ms >= too_old_ms
+    return None if is_kept else first

@@ -1,0 +1,251 @@
+"""Cron jobs and their launches."""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from coordinator.common.model.clock import NEVER_MS, WallMs
+from coordinator.common.model.keys import key_hash
+from coordinator.common.model.options import (
+    DAY_S,
+    IMPORT_PATH,
+    NAME,
+    NO_NUL,
+    OPTIONAL_NAME,
+    Alias,
+    Compare,
+    Range,
+    StringMap,
+)
+
+PRIORITY_CLASSES = {"high": 3, "medium": 4, "low": 5} | {f"p{number}": number for number in range(7)}
+
+REDACTED = "<redacted>"
+"""Replaces the values of a job's environment in API responses. Invariant: never stored as a value."""
+
+
+class OverlapPolicy(enum.Enum):
+    """What to do if the previous run is still active. Values match types.proto."""
+
+    SKIP = 1
+    ALLOW = 2
+    QUEUE = 3
+    CANCEL_PREVIOUS = 4
+
+
+class CatchUpPolicy(enum.Enum):
+    """Which scheduled times to launch after an outage. Values match types.proto."""
+
+    NONE = 1
+    LATEST = 2
+    ALL = 3
+
+
+class RetryPolicy(enum.Enum):
+    """When to retry a launch. Values match types.proto."""
+
+    NEVER = 1
+    ON_LOST = 2
+    ON_FAILURE = 3
+
+
+class LaunchState(enum.Enum):
+    """The lifecycle state of a launch. Values match types.proto."""
+
+    COMMITTED = 1
+    RUNNING = 2
+    SUCCEEDED = 3
+    FAILED = 4
+    TIMED_OUT = 5
+    LOST = 6
+    MISSED = 7
+    SKIPPED = 8
+    WAITING = 9
+    CANCELLED = 10
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the state is terminal."""
+        return self not in _OPEN
+
+
+_OPEN = (LaunchState.WAITING, LaunchState.COMMITTED, LaunchState.RUNNING)
+"""Precomputed because `has_ended` is on a hot path."""
+
+
+class LaunchTrigger(enum.Enum):
+    """The origin of a launch. Values match types.proto."""
+
+    SCHEDULE = 1
+    MANUAL = 2
+
+
+@dataclass(frozen=True, slots=True)
+class CronJobSpec:
+    """A cron job definition."""
+
+    id: Annotated[str, NAME]
+    """Unique job name."""
+    schedule: str
+    """"minute hour day month weekday", optionally preceded by seconds; "@hourly", "@daily", "@weekly", "@monthly" or
+    "@yearly"; an interval such as "@every 1h30m", counted from the Unix epoch; or "@at 2027-01-05T10:00:00Z"."""
+    time_zone: str = "UTC"
+    """IANA time zone of the schedule."""
+    priority_class: Annotated[int, Alias("priority", PRIORITY_CLASSES)] = 5
+    """Priority class. "high" is p3, "medium" is p4 and "low" is p5."""
+    command: tuple[str, ...] = ()
+    """Program and arguments to run. Set exactly one of command, python and task."""
+    python: Annotated[str, IMPORT_PATH] = ""
+    """"package.module:function" to call in the worker's Python environment. An integer result is the exit status."""
+    task: Annotated[str, OPTIONAL_NAME] = ""
+    """Task or pipeline to submit, in class P5. The launch lasts until the task finishes."""
+    task_arguments: str = ""
+    """The task's arguments as JSON, such as '{"days": 7}'. Every role can read them."""
+    task_user: str = ""
+    """The user whose state the task sees."""
+    environment: StringMap = field(default=(), repr=False)
+    """Extra environment variables. The API redacts the values, but the masters store them and backups contain them."""
+    secret_files: StringMap = ()
+    """Variables read from files on the worker at each start, so the masters never see the values: { API_KEY =
+    "/run/secrets/key" }."""
+    secret_variables: StringMap = ()
+    """Variables copied from the worker's own environment: { API_KEY = "BILLING_API_KEY" }."""
+    timeout_s: Annotated[float, Range(0.1, 30 * DAY_S)] = 300.0
+    """Stop a run that takes longer."""
+    working_directory: Annotated[str, NO_NUL] = ""
+    """Working directory, absolute or relative to the worker's."""
+    user: Annotated[str, NO_NUL] = ""
+    """Operating system user to run as; empty for the worker's own. Switching requires a worker running as root."""
+    memory_bytes_max: Annotated[int, Range(0, 1 << 44)] = 0
+    """Memory limit per process; 0 for none."""
+    cpu_s_max: Annotated[float, Range(0, 30 * DAY_S)] = 0.0
+    """CPU time limit per process; 0 for none."""
+    open_files_max: Annotated[int, Range(0, 1_048_576)] = 0
+    """Open file limit per process; 0 for none."""
+    required_labels: StringMap = ()
+    """Labels that a worker needs to own, back up or run the job."""
+    jitter_s: Annotated[float, Range(0, DAY_S)] = 0.0
+    """Upper limit of a fixed start delay derived from the job id. It spreads out jobs that share a schedule."""
+    overlap: OverlapPolicy = OverlapPolicy.SKIP
+    """What to do if the previous run is still active. "cancel_previous" waits for that run to stop."""
+    overlap_limit: Annotated[int, Range(1, 1000)] = 10
+    """Most concurrent runs with "allow", or waiting runs with "queue". Further launches are skipped."""
+    catch_up: CatchUpPolicy = CatchUpPolicy.LATEST
+    """Which scheduled times to launch after an outage made them miss start_deadline_s."""
+    catch_up_window_s: Annotated[float, Range(0.1, 366 * DAY_S)] = 3600.0
+    """How far back "all" looks. "latest" has no age limit."""
+    catch_up_limit: Annotated[int, Range(1, 1000)] = 10
+    """Most launches that "all" makes."""
+    start_deadline_s: Annotated[float, Range(0.1, 30 * DAY_S)] = 60.0
+    """How late a launch may start. Waiting for an earlier run or for its turn in a catch-up does not count."""
+    retry: RetryPolicy = RetryPolicy.ON_LOST
+    """"on_lost" retries when the worker is lost; "on_failure" also retries failures and timeouts. With "never", a
+    launch starts at most once."""
+    attempts_max: Annotated[int, Range(1, 100)] = 3
+    """Total attempts per scheduled time."""
+    retry_backoff_s: Annotated[float, Range(0.01, DAY_S)] = 1.0
+    """Delay before the first retry. It doubles each time, with 10% jitter. Attempts that never started retry at
+    once."""
+    retry_backoff_s_max: Annotated[float, Range(0.01, DAY_S), Compare("at least", "retry_backoff_s")] = 300.0
+    """Longest delay between attempts."""
+    description: str = ""
+    """Free-form description."""
+
+    @property
+    def jitter_ms(self) -> int:
+        """The job's fixed start delay, derived from its id and less than `jitter_s`."""
+        below_ms = round(self.jitter_s * 1_000)
+        return key_hash(self.id) % below_ms if below_ms > 0 else 0
+
+
+@dataclass(frozen=True, slots=True)
+class SkippedInterval:
+    """An interval whose scheduled times are never launched. See types.proto for the fields."""
+
+    until_ms: WallMs
+    schedule: str
+    time_zone: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class CronJob:
+    """A job's definition, workers and scheduling progress. See types.proto for the fields."""
+
+    spec: CronJobSpec
+    owner: str = ""
+    backups: tuple[str, ...] = ()
+    paused: bool = False
+    source: str = "api"
+    decided_until_ms: WallMs = NEVER_MS
+    created_ms: WallMs = NEVER_MS
+    updated_ms: WallMs = NEVER_MS
+    generation: int = 0
+    skipped_intervals: tuple[SkippedInterval, ...] = ()
+    """Invariant: the end times are ascending and later than `decided_until_ms`."""
+
+    @property
+    def id(self) -> str:
+        """The job's name."""
+        return self.spec.id
+
+    @property
+    def closed_until_ms(self) -> WallMs:
+        """The time up to which every scheduled time is either decided or in a skipped interval."""
+        return self.skipped_intervals[-1].until_ms if self.skipped_intervals else self.decided_until_ms
+
+
+@dataclass(frozen=True, slots=True)
+class LaunchAttempt:
+    """A past attempt of a retried launch. See types.proto for the fields."""
+
+    attempt: int
+    worker: str
+    state: LaunchState
+    reason: str = ""
+    started_ms: WallMs = NEVER_MS
+    finished_ms: WallMs = NEVER_MS
+    exit_status: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Launch:
+    """The record of one scheduled time or manual trigger, whether or not it ran. See types.proto for the fields."""
+
+    job_id: str
+    scheduled_at_ms: WallMs
+    attempt: int = 1
+    worker: str = ""
+    state: LaunchState = LaunchState.COMMITTED
+    trigger: LaunchTrigger = LaunchTrigger.SCHEDULE
+    reason: str = ""
+    committed_ms: WallMs = NEVER_MS
+    started_ms: WallMs = NEVER_MS
+    finished_ms: WallMs = NEVER_MS
+    exit_status: int = 0
+    output: bytes = field(default=b"", repr=False)
+    cause: str = ""
+    due_ms: WallMs = NEVER_MS
+    not_before_ms: WallMs = NEVER_MS
+    cancel_reason: str = ""
+    earlier_attempts: tuple[LaunchAttempt, ...] = ()
+
+    @property
+    def key(self) -> tuple[str, WallMs]:
+        """The identity of the launch."""
+        return (self.job_id, self.scheduled_at_ms)
+
+    @property
+    def attempts_counted(self) -> int:
+        """The number of attempts, including the current one and excluding declined ones."""
+        # Without a worker, `attempt` refers to an attempt that was declined or is already in `earlier_attempts`.
+        return len(self.earlier_attempts) + (self.attempt > 0 and self.worker != "")
+
+    @property
+    def lateness_ms(self) -> int | None:
+        """The delay from the due time to the first start, or None if not started. Clock skew can make it negative."""
+        times = [attempt.started_ms for attempt in self.earlier_attempts] + [self.started_ms]
+        started_ms = next((time_ms for time_ms in times if time_ms), None)
+        return None if started_ms is None else started_ms - (self.due_ms or self.scheduled_at_ms)

@@ -1,0 +1,143 @@
+"""Assign an owner and backups to every job, and tell workers which jobs they hold."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from concurrent.futures import Future
+
+from coordinator.api.v1 import command_pb2, session_pb2
+from coordinator.common.config.settings import PlacementSettings
+from coordinator.common.model import Monotonic, WallMs
+from coordinator.core.control.interface import Applied, Event, ProposalEnded, Step, Tokens
+from coordinator.core.control.planning import InlinePlanning, Planning
+from coordinator.core.control.proposals import Outcome, Proposals
+from coordinator.core.control.timers import earliest
+from coordinator.core.machine.state import Change, NodeChanged, SettingsChanged, State
+from coordinator.core.placement.planner import Planner, placement_inputs
+from coordinator.features.cron.machine.tables import JOBS, JobChanged
+from coordinator.features.cron.model import CronJob
+from coordinator.features.cron.placement import JobAssignment, place_jobs
+
+DEBOUNCE_S = 0.02
+"""Changes within this time share one placement round."""
+ASSIGNMENTS_MAX = 1_000
+"""Bounds the size and apply time of one command. Applying it triggers the next round."""
+_SUBJECT = "all"
+
+
+class OwnershipControl:
+    """Proposes new owners and backups when jobs, workers or settings change.
+
+    In a new cluster it waits until all shards are assigned, so that workers that start together share the jobs.
+    """
+
+    def __init__(
+        self,
+        state: State,
+        settings: PlacementSettings,
+        tokens: Tokens,
+        now: Monotonic,
+        planning: Planning | None = None,
+    ) -> None:
+        self._state = state
+        self._planning = planning or InlinePlanning(Planner(settings))
+        self._round: Future[list[JobAssignment]] | None = None
+        self._proposals = Proposals("jobs", tokens)
+        self._due: Monotonic | None = now
+        self._shards_assigned = False
+
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+        """Track the state and the outcome of proposals."""
+        if isinstance(event, Applied):
+            self._state = event.state
+            if any(map(_affects_placement, event.changes)):
+                self._schedule(now)
+        elif isinstance(event, ProposalEnded):
+            ended = self._proposals.end(now, event)
+            if ended is not None and ended.outcome is not Outcome.APPLIED:
+                self._schedule(now)
+        return self.on_advance(now, wall)
+
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+        """Run a placement round if one is due and the previous proposal has ended."""
+        state = self._state
+        if self._round is not None:
+            return self._finish_round(now, self._round)
+        if not JOBS.of(state):
+            self._due = None
+            return Step()
+        if not self._shards_assigned:
+            self._shards_assigned = bool(state.shards) and all(shard.epoch for shard in state.shards.values())
+        if self._due is None or not self._shards_assigned:
+            return Step()
+        if now < self._due:
+            return Step((), self._due)
+        if not self._proposals.is_free(now, state.index, _SUBJECT):
+            return Step((), self._proposals.next_free(now))
+        self._due = None
+        self._round = self._planning.submit(place_jobs, state, tables=[JOBS.name])
+        return self._finish_round(now, self._round)
+
+    def _finish_round(self, now: Monotonic, placed: Future[list[JobAssignment]]) -> Step:
+        """Propose a round's result once it is ready. Any change since it started has scheduled the next round."""
+        if not placed.done():
+            return Step()
+        self._round = None
+        assignments = [
+            command_pb2.AssignJobs.Assignment(job_id=job_id, owner=owner, backups=backups)
+            for job_id, owner, backups in placed.result()[:ASSIGNMENTS_MAX]
+        ]
+        if not assignments:
+            return Step((), self._due)
+        command = command_pb2.Command(assign_jobs=command_pb2.AssignJobs(assignments=assignments))
+        return Step(self._proposals.propose(now, self._state.index, _SUBJECT, command))
+
+    def _schedule(self, now: Monotonic) -> None:
+        self._due = earliest(self._due, Monotonic(now + DEBOUNCE_S))
+
+
+def _affects_placement(change: Change) -> bool:
+    if isinstance(change, JobChanged):
+        return _job_inputs(change.before) != _job_inputs(change.after)
+    if isinstance(change, NodeChanged):
+        return placement_inputs(change.before) != placement_inputs(change.after)
+    return isinstance(change, SettingsChanged)
+
+
+def _job_inputs(job: CronJob | None) -> tuple[object, ...] | None:
+    return None if job is None else (job.owner, job.backups, job.spec.required_labels)
+
+
+class JobAssignments:
+    """The `jobs` field of each worker's assignment. Implements `AssignmentSection`."""
+
+    def __init__(self, state: State) -> None:
+        self._ranks: dict[str, dict[str, int]] = {}
+        """Rank by worker id, then by job id, as of the last change."""
+        for job in JOBS.of(state).values():
+            self.update(JobChanged(None, job))
+
+    def update(self, change: Change) -> Iterable[str]:
+        """Record a job's new workers and return both the old and the new ones."""
+        if not isinstance(change, JobChanged):
+            return ()
+        before, after = _ranks(change.before), _ranks(change.after)
+        job = change.after or change.before
+        if job is None or before == after:
+            return ()
+        for node_id in before:
+            self._ranks[node_id].pop(job.id, None)
+        for node_id, rank in after.items():
+            self._ranks.setdefault(node_id, {})[job.id] = rank
+        return {*before, *after}
+
+    def fill(self, assignment: session_pb2.Assignment, node_id: str) -> None:
+        """Add the worker's jobs, sorted by id."""
+        for job_id, rank in sorted(self._ranks.get(node_id, {}).items()):
+            assignment.jobs.add(job_id=job_id, rank=rank)
+
+
+def _ranks(job: CronJob | None) -> dict[str, int]:
+    """Return ranks by worker id: 0 for the owner, and from 1 for backups even if there is no owner."""
+    workers = () if job is None else (job.owner, *job.backups)
+    return {node_id: rank for rank, node_id in enumerate(workers) if node_id}

@@ -1,0 +1,37 @@
+"""Detect wall clock steps and explain why a scheduled time missed its deadline."""
+
+from __future__ import annotations
+
+from coordinator.common.model import Monotonic, WallMs
+from coordinator.core.control.timers import Moment
+from coordinator.features.cron.model import CronJob
+
+STEP_MS_MIN = 1_000
+"""A gain of this much over the monotonic clock between two readings counts as a step."""
+
+
+class ClockMonitor:
+    """Tracks the start of leadership, the last clock reading and the last forward step."""
+
+    def __init__(self, now: Monotonic, wall: WallMs) -> None:
+        self.last = Moment(now, wall)
+        self._since_ms = wall
+        self._stepped: tuple[WallMs, WallMs] | None = None
+
+    def observe(self, now: Monotonic, wall: WallMs) -> Moment:
+        """Record a reading of both clocks and return it."""
+        gained_ms = (wall - self.last.wall) - (now - self.last.now) * 1_000
+        if gained_ms >= STEP_MS_MIN:
+            self._stepped = (self.last.wall, wall)
+        self.last = Moment(now, wall)
+        return self.last
+
+    def missed_reason(self, job: CronJob, due_ms: WallMs, deadline_ms: WallMs) -> str:
+        """Return the reason why a scheduled time was not decided before its deadline."""
+        if deadline_ms < self._since_ms:
+            return "no leader"
+        if self._stepped is not None and self._stepped[0] <= due_ms <= self._stepped[1]:
+            return "the wall clock stepped forward over it"
+        if deadline_ms < job.updated_ms:
+            return "already past the deadline when the job's jitter or deadline changed"
+        return "the leader did not process it before the deadline"

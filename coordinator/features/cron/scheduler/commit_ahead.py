@@ -1,0 +1,44 @@
+"""Commit and dispatch launches shortly before they are due, so that they start on time.
+
+Replication, dispatch and the worker's disk write take up to tens of milliseconds, and an election takes half a second.
+To hide that latency, a launch is committed `commit_ahead_s` early and dispatched with the remaining delay. The worker
+measures the delay on its monotonic clock, so its wall clock does not matter.
+
+Invariant: an early decision equals the one that would be made at the due time. A launch is therefore committed early
+only if the overlap policy allows it and a worker has a free slot. All other decisions, including missed and skipped
+records, wait for the due time. So do single-attempt jobs (`never`, or `attempts_max = 1`), because an early dispatch
+would be lost with its worker. They reserve a slot instead, so that lower-priority jobs cannot take it.
+
+Between the commit and the due time:
+
+- Pausing the job withdraws the launch: the state machine marks it, and the leader sends a stop.
+- Deleting the job also makes the leader send a stop.
+- Editing the job does not change the committed launch.
+- A new leader dispatches it again with the remaining delay. A worker that is shutting down declines it.
+
+Decisions are batched at the start of each BATCH_WINDOW_MS, so 100 jobs spread over a second need 10 log entries.
+Scheduled times are whole seconds and `commit_ahead_s` plus the window is at most 1 s, so each job has at most one early
+launch.
+"""
+
+from __future__ import annotations
+
+from coordinator.common.model import WallMs
+from coordinator.features.cron.model import Launch, LaunchState
+
+BATCH_WINDOW_MS = 100
+
+
+def is_ahead(launch: Launch, wall: WallMs) -> bool:
+    """Return whether the launch is committed to a worker but not yet due."""
+    return launch.state is LaunchState.COMMITTED and launch.due_ms > wall
+
+
+def decide_at_ms(due_ms: WallMs, ahead_ms: int) -> WallMs:
+    """Return the earliest time to commit a launch that is due at `due_ms`."""
+    return WallMs((due_ms - ahead_ms) // BATCH_WINDOW_MS * BATCH_WINDOW_MS) if ahead_ms else due_ms
+
+
+def start_in_ms(launch: Launch, wall: WallMs, ahead_ms: int) -> int:
+    """Return the start delay for a dispatch. It is capped in case the wall clock stepped back."""
+    return min(max(0, launch.due_ms - wall), ahead_ms + BATCH_WINDOW_MS)

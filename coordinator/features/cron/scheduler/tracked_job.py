@@ -1,0 +1,42 @@
+"""The scheduler's in-memory state for each job."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from coordinator.common.model import Monotonic, WallMs
+from coordinator.features.cron.model import CronJobSpec
+from coordinator.features.cron.schedule.parser import Schedule
+from coordinator.features.cron.scheduler.catch_up import CatchUpPlan
+
+
+@dataclass(slots=True)
+class TrackedJob:
+    """A job's cached schedule and scheduling progress. Not replicated."""
+
+    spec: CronJobSpec
+    schedule: Schedule | None
+    """None if the schedule is invalid, which validation normally prevents. Such a job is never due."""
+    jitter_ms: int
+    wake_ms: WallMs | None = None
+    """When to reconcile next. Heap entries with any other time are stale."""
+    closed_ms: WallMs | None = None
+    """The job's `closed_until_ms` for which `scheduled_ms` was computed."""
+    scheduled_ms: WallMs | None = None
+    """The next scheduled time after any skipped intervals. It is due `jitter_ms` later."""
+    plan: CatchUpPlan | None = None
+    starved_ms: WallMs | None = None
+    """The first due time for which no worker was available."""
+    starved_reason: str = ""
+    """Why no worker was available at `starved_ms`."""
+    backoff_until: Monotonic | None = None
+    reserved_worker: str = ""
+    """The worker with a slot reserved for an upcoming launch that cannot be committed early, or empty."""
+    is_blocked: bool = False
+    """Whether the next decision is waiting for another launch of the job to be assigned or to end."""
+
+    def take_reservation(self, workers: Sequence[str]) -> str:
+        """Consume the reservation. Return its worker if it is in `workers`, otherwise an empty string."""
+        reserved_worker, self.reserved_worker = self.reserved_worker, ""
+        return reserved_worker if reserved_worker in workers else ""

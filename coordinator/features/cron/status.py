@@ -1,0 +1,80 @@
+"""Cron's share of the cluster status, the worker list, drain checks and `/health`. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from coordinator.api.v1 import cluster_pb2
+from coordinator.common.model import WallMs
+from coordinator.common.model.formatting import format_duration, format_names
+from coordinator.core.machine.state import State
+from coordinator.core.placement.projection import is_draining
+from coordinator.features.cron.machine.tables import JOBS, LAUNCH_COUNTS, LAUNCH_TIMES, LAUNCHES
+from coordinator.features.cron.model import LaunchState
+from coordinator.features.cron.schedule.parser import format_wall
+from coordinator.features.tasks.catalog import PIPELINES, TASKS
+
+TIME_AHEAD_MS = 5_000
+"""Log time never decreases, so it is ahead of a wall clock that was set back. Smaller gaps are not reported."""
+_FAILURE_STATES = (LaunchState.FAILED, LaunchState.TIMED_OUT, LaunchState.LOST, LaunchState.MISSED)
+
+
+def problems(state: State, now_ms: WallMs) -> list[str]:
+    """Return warnings about unowned jobs and schedules that cannot launch."""
+    found = []
+    orphans = sorted(job.id for job in JOBS.of(state).values() if not job.owner)
+    if orphans:
+        have = "job has" if len(orphans) == 1 else "jobs have"
+        found.append(f"{len(orphans)} cron {have} no owner: {format_names(orphans)}")
+    defined = {"", *TASKS.of(state), *PIPELINES.of(state)}
+    if unknown := sorted({job.spec.task for job in JOBS.of(state).values() if not job.paused} - defined):
+        found.append(f"cron jobs submit unknown tasks: {format_names(unknown)}; see `clusterctl tasks catalog`")
+    if JOBS.of(state) and state.time_ms - now_ms > TIME_AHEAD_MS:
+        found.append(
+            f"cron schedules are suspended until {format_wall(state.time_ms)} to avoid duplicate launches: a "
+            f"leader's wall clock was {format_duration((state.time_ms - now_ms) / 1_000)} fast; use `clusterctl "
+            "cron trigger` to run a job now"
+        )
+    if state.settings.cron_paused:
+        found.append("all cron schedules are paused; resume them with `clusterctl cron resume --all`")
+    return found
+
+
+def drain_problems(state: State, node_id: str) -> list[str]:
+    """Return a problem if the worker owns jobs and no other worker can take them."""
+    has_successor = any(
+        node.id != node_id and node.may_receive and not is_draining(node) for node in state.nodes.values()
+    )
+    if not has_successor and any(job.owner == node_id for job in JOBS.of(state).values()):
+        return [f"no other worker can own the cron jobs of {node_id}"]
+    return []
+
+
+def fill_status(response: cluster_pb2.GetStatusResponse, state: State) -> None:
+    """Set the job and launch counts."""
+    response.jobs = len(JOBS.of(state))
+    response.jobs_without_owner = sum(not job.owner for job in JOBS.of(state).values())
+    response.launches_in_progress = sum(count for at, count in LAUNCH_COUNTS.of(state).items() if not at.has_ended)
+
+
+def fill_nodes(views: Sequence[cluster_pb2.NodeView], state: State) -> None:
+    """Set the number of jobs that each worker owns."""
+    owned = Counter(job.owner for job in JOBS.of(state).values())
+    for view in views:
+        view.jobs = owned[view.node.id]
+
+
+def health(state: State) -> dict[str, dict[str, int]]:
+    """Count the jobs that have an owner, and those of them that are not failing."""
+    owned = [job.id for job in JOBS.of(state).values() if job.owner]
+    return {"loops": {"running": len(owned), "healthy": sum(not _is_failing(state, job_id) for job_id in owned)}}
+
+
+def _is_failing(state: State, job_id: str) -> bool:
+    """Return whether the job's latest ended launch failed or was missed."""
+    for scheduled_at_ms in reversed(LAUNCH_TIMES.of(state).get(job_id, ())):
+        launch = LAUNCHES.of(state)[(job_id, scheduled_at_ms)]
+        if launch.state.has_ended:
+            return launch.state in _FAILURE_STATES
+    return False

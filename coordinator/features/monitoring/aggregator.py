@@ -1,0 +1,247 @@
+"""Combine the workers' reports into the current values of the cluster, pools, workers, classes and stages. Pure.
+
+Invariants:
+- A stale report is dropped, so a silent source becomes "no data" instead of a frozen value.
+- A sum over dispatchers exists only while all of them report. A partial sum would look like falling demand.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from coordinator.api.v1.metrics_pb2 import MetricSample
+from coordinator.api.v1.session_pb2 import Heartbeat
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import NodeState
+from coordinator.core.machine.shard_summary import unserved_primaries
+from coordinator.core.machine.state import State
+from coordinator.features.monitoring.registry import (
+    CLUSTER,
+    METRICS,
+    SCOPES,
+    Scope,
+    Source,
+    Subject,
+    find_metric,
+    parse_scope,
+)
+from coordinator.features.monitoring.samples import Sample, combine, count_users
+from coordinator.features.tasks import catalog
+from coordinator.features.tasks.model import pool_partitions
+
+Snapshot = dict[Scope, dict[str, dict[str, float]]]
+"""Values by scope, subject name and metric."""
+
+STALE_S_MIN = 3.0
+STALE_REPORTS = 3
+WORKERS_PER_S = 200
+"""Resource metrics are combined less often in a large fleet: every 5 s for 1,000 workers."""
+MODEL_POOL = "gpt"
+
+
+def _names(source: Source) -> list[str]:
+    return [name for name, metric in METRICS.items() if metric.source == source]
+
+
+_SYSTEM, _HANDLER, _DISPATCHER = _names("system"), _names("handler"), _names("dispatcher")
+_THIS_NODE = Subject("node")
+
+
+@dataclass(slots=True)
+class _Worker:
+    heard_at_s: float = -math.inf
+    health: str = ""
+    running_tasks: int = 0
+    sampled_at_s: float = -math.inf
+    own: Sample = field(default_factory=Sample)
+    by_pool: dict[str, Sample] = field(default_factory=dict)
+
+
+class _Partition(NamedTuple):
+    heard_at_s: float
+    samples: dict[Subject, Sample]
+    user_hashes: Sequence[int]
+
+
+class _Instance(NamedTuple):
+    id: str
+    pools: tuple[str, ...]
+    status: str
+    """From the replicated state: "alive", "starting" or "unhealthy"."""
+
+
+class Aggregator:
+    """The metrics of one leadership term."""
+
+    def __init__(self, config: ClusterConfig) -> None:
+        self._interval_s = config.monitoring.interval_s
+        self._stale_s = max(STALE_S_MIN, STALE_REPORTS * config.session.heartbeat_s)
+        slowest = config.session.for_worker(is_stateless=True)
+        self._stateless_stale_s = max(STALE_S_MIN, STALE_REPORTS * slowest.heartbeat_s)
+        self._workers: defaultdict[str, _Worker] = defaultdict(_Worker)
+        self._partitions: dict[str, _Partition] = {}
+        self._published: dict[Subject, dict[str, float]] = {}
+        self._instances: list[_Instance] = []
+        self._instance_sources: tuple[object, object] = None, None
+        self._resources: dict[Subject, dict[str, float]] = {}
+        self._resources_due_s = -math.inf
+
+    def on_heartbeat(self, node_id: str, heartbeat: Heartbeat, now_s: float) -> None:
+        """Store a worker's report."""
+        worker, metrics = self._workers[node_id], heartbeat.metrics
+        worker.heard_at_s, worker.health, worker.running_tasks = now_s, metrics.health, metrics.running_tasks
+        if heartbeat.samples:
+            samples = _decode(heartbeat.samples)
+            worker.sampled_at_s, worker.own = now_s, samples.get(_THIS_NODE, Sample())
+            worker.by_pool = {subject.name: each for subject, each in samples.items() if subject.scope == "pool"}
+        if partitions := heartbeat.partition_samples:
+            for each in partitions:
+                self._partitions[each.partition] = _Partition(now_s, _decode(each.samples), each.user_hashes[:])
+
+    def publish(self, subject: Subject, values: Mapping[str, float | None]) -> None:
+        """Set gauges that the leader computes. None removes one. Raises InvalidRequest for an unknown metric."""
+        for name in values:
+            find_metric(name, subject.scope)
+        merged = {**self._published.pop(subject, {}), **values}
+        if kept := {name: value for name, value in merged.items() if value is not None and math.isfinite(value)}:
+            self._published[subject] = kept
+
+    def snapshot(self, state: State, now_s: float) -> Snapshot:
+        """Compute the current values."""
+        self._drop_stale(state, now_s)
+        self._update_instances(state)
+        partitions = {
+            pool.name: pool_partitions(pool.name, pool.partitions) for pool in catalog.POOLS.of(state).values()
+        }
+        if now_s >= self._resources_due_s:
+            self._resources = self._combine_resources()
+            self._resources_due_s = now_s + min(self._interval_s, len(self._workers) / WORKERS_PER_S)
+        snapshot: Snapshot = {scope: {} for scope in SCOPES}
+        snapshot["node"] = {
+            name: {**worker.own.values, "busy_slots": worker.running_tasks} for name, worker in self._workers.items()
+        }
+        pools = {*partitions, *(subject.name for subject in self._published if subject.scope == "pool")}
+        parts = self._resources, self._count_instances(pools), self._combine_dispatchers(partitions), self._published
+        for part in parts:
+            for subject, values in part.items():
+                snapshot[subject.scope].setdefault(subject.name, {}).update(values)
+        for name, values in snapshot["pool"].items():
+            _derive_load(values)
+            values.setdefault("desired_instances", values.get("total_instances", 0))
+            values.setdefault("pending_instances", 0)
+            if "queue_depth" in values and (name == MODEL_POOL or "gpt_requests_per_min" in values):
+                values["queue_depth_gpt"] = values["queue_depth"]
+        self._complete_cluster(snapshot["cluster"][""], list(snapshot["pool"].values()), state)
+        return snapshot
+
+    def _drop_stale(self, state: State, now_s: float) -> None:
+        heard_s = now_s - self._stale_s
+        self._partitions = {name: each for name, each in self._partitions.items() if each.heard_at_s >= heard_s}
+        for name, worker in list(self._workers.items()):
+            node = state.nodes.get(name)
+            cutoff_s = now_s - self._stateless_stale_s if node is not None and node.is_stateless else heard_s
+            if worker.heard_at_s < cutoff_s:
+                del self._workers[name]
+            elif worker.sampled_at_s < cutoff_s - STALE_REPORTS * self._interval_s:
+                worker.own, worker.by_pool = Sample(), {}
+
+    def _update_instances(self, state: State) -> None:
+        rows = catalog.INSTANCES.of(state)
+        if self._instance_sources[0] is rows and self._instance_sources[1] is state.nodes:
+            return
+        self._instance_sources, self._instances = (rows, state.nodes), []
+        for row in rows.values():
+            node = state.nodes.get(row.id)
+            if node is None or node.drain_requested or node.state is NodeState.LEFT:
+                continue
+            if node.is_suspect or node.state is NodeState.DOWN:
+                status = "unhealthy"
+            else:
+                status = "alive" if node.is_serving and node.incarnation == row.incarnation else "starting"
+            self._instances.append(_Instance(row.id, tuple(row.slots), status))
+
+    def _count_instances(self, pools: Iterable[str]) -> dict[Subject, dict[str, float]]:
+        def health(instance: _Instance) -> str:
+            if instance.status != "alive":
+                return instance.status
+            return worker.health if (worker := self._workers.get(instance.id)) else "unknown"
+
+        tallies: dict[str, Counter[str]] = {name: Counter() for name in ("", *pools)}
+        for (served, status), count in Counter((each.pools, health(each)) for each in self._instances).items():
+            for name in ("", *served):
+                tallies[name][status] += count
+        counts: dict[Subject, dict[str, float]] = {}
+        for name, tally in tallies.items():
+            values = counts[Subject("pool", name) if name else CLUSTER] = {"total_instances": float(tally.total())}
+            if not tally["unknown"]:  # After an election, workers that are reconnecting must not look unhealthy.
+                values["healthy_instances"] = tally["healthy"] + tally["degraded"]
+                values["unhealthy_instances"] = tally["unhealthy"]
+        return counts
+
+    def _combine_resources(self) -> dict[Subject, dict[str, float]]:
+        members: defaultdict[str, list[Sample]] = defaultdict(list)
+        recorded: defaultdict[str, list[Sample]] = defaultdict(list)
+        for instance in self._instances:
+            if worker := self._workers.get(instance.id):
+                for pool in instance.pools:
+                    members[pool].append(worker.own)
+        for worker in self._workers.values():
+            for pool, sample in worker.by_pool.items():
+                recorded[pool].append(sample)
+        return {
+            CLUSTER: combine([worker.own for worker in self._workers.values()], _SYSTEM + _HANDLER),
+            **{
+                Subject("pool", pool): combine(members[pool], _SYSTEM) | combine(recorded[pool], _HANDLER)
+                for pool in {*members, *recorded}
+            },
+        }
+
+    def _combine_dispatchers(self, partitions: Mapping[str, list[str]]) -> dict[Subject, dict[str, float]]:
+        complete = {pool: names for pool, names in partitions.items() if self._partitions.keys() >= set(names)}
+        has_all_pools = len(complete) == len(partitions)
+        samples: defaultdict[Subject, list[Sample]] = defaultdict(list)
+        users: defaultdict[Subject, list[Sequence[int]]] = defaultdict(list)
+        for pool, names in complete.items():
+            whole = Subject("pool", pool)
+            for report in map(self._partitions.__getitem__, names):
+                for subject in (whole, CLUSTER) if has_all_pools else (whole,):
+                    samples[subject].append(report.samples.get(whole, Sample()))
+                    users[subject].append(report.user_hashes)
+                for subject, sample in report.samples.items():
+                    if subject.scope == "stage" or (subject.scope == "class" and has_all_pools):
+                        samples[subject].append(sample)
+        combined = {subject: combine(each, _DISPATCHER) for subject, each in samples.items()}
+        for subject, sketches in users.items():
+            combined[subject]["active_users"] = count_users(sketches)
+        return combined
+
+    def _complete_cluster(self, cluster: dict[str, float], pools: list[dict[str, float]], state: State) -> None:
+        _derive_load(cluster)
+        # An instance may serve several pools, so the pools' counts cannot simply be added.
+        missing = sum(pool["desired_instances"] - pool.get("total_instances", 0) for pool in pools)
+        cluster["desired_instances"] = max(0, cluster["total_instances"] + missing)
+        cluster["pending_instances"] = sum(pool["pending_instances"] for pool in pools)
+        published = {name for values in self._published.values() for name in values}
+        cluster |= combine([Sample(pool) for pool in pools], {"queue_depth_gpt", *published} - cluster.keys())
+        cluster["shards_unavailable"] = sum(unserved_primaries(state).values())
+
+
+def _decode(messages: Iterable[MetricSample]) -> dict[Subject, Sample]:
+    samples = {}
+    for message in messages:
+        # Frames separate names with spaces, and no valid name contains one.
+        if message.scope in SCOPES and " " not in message.name:
+            scope = parse_scope(message.scope)
+            samples[_THIS_NODE if scope == "node" else Subject(scope, message.name)] = Sample.from_proto(message, scope)
+    return samples
+
+
+def _derive_load(values: dict[str, float]) -> None:
+    if "busy_slots" in values and "queue_depth" in values:
+        values["demand"] = max(0, values["busy_slots"] - values.get("throttled_slots", 0)) + values["queue_depth"]
+        if values.get("slots"):
+            values["utilization"] = min(100, 100 * values["busy_slots"] / values["slots"])

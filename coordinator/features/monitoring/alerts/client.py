@@ -1,0 +1,73 @@
+"""The client namespace for alerts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from coordinator.api.v1 import alert_pb2
+from coordinator.api.v1.alert_pb2_grpc import AlertServiceStub
+from coordinator.api.v1.alert_types_pb2 import AlertRule, ChangeAlertRules, CreateSilence, Silence
+from coordinator.common.rpc.blocking import Blocking, blocking
+from coordinator.common.rpc.masters import Masters, new_request_id
+
+_POLL_S = 0.2
+
+
+class AsyncAlertsClient:
+    """`cluster.alerts`: alerts, rules and silences."""
+
+    def __init__(self, masters: Masters) -> None:
+        self._masters = masters
+
+    async def list(self) -> alert_pb2.ListAlertsResponse:
+        """List pending and firing alerts, silences, and the delivery state of each channel."""
+        request = alert_pb2.ListAlertsRequest()
+        return await self._masters.call(lambda link: link.stub(AlertServiceStub).ListAlerts, request)
+
+    async def rules(self) -> Sequence[AlertRule]:
+        """List the built-in and applied rules."""
+        request = alert_pb2.ListAlertRulesRequest()
+        return (await self._masters.call(lambda link: link.stub(AlertServiceStub).ListAlertRules, request)).rules
+
+    async def apply(self, rules: Sequence[AlertRule] = (), *, delete: Sequence[str] = ()) -> None:
+        """Add, replace and delete rules by name. Raises InvalidRequest or Refused, and then changes nothing."""
+        change = ChangeAlertRules(rules=rules, deleted=delete)
+        request = alert_pb2.ChangeAlertRulesRequest(change=change, request_id=new_request_id())
+        await self._masters.call(lambda link: link.stub(AlertServiceStub).ChangeAlertRules, request)
+
+    async def silence(self, rule: str, *, duration_s: float, subject: str = "*", comment: str = "") -> str:
+        """Mute the alerts that match the glob patterns `rule` and `subject`. Return the silence's id."""
+        create = CreateSilence(silence=Silence(rule=rule, subject=subject, comment=comment), duration_s=duration_s)
+        request = alert_pb2.CreateSilenceRequest(create=create, request_id=new_request_id())
+        return (await self._masters.call(lambda link: link.stub(AlertServiceStub).CreateSilence, request)).id
+
+    async def unsilence(self, silence_id: str) -> None:
+        """End a silence early."""
+        request = alert_pb2.DeleteSilenceRequest(id=silence_id, request_id=new_request_id())
+        await self._masters.call(lambda link: link.stub(AlertServiceStub).DeleteSilence, request)
+
+    async def test(self, channels: Sequence[str] = (), *, timeout_s: float = 45.0) -> dict[str, str]:
+        """Send a test alert to some or all channels. Return each channel's error, which is empty on success."""
+        request = alert_pb2.TestAlertChannelsRequest(channels=channels, request_id=new_request_id())
+        queued = await self._masters.call(lambda link: link.stub(AlertServiceStub).TestAlertChannels, request)
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + timeout_s
+        while True:
+            views = (await self.list()).channels
+            errors = {view.name: view.test_error for view in views if view.test_queued and view.name in queued.channels}
+            if all(errors.values()) or loop.time() >= deadline_s:
+                failed = {name: error or f"not delivered within {timeout_s:g} s" for name, error in errors.items()}
+                return dict.fromkeys(queued.channels, "") | failed
+            await asyncio.sleep(_POLL_S)
+
+
+class AlertsClient(Blocking[AsyncAlertsClient]):
+    """The blocking form of `AsyncAlertsClient`."""
+
+    list = blocking(AsyncAlertsClient.list)
+    rules = blocking(AsyncAlertsClient.rules)
+    apply = blocking(AsyncAlertsClient.apply)
+    silence = blocking(AsyncAlertsClient.silence)
+    unsilence = blocking(AsyncAlertsClient.unsilence)
+    test = blocking(AsyncAlertsClient.test)

@@ -1,0 +1,157 @@
+"""Decide alert states and notifications. Pure, with no memory besides the replicated state.
+
+An alert is pending while its condition holds, fires after the rule's duration, and ends when the condition is false.
+Missing data neither fires nor ends it for NO_DATA_MS, which covers a new leader's wait for samples.
+
+Notifications follow from the difference between the firing alerts and what a channel was last told, not from state
+transitions. A leader can therefore stop after any command, and the next evaluation queues whatever is missing.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from copy import deepcopy
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+
+from coordinator.api.v1.alert_types_pb2 import (
+    Alert,
+    AlertGroup,
+    AlertRule,
+    QueueNotification,
+    RecordDelivery,
+    UpdateAlerts,
+)
+from coordinator.api.v1.command_pb2 import Command
+from coordinator.common.model.options import DAY_S
+from coordinator.core.machine.state import State
+from coordinator.features.monitoring.alerts.machine import ALERTS, GROUPS, SILENCES
+from coordinator.features.monitoring.alerts.messages import TEST_RULE, firing_message, resolved_message
+from coordinator.features.monitoring.alerts.rules import effective_rules
+from coordinator.features.monitoring.alerts.settings import AlertSettings
+
+CLUSTER = "cluster"
+"""The subject of a cluster-wide alert."""
+NO_DATA_MS = 300_000
+UNCONFIGURED_MS = DAY_S * 1_000
+"""How long notifications wait for a channel that this leader does not have. Another master may have it."""
+CHANGES_PER_COMMAND = 200
+
+
+class Observation(NamedTuple):
+    """The result of a condition for one subject that has data."""
+
+    holds: bool
+    values: str = ""
+
+
+Observe = Callable[[AlertRule], Mapping[str, Observation]]
+"""Evaluates a rule's condition for every subject."""
+
+
+class Evaluation:
+    """One pass over the rules at one time."""
+
+    def __init__(self, state: State, settings: AlertSettings, now_ms: int) -> None:
+        self.rules = {name: rule for name, rule in effective_rules(state).items() if not rule.disabled}
+        self.silences = [silence for silence in SILENCES.sorted_rows(state) if silence.expires_unix_ms > now_ms]
+        self._settings = settings
+        self._now_ms = now_ms
+        self._groups = GROUPS.of(state)
+        self._alerts: defaultdict[str, dict[str, Alert]] = defaultdict(dict)
+        self._end_reasons = {(TEST_RULE, CLUSTER): "this was a test"}
+        for (name, subject), alert in ALERTS.of(state).items():
+            self._alerts[name][subject] = alert
+
+    def run(self, observe: Observe) -> Iterator[list[Command]]:
+        """Yield the commands to submit in order, one list per rule or group so that the caller can pause."""
+        for name in sorted({*self.rules, *self._alerts}):
+            yield list(self._update_alerts(name, observe(self.rules[name]) if name in self.rules else {}))
+        urls = self._settings.urls
+        routes = {(channel, name) for name, rule in self.rules.items() for channel in rule.channels if channel in urls}
+        for channel, name in sorted({*routes, *self._groups}):
+            group = self._groups.get((channel, name), AlertGroup(channel=channel, rule=name))
+            if channel not in urls and group.outbox and self._has_passed(group.queued_unix_ms, UNCONFIGURED_MS):
+                error, index = "the channel is not configured", group.outbox[0].index
+                drop = RecordDelivery(channel=channel, rule=name, index=index, error=error, drop=True)
+                yield [Command(record_delivery=drop)]
+            elif queue := self._notify(group):
+                queue.at_unix_ms = self._now_ms
+                yield [Command(queue_notification=queue)]
+            else:
+                yield []
+
+    def status(self, alert: Alert) -> tuple[str, str]:
+        """Return an alert's state, and the silence or rule that mutes it."""
+        if not alert.fired_unix_ms:
+            return "pending", ""
+        for silence in self.silences:
+            if fnmatchcase(alert.rule, silence.rule) and fnmatchcase(alert.subject, silence.subject):
+                return "silenced", silence.id
+        for name in self.rules[alert.rule].inhibited_by:
+            inhibitor = self._alerts[name].get(alert.subject) or self._alerts[name].get(CLUSTER)
+            if inhibitor and inhibitor.fired_unix_ms:
+                return "inhibited", name
+        return "firing", ""
+
+    def _has_passed(self, since_ms: int, wait_ms: float) -> bool:
+        # A timestamp from a clock that was far ahead must not suspend alerting until that time.
+        return abs(self._now_ms - since_ms) >= wait_ms
+
+    def _update_alerts(self, name: str, observations: Mapping[str, Observation]) -> Iterator[Command]:
+        alerts, update = self._alerts[name], UpdateAlerts(rule=name)
+        for subject in sorted({*alerts, *(subject for subject, seen in observations.items() if seen.holds)}):
+            result = self._advance(name, subject, observations.get(subject))
+            if isinstance(result, str):
+                update.ended[subject] = self._end_reasons[name, subject] = result
+                del alerts[subject]
+            elif result != alerts.get(subject):
+                update.alerts.append(result)
+                alerts[subject] = result
+            if len(update.alerts) + len(update.ended) == CHANGES_PER_COMMAND:
+                yield Command(update_alerts=update)
+                update = UpdateAlerts(rule=name)
+        if update.alerts or update.ended:
+            yield Command(update_alerts=update)
+
+    def _advance(self, name: str, subject: str, seen: Observation | None) -> Alert | str:
+        """Return an alert's next state, or the reason why it ends."""
+        rule, alert = self.rules.get(name), deepcopy(self._alerts[name].get(subject, Alert()))
+        if rule is None:
+            return "the rule was deleted or disabled"
+        if seen is None:
+            alert.no_data_since_unix_ms = alert.no_data_since_unix_ms or self._now_ms
+            is_stale = self._has_passed(alert.no_data_since_unix_ms, NO_DATA_MS)
+            return f"no data for {NO_DATA_MS // 60_000} minutes" if is_stale else alert
+        if not seen.holds:
+            return "the condition is false"
+        if alert.condition != rule.condition:
+            # A changed condition restarts the wait, but a firing alert stays firing.
+            alert.MergeFrom(Alert(rule=name, subject=subject, condition=rule.condition, values=seen.values))
+            alert.since_unix_ms = alert.since_unix_ms if alert.fired_unix_ms else self._now_ms
+        alert.no_data_since_unix_ms = 0
+        if not alert.fired_unix_ms and self._has_passed(alert.since_unix_ms, rule.duration_s * 1_000):
+            alert.fired_unix_ms, alert.values = self._now_ms, seen.values
+        return alert
+
+    def _notify(self, group: AlertGroup) -> QueueNotification | None:
+        """Return the notification that is due for a group, if any."""
+        rule, notified = self.rules.get(group.rule, AlertRule()), set(group.subjects)
+        alerts = self._alerts[group.rule] if group.channel in rule.channels else {}
+        unmuted = {subject for subject, alert in alerts.items() if self.status(alert)[0] == "firing"}
+        # Muting a notified alert does not resolve it.
+        current = unmuted | {subject for subject in notified & alerts.keys() if alerts[subject].fired_unix_ms}
+        ended = {subject: self._end_reasons.get((group.rule, subject), "") for subject in notified - current}
+        if ended and not current:
+            return resolved_message(group.channel, group.rule, ended)
+        if not unmuted:
+            return None
+        if notified:
+            since_ms = group.queued_unix_ms
+            wait_s = self._settings.repeat_s if current == notified else self._settings.group_interval_s
+        else:
+            since_ms, wait_s = min(alerts[subject].fired_unix_ms for subject in unmuted), self._settings.group_wait_s
+        if not self._has_passed(since_ms, wait_s * 1_000):
+            return None
+        return firing_message(group.channel, rule, [alerts[subject] for subject in sorted(current)], ended)

@@ -1,0 +1,105 @@
+"""clusterctl capacity: show how close the cluster is to its limits, and plan for more users."""
+
+from __future__ import annotations
+
+import click
+
+from coordinator.api.v1.metrics_pb2 import CapacityPlan, PlanCapacityResponse
+from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.common.console.structure import to_plain
+from coordinator.common.console.table import Column, paragraph, table
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.features.monitoring import capacity as model
+from coordinator.features.monitoring.cli.formatting import format_value
+
+MEASURE_TIMEOUT_S = 3.0
+RESOURCES = ("Instances", "CPU cores", "Memory (GB)", "Disk (GB)", "Network (Mbit/s)")
+PEAK_HELP = "Peak load relative to normal load."
+
+
+@click.group(cls=Group)
+def capacity() -> None:
+    """Show capacity levels, and plan for more users."""
+
+
+@capacity.command()
+@click.option("--pool", metavar="NAME", default="", help="Show one pool instead of the cluster.")
+@pass_session
+def show(session: Session, pool: str) -> None:
+    """Compare current load with the capacity thresholds.
+
+    \b
+    Examples:
+      clusterctl capacity show
+      clusterctl capacity show --pool gpt
+    """
+    response = session.client().metrics.capacity(pool)
+    columns = [Column("METRIC"), Column("VALUE", right=True), Column("LEVEL")]
+    columns += [Column(level.upper(), right=True) for level in model.LEVELS[2:]]
+    rows = [
+        [
+            each.title,
+            format_value(each.value, each.unit) if each.HasField("value") else "-",
+            each.level,
+            *(">" + format_value(threshold, each.unit) for threshold in each.thresholds),
+        ]
+        for each in response.indicators
+    ]
+    session.show(response, lambda: table(columns, rows))
+
+
+@capacity.command()
+@click.option("--users", type=int, required=True, help="Concurrent users.")
+@click.option("--peak", type=float, default=model.PEAK_FACTOR, show_default=True, help=PEAK_HELP)
+@pass_session
+def plan(session: Session, users: int, peak: float) -> None:
+    """Estimate the resources for a number of users.
+
+    The model assumes 5 users per instance and needs no cluster. If a cluster is running, a second column extrapolates
+    from its use per active user.
+
+    \b
+    Examples:
+      clusterctl capacity plan --users 100
+      clusterctl capacity plan --users 500 --peak 2
+    """
+    response = PlanCapacityResponse(model=model.plan(users, peak), growth=model.growth())
+    session.timeout_s = min(session.timeout_s, MEASURE_TIMEOUT_S)
+    try:
+        response = session.client().metrics.plan(users, peak)
+        note = f"No measured use: it needs {model.MEASURED_MINUTES_MIN} minutes with active users in the last day."
+    except CoordinatorError as error:
+        note = f"No measured use: {error}"
+    plans = {"MODEL": response.model}
+    if response.HasField("measured"):
+        plans["MEASURED"] = response.measured
+        note = (
+            f"MEASURED extrapolates the last day's use per active user, at {model.TARGET_UTILIZATION:.0%} utilization."
+        )
+    columns = [Column("RESOURCE"), *(Column(title, right=True) for title in plans)]
+    rows = list(zip(RESOURCES, *map(_resources, plans.values()), strict=True))
+    session.show(response, lambda: f"{table(columns, rows)}\n\n{paragraph(note)}")
+
+
+@capacity.command()
+@click.option("--peak", type=float, default=1.0, show_default=True, help=PEAK_HELP)
+@pass_session
+def growth(session: Session, peak: float) -> None:
+    """Project the resources for the first two years.
+
+    Every row has at least 3 instances. This command needs no cluster.
+
+    \b
+    Examples:
+      clusterctl capacity growth --peak 1.5
+    """
+    plans = model.growth(peak)
+    columns = [Column("TIMELINE"), *(Column(title.upper(), right=True) for title in ("Users", *RESOURCES))]
+    rows = [[each.timeline, str(each.users), *_resources(each)] for each in plans]
+    session.show({"growth": [to_plain(each) for each in plans]}, lambda: table(columns, rows))
+
+
+def _resources(plan: CapacityPlan) -> list[str]:
+    present = {field.name: value for field, value in plan.ListFields()}
+    totals = map(present.get, ("cpu_cores", "memory_gb", "disk_gb", "network_mbps"))
+    return [str(plan.instances), *map(format_value, totals)]

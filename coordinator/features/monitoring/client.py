@@ -1,0 +1,57 @@
+"""The client namespace for metrics and capacity."""
+
+from __future__ import annotations
+
+from coordinator.api.v1 import metrics_pb2
+from coordinator.api.v1.metrics_pb2_grpc import MetricsServiceStub
+from coordinator.common.rpc.blocking import Blocking, blocking
+from coordinator.common.rpc.masters import Masters
+
+
+class AsyncMetricsClient:
+    """`cluster.metrics`. A scope is "cluster", "pool", "node", "class" or "stage". The cluster's name is empty."""
+
+    def __init__(self, masters: Masters) -> None:
+        self._masters = masters
+
+    async def current(self, scope: str = "cluster") -> dict[str, dict[str, float]]:
+        """Return the current values by subject name and metric. A metric without data is absent."""
+        request = metrics_pb2.GetMetricsRequest(scope=scope)
+        response = await self._masters.call(lambda link: link.stub(MetricsServiceStub).GetMetrics, request)
+        return {name: dict(sorted(response.subjects[name].values.items())) for name in sorted(response.subjects)}
+
+    async def query(
+        self,
+        metric: str,
+        *,
+        scope: str = "cluster",
+        name: str = "",
+        start_ms: int = 0,
+        end_ms: int = 0,
+        step_s: float = 0,
+    ) -> dict[str, list[tuple[int, float]]]:
+        """Return (Unix ms, mean) points by subject name: by default, the last hour of every subject in the scope."""
+        request = metrics_pb2.QueryMetricsRequest(
+            metric=metric, scope=scope, name=name, start_unix_ms=start_ms, end_unix_ms=end_ms, step_s=step_s
+        )
+        response = await self._masters.call(lambda link: link.stub(MetricsServiceStub).QueryMetrics, request)
+        return {each.name: list(zip(each.times_unix_ms, each.values, strict=True)) for each in response.series}
+
+    async def capacity(self, pool: str = "") -> metrics_pb2.GetCapacityResponse:
+        """Return the capacity indicators and levels of a pool, or of the cluster."""
+        request = metrics_pb2.GetCapacityRequest(pool=pool)
+        return await self._masters.call(lambda link: link.stub(MetricsServiceStub).GetCapacity, request)
+
+    async def plan(self, users: int, peak_factor: float | None = None) -> metrics_pb2.PlanCapacityResponse:
+        """Return the resources for concurrent users, by the model and by measured use, and the growth projection."""
+        request = metrics_pb2.PlanCapacityRequest(users=users, peak_factor=peak_factor)
+        return await self._masters.call(lambda link: link.stub(MetricsServiceStub).PlanCapacity, request)
+
+
+class MetricsClient(Blocking[AsyncMetricsClient]):
+    """The blocking form of `AsyncMetricsClient`."""
+
+    current = blocking(AsyncMetricsClient.current)
+    query = blocking(AsyncMetricsClient.query)
+    capacity = blocking(AsyncMetricsClient.capacity)
+    plan = blocking(AsyncMetricsClient.plan)

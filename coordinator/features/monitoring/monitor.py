@@ -1,0 +1,242 @@
+"""A master's metrics, for the other features: `master.shared(Monitor)`.
+
+    workers --heartbeats--> leader: Aggregator --every second--> current values
+                                                                   | mean per interval
+                  followers <--poll-- latest frames <--------------+--> recent frames, history file
+
+Every master keeps the recent frames and the history, so windows and forecasts survive a failover. A master that was
+away copies the downsampled history that it missed. Disk access has its own thread, and a slow disk only drops samples.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from itertools import product
+from pathlib import Path
+from typing import Any, TypeVar
+
+from coordinator.api.v1 import metrics_pb2
+from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
+from coordinator.api.v1.metrics_pb2 import MetricFrame
+from coordinator.api.v1.metrics_pb2_grpc import MetricsServiceStub
+from coordinator.api.v1.session_pb2 import Heartbeat
+from coordinator.common.model.errors import CoordinatorError, NoLeader, Overloaded
+from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.core.machine.state import State
+from coordinator.core.serving import Master
+from coordinator.features.monitoring import frames
+from coordinator.features.monitoring.aggregator import Aggregator, Snapshot
+from coordinator.features.monitoring.expression import Expression
+from coordinator.features.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, History, Points
+from coordinator.features.monitoring.registry import SCOPES, Scope, Subject, find_metric, parse_scope
+
+T = TypeVar("T")
+
+HISTORY_FILE = "metrics.sqlite"
+REFRESH_S = 1.0
+CALL_TIMEOUT_S = 3.0
+CLOSE_TIMEOUT_S = 0.5
+BUFFERED_FRAMES = 6 * len(SCOPES)
+"""Six intervals: how far a follower or the disk may fall behind before samples are dropped."""
+
+_log = logging.getLogger(__name__)
+
+
+class Monitor:
+    """Current values on the leader, and history on every master."""
+
+    def __init__(self, master: Master) -> None:
+        self._master = master
+        self._interval_ms = round(master.config.monitoring.interval_s * 1000)
+        self._aggregator = Aggregator(master.config)
+        self.snapshot: Snapshot = {}
+        """Empty unless this master leads. Replaced, never modified."""
+        self._refreshed_ms = 0
+        self._bucket_ms = 0
+        self._bucket: list[MetricFrame] = []
+        """One frame per refresh and scope in the current interval."""
+        self._latest: deque[MetricFrame] = deque(maxlen=BUFFERED_FRAMES)
+        self._unwritten: deque[MetricFrame] = deque(maxlen=BUFFERED_FRAMES)
+        self._has_unwritten = asyncio.Event()
+        self._recent = {scope: frames.RecentFrames(scope) for scope in SCOPES}
+        self._certificates_ms: dict[str, int] = {}
+        self._history = History(Path(master.config.data_directory) / master.self_id / HISTORY_FILE)
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="metrics")
+        self._is_closed = False
+
+    # On the leader
+
+    def values(self, subject: Subject) -> Mapping[str, float]:
+        """Return a subject's current values. A metric without data is absent."""
+        return self.snapshot[subject.scope].get(subject.name, {}) if self.snapshot else {}
+
+    def subjects(self, scope: Scope) -> list[Subject]:
+        """Return the subjects that have values, sorted."""
+        return [Subject(scope, name) for name in sorted(self.snapshot.get(scope, ()))]
+
+    def evaluate(self, expression: Expression, subject: Subject) -> bool | None:
+        """Return whether a condition holds for a subject, or None for no data."""
+        return expression.evaluate(self.values(subject), partial(self.window, subject))
+
+    def inputs(self, expression: Expression, subject: Subject) -> dict[str, float | None]:
+        """Return the values on which `evaluate` bases its result."""
+        return expression.inputs(self.values(subject), partial(self.window, subject))
+
+    def window(self, subject: Subject, metric: str, seconds: float) -> Sequence[float]:
+        """Return one sample for each complete interval that ended in the last `seconds`."""
+        start_ms = self._refreshed_ms - seconds * 1000 - self._interval_ms + 1
+        return self._recent[subject.scope].since(subject.name, metric, start_ms) if self.snapshot else ()
+
+    def publish(self, subject: Subject, **values: float | None) -> None:
+        """Set gauges from the next refresh until they are replaced or the term ends. None removes one."""
+        self._aggregator.publish(subject, values)
+
+    # On any master
+
+    async def read(self, scope: Scope) -> dict[Subject, Mapping[str, float]]:
+        """Return the leader's current values. Raises NoLeader."""
+        if self.snapshot:
+            return {subject: self.values(subject) for subject in self.subjects(scope)}
+        response = await self._call_leader("GetMetrics", metrics_pb2.GetMetricsRequest(scope=scope, is_local=True))
+        return {Subject(scope, name): dict(response.subjects[name].values) for name in sorted(response.subjects)}
+
+    async def history(self, metric: str, subject: Subject, start_ms: int, end_ms: int, step_s: float = 60) -> Points:
+        """Return a subject's mean per step. Gaps are omitted, and an unreadable history is empty."""
+        find_metric(metric, subject.scope)
+        try:
+            series = await self.use_history(History.query, metric, *subject, start_ms, end_ms, round(step_s * 1000))
+        except CoordinatorError as error:
+            _log.warning("%s", error)
+            return []
+        return series.get(subject.name, [])
+
+    async def use_history(self, method: Callable[..., T], *arguments: object) -> T:
+        """Call a method of `History` in its thread. Raises its errors, or Overloaded during shutdown."""
+        if self._is_closed:
+            raise Overloaded(f"master {self._master.self_id} is shutting down; try another master")
+        return await asyncio.get_running_loop().run_in_executor(self._thread, method, self._history, *arguments)
+
+    # Collection
+
+    def on_heartbeat(self, node_id: str, heartbeat: Heartbeat) -> None:
+        """Store the samples in a worker's heartbeat."""
+        self._aggregator.on_heartbeat(node_id, heartbeat, self._master.clock.monotonic())
+
+    def on_poll(self, request: metrics_pb2.GetLatestFramesRequest) -> list[MetricFrame]:
+        """Note a follower's certificate, and return the frames that it lacks."""
+        if any(master.id == request.master_id for master in self._master.config.masters):
+            self._certificates_ms[request.master_id] = request.certificate_expires_unix_ms
+        # A position in the future means that a clock was set back.
+        after_ms = request.after_unix_ms if request.after_unix_ms <= self._master.clock.wall_ms() else 0
+        return [frame for frame in self._latest if frame.time_unix_ms > after_ms]
+
+    async def lead(self) -> None:
+        """Refresh the current values until the term ends."""
+        try:
+            while True:
+                self.refresh(await self._master.read(CONSISTENCY_STALE, None))
+                await asyncio.sleep(min(REFRESH_S, self._interval_ms / 1000))
+        finally:
+            self._aggregator = Aggregator(self._master.config)
+            self.snapshot, self._bucket, self._certificates_ms = {}, [], {}
+
+    def refresh(self, state: State) -> None:
+        """Recompute the current values, and record the previous interval if it has ended."""
+        now_ms = self._refreshed_ms = self._master.clock.wall_ms()
+        bucket_ms = now_ms - now_ms % self._interval_ms
+        if self._bucket and bucket_ms != self._bucket_ms:
+            self._record([self._interval_frame(scope) for scope in SCOPES])
+            self._bucket = []
+        self._bucket_ms = bucket_ms
+        self.snapshot = self._aggregator.snapshot(state, self._master.clock.monotonic())
+        cluster = self.snapshot["cluster"][""]
+        for expires_ms in filter(None, (self._master.certificate_expires_ms, *self._certificates_ms.values())):
+            days = (expires_ms - now_ms) / DAY_MS
+            cluster["certificate_days_left"] = min(days, cluster.get("certificate_days_left", days))
+        self._bucket += [frames.pack(scope, now_ms, self.snapshot[scope]) for scope in SCOPES if scope != "node"]
+
+    def _interval_frame(self, scope: Scope) -> MetricFrame:
+        if scope == "node":  # Workers have already averaged over the interval.
+            return frames.pack(scope, self._bucket_ms, self.snapshot[scope])
+        return frames.average(scope, self._bucket_ms, (frame for frame in self._bucket if frame.scope == scope))
+
+    def _record(self, new: Sequence[MetricFrame]) -> None:
+        for frame in new:
+            if frame.scope in SCOPES:
+                self._recent[parse_scope(frame.scope)].add(frame)
+                self._latest.append(frame)
+                self._unwritten.append(frame)
+                self._has_unwritten.set()
+
+    # History
+
+    async def follow(self) -> None:
+        """Fetch the leader's samples whenever another master leads."""
+        while True:
+            await asyncio.sleep(self._interval_ms / 1000)
+            request = metrics_pb2.GetLatestFramesRequest(
+                after_unix_ms=self._latest[-1].time_unix_ms if self._latest else 0,
+                master_id=self._master.self_id,
+                certificate_expires_unix_ms=self._master.certificate_expires_ms,
+            )
+            with suppress(NoLeader):
+                self._record((await self._call_leader("GetLatestFrames", request)).frames)
+
+    async def write_history(self) -> None:
+        """Store samples as they are recorded, until the master stops."""
+        problem = ""
+        gaps_ms: dict[str, int] = {}  # Where to start copying, for each master that has not responded since a gap.
+        try:
+            while True:
+                await self._has_unwritten.wait()
+                self._has_unwritten.clear()
+                batch = list(self._unwritten)
+                self._unwritten.clear()
+                try:
+                    last_ms = await self.use_history(History.last_sample_ms)
+                    if batch[0].time_unix_ms - last_ms > MINUTE_MS:
+                        others = {each.id for each in self._master.config.masters} - {self._master.self_id}
+                        gaps_ms = dict.fromkeys(others, last_ms) | gaps_ms
+                    await self.use_history(History.append, batch)
+                    gaps_ms = {peer: at_ms for peer, at_ms in gaps_ms.items() if not await self._copy(peer, at_ms)}
+                    problem = ""
+                except CoordinatorError as error:
+                    if problem != str(error):
+                        _log.warning("dropping metric samples: %s", error)
+                    problem = str(error)
+        finally:
+            self._is_closed = True
+            await asyncio.wait([asyncio.wrap_future(self._thread.submit(self._history.close))], timeout=CLOSE_TIMEOUT_S)
+            self._thread.shutdown(wait=False)
+
+    async def _copy(self, master_id: str, from_ms: int) -> bool:
+        """Copy another master's downsampled history. Return False if it does not respond."""
+        for scope, step_ms in product(SCOPES, (MINUTE_MS, HOUR_MS)):
+            request = metrics_pb2.GetStoredFramesRequest(scope=scope, step_ms=step_ms, after_unix_ms=from_ms - step_ms)
+            try:
+                while page := (await self._call(master_id, "GetStoredFrames", request)).frames:
+                    await self.use_history(History.restore, scope, step_ms, page)
+                    request.after_unix_ms = page[-1].time_unix_ms
+            except CoordinatorError as error:
+                _log.debug("cannot copy the metric history of %s: %s", master_id, error)
+                return False
+        return True
+
+    async def _call_leader(self, method: str, request: object) -> Any:
+        if (leader_id := self._master.leader_id) in ("", self._master.self_id):
+            raise NoLeader(f"no leader is collecting metrics (reported by {self._master.self_id}); try again")
+        try:
+            return await self._call(leader_id, method, request)
+        except CoordinatorError as error:
+            raise NoLeader(f"{self._master.self_id} got no metrics from leader {leader_id}: {error}") from None
+
+    async def _call(self, master_id: str, method: str, request: object) -> Any:
+        with translate_rpc_errors(master_id):
+            stub = MetricsServiceStub(self._master.channel(master_id))
+            return await getattr(stub, method)(request, timeout=CALL_TIMEOUT_S)

@@ -1,0 +1,165 @@
+"""The names, units and scopes of all metrics. To add a metric, add a line to `METRICS`."""
+
+from __future__ import annotations
+
+import difflib
+from typing import Literal, NamedTuple, get_args
+
+from coordinator.common.model.errors import InvalidRequest
+
+Scope = Literal["cluster", "pool", "node", "class", "stage"]
+SCOPES: tuple[Scope, ...] = get_args(Scope)
+Aggregation = Literal["mean", "sum", "max", "min"]
+Source = Literal["system", "handler", "dispatcher", "leader"]
+
+RATE_PERIODS_S = {"/s": 1, "/min": 60}
+
+
+class Subject(NamedTuple):
+    """What a value describes. A class is named "P0" to "P6", and a stage "PIPELINE/INDEX"."""
+
+    scope: Scope
+    name: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.scope} {self.name}".strip()
+
+
+CLUSTER = Subject("cluster")
+
+
+class Metric(NamedTuple):
+    """The definition of a metric."""
+
+    name: str
+    unit: str
+    """"%" (0 to 100), "ms", "/s", "/min", "bytes", "bytes/s", "days", or empty for a count."""
+    aggregation: Aggregation
+    """How the values of workers or partitions combine. Means of events are weighted by the number of events."""
+    description: str
+    source: Source
+    scopes: tuple[Scope, ...]
+
+
+def _define(source: Source, scopes: tuple[Scope, ...], *rows: tuple[str, str, Aggregation, str]) -> dict[str, Metric]:
+    return {row[0]: Metric(*row, source, ("cluster", *scopes)) for row in rows}
+
+
+METRICS: dict[str, Metric] = {
+    **_define(
+        "system",
+        ("pool", "node"),
+        ("cpu_percent", "%", "mean", "CPU time of a worker and its child processes, relative to cpu_cores."),
+        ("cpu_cores", "", "mean", "Cores that a worker may use, given its cgroup quota and CPU affinity."),
+        ("cpu_cores_used", "", "sum", "Cores used by workers and their child processes."),
+        ("memory_percent", "%", "mean", "memory_bytes relative to the cgroup limit, or to the host's memory."),
+        ("memory_bytes", "bytes", "sum", "Resident memory of workers and their child processes."),
+        ("context_switches", "/s", "mean", "Context switches on the host."),
+        ("host_cpu_percent", "%", "mean", "CPU utilization of the host."),
+        ("host_memory_percent", "%", "mean", "Memory utilization of the host."),
+        ("load_avg", "", "mean", "One-minute load average of the host, scaled to the worker's share of its cores."),
+        ("swap_usage", "%", "mean", "Swap space in use on the host."),
+        ("gc_frequency", "/min", "mean", "Full garbage collections in a worker and its handler processes."),
+        ("disk_percent", "%", "max", "Space used on the file system of the data directory."),
+        ("disk_read_rate", "bytes/s", "mean", "Reads from the host's disks."),
+        ("disk_write_rate", "bytes/s", "mean", "Writes to the host's disks."),
+        ("disk_utilization", "%", "mean", "Time that the host's busiest disk spent on I/O."),
+        ("disk_queue_depth", "", "mean", "Mean number of requests queued at the host's busiest disk."),
+        ("io_wait", "%", "mean", "CPU time that the host spent waiting for I/O."),
+        ("network_receive_rate", "bytes/s", "mean", "Traffic received on the host's interfaces."),
+        ("network_send_rate", "bytes/s", "mean", "Traffic sent on the host's interfaces."),
+        ("network_latency", "ms", "mean", "Median round trip of a heartbeat to the leader."),
+        ("packet_loss", "%", "mean", "TCP segments retransmitted on Linux; packets dropped on other systems."),
+        ("bandwidth_utilization", "%", "mean", "Traffic of the busiest interface, relative to its link speed."),
+        ("certificate_days_left", "days", "min", "Time until the first certificate of a worker or master expires."),
+    ),
+    **_define(
+        "handler",
+        ("pool", "node"),
+        ("gpt_requests_per_min", "/min", "sum", "Requests to the model provider."),
+        ("gpt_tokens_per_min", "/min", "sum", "Prompt and completion tokens."),
+        ("gpt_throttled_per_min", "/min", "sum", "Requests that the provider refused with HTTP 429."),
+        ("gpt_errors_per_min", "/min", "sum", "Model requests that failed for another reason."),
+        ("gpt_response_time", "ms", "mean", "Duration of a model call."),
+        ("gpt_first_token_time", "ms", "mean", "Time to the first token of a streamed model call."),
+        ("gpt_thinking_time", "ms", "mean", "Time that the model spent before it began its answer."),
+        ("gpt_rate_limit_percent", "%", "mean", "Share of the provider's rate limit in use."),
+        ("gpt_cache_hit_percent", "%", "mean", "Cacheable model calls that were answered from the cache."),
+        ("throttled_slots", "", "sum", "Running tasks that are waiting for a provider's rate limit."),
+        ("cache_hit_percent", "%", "mean", "Cache lookups that any tier answered."),
+        ("cache_l1_hit_percent", "%", "mean", "Hits among the lookups in the memory tier."),
+        ("cache_l2_hit_percent", "%", "mean", "Hits among the lookups in the second tier."),
+        ("cache_l3_hit_percent", "%", "mean", "Hits among the lookups in the third tier."),
+    ),
+    **_define(
+        "dispatcher",
+        ("pool", "class", "stage"),
+        ("queue_depth", "", "sum", "Waiting tasks that only need a slot."),
+        ("tasks_blocked", "", "sum", "Tasks held by serial order or back pressure."),
+        ("tasks_delayed", "", "sum", "Tasks that wait for their due time, a retry or a rate limit."),
+        ("request_rate", "/s", "sum", "Accepted tasks."),
+        ("tasks_completed", "/min", "sum", "Successful tasks."),
+        ("error_rate", "%", "mean", "Attempts that failed, timed out or were lost, and tasks that expired waiting."),
+        ("wait_time", "ms", "mean", "Time from when a task was due to its first start."),
+        ("service_time", "ms", "mean", "Duration of an attempt."),
+        ("first_output_time", "ms", "mean", "Time from when an attempt was due to its first output."),
+        ("response_time", "ms", "mean", "Time from when an attempt was due to its success."),
+        ("sla_percent", "%", "mean", "Tasks that started within the SLA of their class."),
+        ("oldest_wait_time", "ms", "max", "How long the next ready task has been due."),
+    ),
+    **_define("dispatcher", ("pool", "node", "class", "stage"), ("busy_slots", "", "sum", "Running tasks.")),
+    **_define(
+        "dispatcher",
+        ("pool",),
+        ("slots", "", "sum", "Slots on instances that can receive tasks."),
+        ("dead_letters", "", "sum", "Failed tasks that are kept for replay."),
+        ("active_users", "", "sum", "Users with a task in the last five minutes. Estimated above 1,024."),
+    ),
+    **_define(
+        "leader",
+        ("pool",),
+        ("demand", "", "sum", "Slots needed now: busy_slots + queue_depth - throttled_slots."),
+        ("utilization", "%", "mean", "busy_slots relative to slots."),
+        ("queue_depth_gpt", "", "sum", 'queue_depth of the pool "gpt" and of other pools that call a model.'),
+        ("total_instances", "", "sum", "Registered instances that are not draining and have not left."),
+        ("healthy_instances", "", "sum", "Instances that report healthy or degraded."),
+        ("unhealthy_instances", "", "sum", "Instances that report unhealthy, or are suspect or down."),
+        ("desired_instances", "", "sum", "Instances that the autoscaler wants; total_instances for other pools."),
+        ("pending_instances", "", "sum", "Instances that a scale-out is still starting; 0 while starts fail."),
+        ("demand_forecast", "", "sum", "Demand expected in 15 minutes."),
+        ("start_failures", "", "max", "Consecutive failed starts of instances."),
+    ),
+    **_define(
+        "leader",
+        (),
+        ("shards_unavailable", "", "sum", "Shards without a serving primary."),
+        ("cron_missed", "", "sum", "Cron launches that were missed in the last ten minutes."),
+        ("cron_stalled", "", "sum", "Unpaused cron jobs that no worker can run."),
+    ),
+}
+
+NAMES_BY_SCOPE = {scope: tuple(name for name, each in METRICS.items() if scope in each.scopes) for scope in SCOPES}
+
+
+def find_metric(name: str, scope: Scope | None = None) -> Metric:
+    """Return a metric's definition. Raises InvalidRequest if it is unknown or does not exist in `scope`."""
+    if (metric := METRICS.get(name)) is None:
+        similar = difflib.get_close_matches(name[:100], METRICS, n=1)
+        advice = f"did you mean {similar[0]}?" if similar else "see `clusterctl metrics list`"
+        raise InvalidRequest(f"unknown metric {name[:100]!r}; {advice}")
+    if scope is not None and scope not in metric.scopes:
+        raise InvalidRequest(f"metric {name} has no value per {scope}; its scopes are {', '.join(metric.scopes)}")
+    return metric
+
+
+def parse_scope(text: str) -> Scope:
+    """Validate a scope. Raises InvalidRequest."""
+    for scope in SCOPES:
+        if scope == text:
+            return scope
+    raise InvalidRequest(f"unknown scope {text[:100]!r}; use one of {', '.join(SCOPES)}")
+
+
+def prometheus_name(name: str, scope: Scope) -> str:
+    """Return the gauge that the leader exports. Except for the cluster, it has one label, named like the scope."""
+    return f"coordinator_{scope}_{name}"

@@ -1,0 +1,156 @@
+"""MetricsService and the Prometheus exposition on the masters."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+from collections import defaultdict
+from collections.abc import Iterable
+
+from coordinator.api.v1 import metrics_pb2, metrics_pb2_grpc
+from coordinator.common.model.errors import InvalidRequest, NoLeader, RefusalReason, Refused
+from coordinator.core.serving import Call, Master, ServerPart, Service
+from coordinator.features.monitoring import capacity
+from coordinator.features.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, History
+from coordinator.features.monitoring.monitor import Monitor
+from coordinator.features.monitoring.registry import (
+    CLUSTER,
+    METRICS,
+    NAMES_BY_SCOPE,
+    Scope,
+    Subject,
+    find_metric,
+    parse_scope,
+    prometheus_name,
+)
+
+DEFAULT_POINTS = 360
+STEP_S_MAX = 366 * 86_400
+SUBJECTS_PER_TURN = 100
+"""Encoding yields to the Raft loop after this many subjects."""
+
+
+class MetricsService(metrics_pb2_grpc.MetricsServiceServicer):
+    """Implements metrics.proto."""
+
+    def __init__(self, master: Master) -> None:
+        self._master = master
+        self._monitor = master.shared(Monitor)
+
+    async def GetMetrics(self, request: metrics_pb2.GetMetricsRequest, context: Call) -> metrics_pb2.GetMetricsResponse:
+        if request.is_local and not self._monitor.snapshot:
+            raise NoLeader(f"{self._master.self_id} is not the leader")
+        subjects = await self._monitor.read(parse_scope(request.scope or "cluster"))
+        response = metrics_pb2.GetMetricsResponse()
+        for count, (subject, values) in enumerate(subjects.items(), 1):
+            response.subjects[subject.name].values.update(values)
+            if count % SUBJECTS_PER_TURN == 0:
+                await asyncio.sleep(0)
+        return response
+
+    async def QueryMetrics(
+        self, request: metrics_pb2.QueryMetricsRequest, context: Call
+    ) -> metrics_pb2.QueryMetricsResponse:
+        scope, now_ms = parse_scope(request.scope or "cluster"), self._master.clock.wall_ms()
+        metric = find_metric(request.metric, scope)
+        end_ms = request.end_unix_ms or now_ms
+        start_ms = request.start_unix_ms or end_ms - HOUR_MS
+        if not 0 <= start_ms <= end_ms:
+            raise InvalidRequest(f"invalid range from {start_ms} to {end_ms} (Unix ms); the start must come first")
+        if not 0 <= request.step_s <= STEP_S_MAX:
+            raise InvalidRequest(f"invalid step of {request.step_s:g} s; use a positive step of at most a year")
+        step_ms = math.ceil(request.step_s * 1000) or self._default_step_ms(end_ms - start_ms)
+        end_ms = min(end_ms, now_ms + DAY_MS)
+
+        def query(history: History) -> metrics_pb2.QueryMetricsResponse:
+            response = metrics_pb2.QueryMetricsResponse(unit=metric.unit, step_s=step_ms / 1000)
+            for name, points in history.query(metric.name, scope, request.name, start_ms, end_ms, step_ms).items():
+                times, values = zip(*points, strict=True)
+                response.series.add(name=name, times_unix_ms=times, values=values)
+            return response
+
+        return await self._monitor.use_history(query)
+
+    async def GetCapacity(
+        self, request: metrics_pb2.GetCapacityRequest, context: Call
+    ) -> metrics_pb2.GetCapacityResponse:
+        subject = Subject("pool", request.pool) if request.pool else CLUSTER
+        if (values := (await self._monitor.read(subject.scope)).get(subject)) is None:
+            raise Refused(RefusalReason.NOT_FOUND, f"unknown pool {request.pool[:100]!r}; see `clusterctl pools list`")
+        return capacity.assess(values)
+
+    async def PlanCapacity(
+        self, request: metrics_pb2.PlanCapacityRequest, context: Call
+    ) -> metrics_pb2.PlanCapacityResponse:
+        peak_factor = request.peak_factor if request.HasField("peak_factor") else capacity.PEAK_FACTOR
+        model, now_ms = capacity.plan(request.users, peak_factor), self._master.clock.wall_ms()
+
+        def measure(history: History) -> metrics_pb2.CapacityPlan | None:
+            cluster = _read_usage(history, "cluster", capacity.MEASURED_CLUSTER_METRICS, now_ms)[""]
+            pools = _read_usage(history, "pool", capacity.MEASURED_POOL_METRICS, now_ms)
+            return capacity.plan_from_usage(request.users, peak_factor, cluster, list(pools.values()))
+
+        measured = await self._monitor.use_history(measure)
+        return metrics_pb2.PlanCapacityResponse(model=model, measured=measured, growth=capacity.growth())
+
+    async def GetLatestFrames(
+        self, request: metrics_pb2.GetLatestFramesRequest, context: Call
+    ) -> metrics_pb2.GetLatestFramesResponse:
+        return metrics_pb2.GetLatestFramesResponse(frames=self._monitor.on_poll(request))
+
+    async def GetStoredFrames(
+        self, request: metrics_pb2.GetStoredFramesRequest, context: Call
+    ) -> metrics_pb2.GetStoredFramesResponse:
+        scope = parse_scope(request.scope)
+        page = await self._monitor.use_history(History.page, scope, request.step_ms, request.after_unix_ms)
+        return metrics_pb2.GetStoredFramesResponse(frames=page)
+
+    def _default_step_ms(self, range_ms: int) -> int:
+        """Choose a multiple of a stored resolution."""
+        wanted_ms = range_ms / DEFAULT_POINTS
+        interval_ms = round(self._master.config.monitoring.interval_s * 1000)
+        unit_ms = next((each for each in (HOUR_MS, MINUTE_MS) if each <= 2 * wanted_ms), interval_ms)
+        return unit_ms * max(1, math.ceil(round(wanted_ms / unit_ms, 1)))
+
+
+def _read_usage(
+    history: History, scope: Scope, metrics: Iterable[str], now_ms: int
+) -> defaultdict[str, dict[str, dict[int, float]]]:
+    """Return the last day's values by subject name, metric and minute."""
+    usage: defaultdict[str, dict[str, dict[int, float]]] = defaultdict(lambda: defaultdict(dict))
+    for metric in metrics:
+        for name, points in history.query(metric, scope, "", now_ms - DAY_MS, now_ms, MINUTE_MS).items():
+            usage[name][metric] = dict(points)
+    return usage
+
+
+async def render_exposition(master: Master) -> str:
+    """Return the current values in the Prometheus text format; nothing on a follower.
+
+    A thousand workers have 38,000 series, which prometheus_client would render without yielding to the Raft loop.
+    """
+    families = []
+    for scope, subjects in master.shared(Monitor).snapshot.items():
+        rows = [(f"{{{scope}={json.dumps(name)}}}" if name else "", values) for name, values in subjects.items()]
+        for name in NAMES_BY_SCOPE[scope]:
+            gauge, metric = prometheus_name(name, scope), METRICS[name]
+            if lines := [f"{gauge}{labels} {values[name]:.10g}\n" for labels, values in rows if name in values]:
+                unit = f" Unit: {metric.unit}." if metric.unit else ""
+                families.append(f"# HELP {gauge} {metric.description}{unit}\n# TYPE {gauge} gauge\n{''.join(lines)}")
+            if len(rows) >= SUBJECTS_PER_TURN:
+                await asyncio.sleep(0)
+    return "".join(families)
+
+
+PART = ServerPart(
+    services=[
+        Service(
+            "coordinator.api.v1.MetricsService", MetricsService, metrics_pb2_grpc.add_MetricsServiceServicer_to_server
+        )
+    ],
+    tasks=[lambda master: master.shared(Monitor).follow(), lambda master: master.shared(Monitor).write_history()],
+    leader_tasks=[lambda master: master.shared(Monitor).lead()],
+    heartbeat_observers=[lambda master: master.shared(Monitor).on_heartbeat],
+    expositions=[render_exposition],
+)

@@ -1,0 +1,165 @@
+"""clusterctl quota: show and change limits, and find the heaviest users."""
+
+from __future__ import annotations
+
+import click
+
+from coordinator.api.v1.quota_pb2 import GetQuotaUsageResponse, QuotaAccount, QuotaAllocation
+from coordinator.api.v1.quota_types_pb2 import QuotaRule
+from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.common.console.table import Column, table
+from coordinator.features.quotas.model import LIMITS, TOP_USERS_MAX, format_amount
+from coordinator.features.quotas.policy import BASE_ALLOCATION, PROFILES, SCOPES, TIERS
+
+USAGE_COLUMNS = (Column("SCOPE"), Column("LIMIT"), Column("USED", right=True), Column("ALLOWED", right=True))
+RULE_COLUMNS = (Column("SCOPE"), Column("NAME"), Column("SETTINGS", wrap=True))
+TOP_COUNTERS = {
+    "TOKENS TODAY": "tokens_per_day",
+    "THIS MONTH": "tokens_per_month",
+    "REQUESTS TODAY": "requests_per_day",
+    "OPEN CALLS": "concurrency",
+}
+
+
+@click.group(cls=Group)
+def quota() -> None:
+    """Show or change quotas, and list the heaviest users."""
+
+
+@quota.command()
+@click.argument("user", default="")
+@click.option("--instance", metavar="NODE", default="", help="Include this worker's usage.")
+@click.option("--rules", is_flag=True, help="List what `quota set` has changed instead.")
+@pass_session
+def show(session: Session, user: str, instance: str, rules: bool) -> None:
+    """Show the limits and usage of the cluster, and of USER.
+
+    \b
+    Examples:
+      clusterctl quota show
+      clusterctl quota show ann --instance w1
+    """
+    if rules:
+        policy = session.client().quotas.policy()
+        rows = [[rule.scope, rule.name or "-", rule_settings(rule)] for rule in policy.rules]
+        session.show(policy, lambda: table(RULE_COLUMNS, rows) if rows else "No rules. See `clusterctl quota set`.")
+    else:
+        response = session.client().quotas.usage(user, instance)
+        session.show(response, lambda: _describe(response, with_allocations=bool(user)))
+
+
+@quota.command("set")
+@click.argument("scope", type=click.Choice(SCOPES), metavar="SCOPE")
+@click.argument("arguments", nargs=-1, metavar="[NAME] [LIMIT=VALUE]...")
+@click.option("--tier", type=click.Choice(list(TIERS)), help="Multiply user limits by 0.5, 1, 2 or 4.")
+@click.option("--profile", type=click.Choice(list(PROFILES)), help="The limits that rules start from.")
+@click.option("--reset", is_flag=True, help="Discard the earlier settings of SCOPE or NAME.")
+@pass_session
+def set_quota(
+    session: Session, scope: str, arguments: tuple[str, ...], tier: str | None, profile: str | None, reset: bool
+) -> None:
+    """Change limits, a user's tier or the cluster's profile.
+
+    \b
+    Scopes:
+      user      each user, or the user NAME
+      instance  each instance, or the worker NAME
+      reserve   the part of each instance that is kept for tasks without a user
+      cluster   all work together
+      task      the base allocation of one task
+
+    \b
+    Limits (VALUE is a number or "unlimited"):
+      tokens_per_min, tokens_burst, tokens_per_day, tokens_per_month,
+      the same four for requests (model calls) and submissions (over HTTP),
+      concurrency, tasks, cpu_cores, memory_gb, disk_mb_per_s, network_mbps
+
+    \b
+    Examples:
+      clusterctl quota set user tokens_per_day=2e6 concurrency=4
+      clusterctl quota set user ann --tier premium
+      clusterctl quota set cluster --profile reference
+    """
+    name = ""
+    if arguments and "=" not in arguments[0].rstrip("="):  # A base64 name may end with "=".
+        name, arguments = arguments[0], arguments[1:]
+        if not name or name.rstrip("=") in LIMITS:
+            raise click.UsageError(f"{name!r} is not a name or a limit; use NAME or LIMIT=VALUE")
+    limits = dict(map(_parse_limit, arguments))
+    if not (limits or tier or profile or reset):
+        raise click.UsageError("nothing to change; give LIMIT=VALUE, --tier, --profile or --reset")
+    quotas = session.client().quotas
+    response = quotas.set(scope, name, limits=limits, tier=tier or "", profile=profile or "", reset=reset)
+    session.show(response, lambda: f"Quota of {scope_label(scope, name)} updated.")
+
+
+@quota.command()
+@click.option("--limit", type=click.IntRange(1, TOP_USERS_MAX), default=20, show_default=True, help="Users to list.")
+@pass_session
+def top(session: Session, limit: int) -> None:
+    """List the users who have used the most tokens today (UTC).
+
+    \b
+    Examples:
+      clusterctl quota top --limit 5
+    """
+    response = session.client().quotas.top(limit)
+    columns = [Column("USER"), Column("TIER"), *(Column(title, right=True) for title in TOP_COUNTERS)]
+    rows = [
+        [account.name, account.tier, *(format_amount(account.usage.get(name, 0)) for name in TOP_COUNTERS.values())]
+        for account in response.accounts
+    ]
+    session.show(response, lambda: table(columns, rows) if rows else "No user has used tokens today.")
+
+
+def _parse_limit(argument: str) -> tuple[str, float | None]:
+    name, _, value = argument.partition("=")
+    try:
+        return name, None if value == "unlimited" else float(value)
+    except ValueError:
+        raise click.UsageError(f"invalid limit {argument!r}; use LIMIT=NUMBER or LIMIT=unlimited") from None
+
+
+def scope_label(scope: str, name: str) -> str:
+    """Name the subject of a rule or an account, such as "user ann" or "each user"."""
+    return f"{scope} {name}" if name else f"each {scope}" if scope in ("user", "instance", "task") else scope
+
+
+def rule_settings(rule: QuotaRule) -> str:
+    """Format a rule as NAME=VALUE pairs."""
+    settings = {"profile": rule.profile, "tier": rule.tier, **dict.fromkeys(rule.unlimited, "unlimited")}
+    settings |= {name: f"{value:.15g}" for name, value in sorted(rule.limits.items())}
+    return " ".join(f"{name}={value}" for name, value in settings.items() if value)
+
+
+def _describe(response: GetQuotaUsageResponse, with_allocations: bool) -> str:
+    rows = [row for account in response.accounts for row in _usage_rows(account)]
+    blocks = [
+        f"Profile: {response.profile}. Tier: {response.accounts[0].tier}. "
+        f"Open reservations: {response.open_reservations}.",
+        table(USAGE_COLUMNS, rows) if rows else "No limits and no usage.",
+    ]
+    if with_allocations:
+        columns = [Column("CLASS"), *(Column(name.upper(), right=True) for name in BASE_ALLOCATION)]
+        allocations = table(columns, [_allocation_row(each) for each in response.allocations])
+        blocks.append(f"Allocation per task (granted/requested):\n{allocations}")
+    return "\n\n".join(blocks)
+
+
+def _usage_rows(account: QuotaAccount) -> list[list[str]]:
+    has_usage = bool(account.name) or account.scope == "cluster"
+    return [
+        [
+            scope_label(account.scope, account.name),
+            name,
+            format_amount(account.usage.get(name, 0)) if has_usage and not name.endswith("_per_min") else "-",
+            format_amount(account.limits[name]) if name in account.limits else "unlimited",
+        ]
+        for name in LIMITS
+        if name in account.limits or name in account.usage
+    ]
+
+
+def _allocation_row(allocation: QuotaAllocation) -> list[str]:
+    pairs = ((allocation.granted[name], allocation.requested[name]) for name in BASE_ALLOCATION)
+    return [allocation.priority, *("/".join(map(format_amount, pair)) for pair in pairs)]

@@ -1,0 +1,145 @@
+"""The client namespace for quotas."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import AsyncExitStack, suppress
+
+from coordinator.api.v1 import quota_pb2
+from coordinator.api.v1.quota_pb2 import GetQuotaUsageRequest, GetQuotaUsageResponse, QuotaDecision, QuotaOperation
+from coordinator.api.v1.quota_pb2_grpc import QuotaPolicyServiceStub
+from coordinator.api.v1.quota_types_pb2 import QuotaRule, SetQuota
+from coordinator.common.model import SystemClock
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.rpc.blocking import Blocking, blocking
+from coordinator.common.rpc.masters import LINEARIZABLE, Masters, new_request_id
+from coordinator.common.rpc.state.calls import StateCalls
+from coordinator.features.quotas import router
+from coordinator.features.quotas.leases import ALLOWED, Leases
+from coordinator.features.quotas.model import CONSUMABLES, DEFAULT_TTL_S, TOP_USERS_MAX, check_amount, check_choice
+from coordinator.features.quotas.policy_cache import PolicyCache
+
+REFRESH_TIMEOUT_S = 2.0
+
+
+class AsyncQuotasClient:
+    """`cluster.quotas`: limits, usage and reservations."""
+
+    def __init__(self, masters: Masters, calls: StateCalls) -> None:
+        self._masters = masters
+        self.router = router.LedgerRouter(calls, masters.timeout_s)
+        self.policy_cache = PolicyCache(lambda request: self._get_policy(request, REFRESH_TIMEOUT_S), masters.digests)
+        self._leases = Leases(self.router, SystemClock())
+        self.cleanup = AsyncExitStack()
+        """Returns the leased slices and stops the background work when the cluster client closes."""
+        self.cleanup.push_async_callback(self.policy_cache.close)
+        self.cleanup.push_async_callback(self.router.close)
+        self.cleanup.callback(self._leases.close)
+
+    async def set(
+        self,
+        scope: str,
+        name: str = "",
+        *,
+        limits: Mapping[str, float | None] | None = None,
+        tier: str = "",
+        profile: str = "",
+        reset: bool = False,
+        request_id: str = "",
+    ) -> quota_pb2.SetQuotaResponse:
+        """Change the rule of a scope, or of one user or instance. A limit of None means unlimited.
+
+        Settings that are not given stay as they are, unless `reset` is true.
+        """
+        rule = QuotaRule(scope=scope, name=name, tier=tier, profile=profile)
+        for limit, value in (limits or {}).items():
+            if value is None:
+                rule.unlimited.append(limit)
+            else:
+                check_amount(limit, value)
+                rule.limits[limit] = value
+        change = SetQuota(rule=rule, reset=reset)
+        request = quota_pb2.SetQuotaRequest(change=change, request_id=request_id or new_request_id())
+        await self._masters.call(lambda link: link.stub(QuotaPolicyServiceStub).SetQuota, request)
+        with suppress(CoordinatorError):  # This makes the ledger load the rules now instead of at its next poll.
+            await self.router.call("GetQuotaUsage", GetQuotaUsageRequest(), REFRESH_TIMEOUT_S)
+        return quota_pb2.SetQuotaResponse()
+
+    async def policy(self) -> quota_pb2.GetQuotaPolicyResponse:
+        """Return the rules that operators have set."""
+        request = quota_pb2.GetQuotaPolicyRequest(consistency=LINEARIZABLE)
+        return await self._get_policy(request, self._masters.timeout_s)
+
+    async def usage(self, user: str = "", instance: str = "") -> GetQuotaUsageResponse:
+        """Return the limits and usage of a user, the cluster and an instance. An empty name gives the defaults."""
+        return await self._get_usage(GetQuotaUsageRequest(user=user, instance=instance))
+
+    async def top(self, limit: int = 20) -> GetQuotaUsageResponse:
+        """Return the accounts of the users who have settled the most tokens today (UTC)."""
+        if not 1 <= limit <= TOP_USERS_MAX:
+            raise InvalidRequest(f"limit is {limit}; use 1 to {TOP_USERS_MAX}")
+        return await self._get_usage(GetQuotaUsageRequest(top=limit))
+
+    async def reserve(
+        self, user: str, tokens: float = 0, *, instance: str = "", ttl_s: float = DEFAULT_TTL_S
+    ) -> QuotaDecision:
+        """Reserve an estimate of tokens, one request and one concurrent call.
+
+        If the decision is `allowed`, settle or renew its `reservation_id` within `ttl_s`, or the estimate is charged.
+
+        Raises:
+            QuotaTooSmall: The estimate exceeds what a limit can ever allow.
+        """
+        check_amount("tokens", tokens)
+        hold = {"tokens": tokens, "concurrency": 1}
+        return await self.router.reserve(
+            quota_pb2.ReserveQuota(user=user, instance=instance, spend={"requests": 1}, hold=hold, ttl_s=ttl_s)
+        )
+
+    async def settle(self, reservation_id: str, tokens: float) -> None:
+        """Close a reservation and charge the actual tokens. Raises Refused if it is settled or has expired."""
+        check_amount("tokens", tokens)
+        settle = quota_pb2.SettleQuota(used={"tokens": tokens})
+        await self.router.apply(QuotaOperation(reservation_id=reservation_id, settle=settle))
+
+    async def renew(self, reservation_id: str) -> None:
+        """Restart a reservation's time to live. Raises Refused if it is settled or has expired."""
+        await self.router.apply(QuotaOperation(reservation_id=reservation_id, renew=quota_pb2.RenewQuota()))
+
+    async def check(
+        self, user: str, resource: str = "requests", amount: float = 1, *, instance: str = ""
+    ) -> QuotaDecision:
+        """Charge a known amount of tokens, requests or submissions if the limits allow it.
+
+        Frequent checks are answered from a leased slice, without I/O. Do not modify the decision; it is shared.
+
+        Raises:
+            QuotaTooSmall: The amount exceeds what a limit can ever allow.
+        """
+        check_choice("resource", resource, CONSUMABLES)
+        check_amount(resource, amount)
+        return await self._leases.take((resource, user, instance), amount) if amount else ALLOWED
+
+    async def _get_usage(self, request: GetQuotaUsageRequest) -> GetQuotaUsageResponse:
+        response: GetQuotaUsageResponse = await self.router.call("GetQuotaUsage", request)
+        return response
+
+    async def _get_policy(
+        self, request: quota_pb2.GetQuotaPolicyRequest, timeout_s: float
+    ) -> quota_pb2.GetQuotaPolicyResponse:
+        return await self._masters.call(
+            lambda link: link.stub(QuotaPolicyServiceStub).GetQuotaPolicy, request, timeout_s
+        )
+
+
+class QuotasClient(Blocking[AsyncQuotasClient]):
+    """The blocking form of `AsyncQuotasClient`."""
+
+    set = blocking(AsyncQuotasClient.set)
+    policy = blocking(AsyncQuotasClient.policy)
+    usage = blocking(AsyncQuotasClient.usage)
+    top = blocking(AsyncQuotasClient.top)
+    reserve = blocking(AsyncQuotasClient.reserve)
+    settle = blocking(AsyncQuotasClient.settle)
+    renew = blocking(AsyncQuotasClient.renew)
+    check = blocking(AsyncQuotasClient.check)

@@ -1,0 +1,51 @@
+"""The names of resources and limits, and the validation of amounts."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.keys import SYSTEM_PREFIX
+
+LEDGER_KEY = f"{SYSTEM_PREFIX}quotas"
+"""The primary of this system key's shard hosts the ledger."""
+
+CONSUMABLES = ("tokens", "requests", "submissions")
+"""Resources that are used up. Each has a rate, a burst, and daily and monthly budgets."""
+TASK_RESOURCES = ("tasks", "cpu_cores", "memory_gb", "disk_mb_per_s", "network_mbps")
+"""What a task holds while it runs."""
+GAUGES = ("concurrency", *TASK_RESOURCES)
+"""Resources that are held and then returned. Each has one limit, of the same name."""
+RESOURCES = (*CONSUMABLES, *GAUGES)
+LIMITS = (*(f"{name}_{kind}" for name in CONSUMABLES for kind in ("per_min", "burst", "per_day", "per_month")), *GAUGES)
+
+AMOUNT_MAX = 1e13
+OPERATIONS_MAX = 500
+"""Operations per call, and per commit of the ledger."""
+DEFAULT_TTL_S = 60.0
+TTL_S_MAX = 3_600.0
+TOP_USERS_MAX = 100
+
+
+def check_amount(name: str, amount: float) -> None:
+    """Raise InvalidRequest unless an amount is a finite, non-negative number."""
+    if not isinstance(amount, int | float) or not 0 <= amount <= AMOUNT_MAX:
+        raise InvalidRequest(f"invalid amount {amount!r} for {name}; use a number from 0 to {AMOUNT_MAX:g}")
+
+
+def check_choice(what: str, name: str, choices: Collection[str]) -> None:
+    """Raise InvalidRequest unless a name is one of the choices."""
+    if name not in choices:
+        raise InvalidRequest(f"unknown {what} {name[:64]!r}; use one of {', '.join(choices)}")
+
+
+def check_amounts(amounts: Mapping[str, float], names: Collection[str], what: str = "resource") -> None:
+    """Raise InvalidRequest for the first unknown name or invalid amount, in sorted order."""
+    for name in sorted(amounts):
+        check_choice(what, name, names)
+        check_amount(name, amounts[name])
+
+
+def format_amount(amount: float) -> str:
+    """Format an amount with thousands separators and at most two decimals."""
+    return f"{amount:,.2f}".rstrip("0").rstrip(".")

@@ -1,0 +1,171 @@
+"""Derive effective limits and task allocations from the profile, the rules and the tiers. Pure.
+
+Later layers override earlier ones: the profile, the scope's rule, the tier multiplier (for users), and the rule for one
+user or instance. A layer that sets a rate without a burst sets the burst to one minute of that rate.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from coordinator.api.v1.quota_types_pb2 import QuotaRule
+from coordinator.features.quotas.model import CONSUMABLES, TASK_RESOURCES
+
+Amounts = Mapping[str, float]
+
+SCOPES = ("user", "instance", "reserve", "cluster", "task")
+TIERS = {"free": 0.5, "basic": 1.0, "premium": 2.0, "enterprise": 4.0}
+DEFAULT_TIER = "basic"
+PRIORITY_MULTIPLIERS = {"P0": 4.0, "P1": 2.0, "P2": 1.5, "P3": 1.2, "P4": 1.0, "P5": 0.8, "P6": 0.5}
+
+
+def _row(*values: float) -> dict[str, float]:
+    names = ("cpu_cores", "memory_gb", "disk_mb_per_s", "network_mbps", "tokens_per_min", "tokens_burst")
+    return dict(zip(names, values, strict=False))
+
+
+BASE_ALLOCATION = _row(0.5, 1, 25, 25, 100)
+PROFILES: dict[str, dict[str, Amounts]] = {
+    "default": {"user": {"tokens_per_min": 200_000, "tokens_burst": 1_000_000}},
+    # Without the bursts, 200 tokens per minute would refuse almost every real prompt permanently.
+    "reference": {
+        "instance": _row(2, 4, 100, 100, 1_000, 160_000),
+        "user": _row(0.4, 0.8, 20, 20, 200, 32_000),
+        "reserve": _row(0.4, 2, 50, 50, 100, 16_000),
+    },
+    "unlimited": {},
+}
+_WHOLE_LIMITS = frozenset({"concurrency", "tasks", *(f"{name}_burst" for name in CONSUMABLES)})
+"""Rounded up after the tier multiplier, because half a call would admit nothing."""
+
+
+class Subject(NamedTuple):
+    """The owner of a rule or an account."""
+
+    scope: str
+    name: str = ""
+
+    def __str__(self) -> str:
+        if self.scope == "unreserved":
+            return f"instance {self.name!r} without its system reserve"
+        return f"{self.scope} {self.name!r}" if self.name else f"scope {self.scope}"
+
+
+CLUSTER = Subject("cluster")
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """An operator's overrides for one subject."""
+
+    subject: Subject
+    limits: tuple[tuple[str, float], ...] = ()
+    """Sorted by name. Infinity removes an inherited limit."""
+    tier: str = ""
+    profile: str = ""
+
+    @classmethod
+    def from_proto(cls, rule: QuotaRule) -> Rule:
+        """Decode a rule."""
+        limits = {**rule.limits, **dict.fromkeys(rule.unlimited, math.inf)}
+        return cls(Subject(rule.scope, rule.name), tuple(sorted(limits.items())), rule.tier, rule.profile)
+
+    def to_proto(self) -> QuotaRule:
+        """Encode the rule."""
+        return QuotaRule(
+            scope=self.subject.scope,
+            name=self.subject.name,
+            limits={name: value for name, value in self.limits if value != math.inf},
+            unlimited=[name for name, value in self.limits if value == math.inf],
+            tier=self.tier,
+            profile=self.profile,
+        )
+
+
+_NO_RULE = Rule(CLUSTER)
+
+
+class Policy:
+    """An immutable view of all rules. Its size does not depend on how many users it is asked about."""
+
+    def __init__(self, rules: Iterable[Rule] = ()) -> None:
+        self._rules = {rule.subject: rule for rule in rules}
+        self.profile = self._rule(CLUSTER).profile or "default"
+        inherited = {**PROFILES[self.profile], "task": BASE_ALLOCATION}
+        self._scopes = {scope: self._override(inherited.get(scope, {}), Subject(scope)) for scope in SCOPES}
+        self._default_tier = self._rule(Subject("user")).tier or DEFAULT_TIER
+        self._tiers = {tier: _scale(self._scopes["user"], multiplier) for tier, multiplier in TIERS.items()}
+        names = {name for limits in PROFILES[self.profile].values() for name in limits}
+        names.update(name for rule in self._rules.values() for name, _ in rule.limits)
+        self._limited = frozenset(map(_resource, names))
+
+    def tier(self, user: str) -> str:
+        """Return a user's tier."""
+        return self._rule(Subject("user", user)).tier or self._default_tier
+
+    def weight(self, user: str) -> float:
+        """Return a user's share of the turns in a fair queue."""
+        return TIERS[self.tier(user)]
+
+    def limits(self, subject: Subject) -> Amounts:
+        """Return a subject's effective limits. Absent ones are unlimited."""
+        if subject.scope == "unreserved":
+            whole, reserve = self.limits(Subject("instance", subject.name)), self._scopes["reserve"]
+            return {name: max(0, round(value - reserve.get(name, 0), 6)) for name, value in whole.items()}
+        inherited = self._tiers[self.tier(subject.name)] if subject.scope == "user" else self._scopes[subject.scope]
+        return self._override(inherited, subject) if subject.name else inherited
+
+    def subjects(self, user: str | None, instance: str | None) -> list[Subject]:
+        """Return the accounts that work is charged to. None means no user or instance, and "" a new one."""
+        subjects = [CLUSTER] if user is None else [Subject("user", user), CLUSTER]
+        if instance is not None:
+            subjects.append(Subject("instance", instance))
+            if user is not None and self._scopes["reserve"]:
+                subjects.append(Subject("unreserved", instance))
+        return subjects
+
+    def is_limited(self, resources: tuple[str, ...], user: str, instance: str) -> bool:
+        """Return whether any limit on these resources applies to a user's work on an instance."""
+        if self._limited.isdisjoint(resources):
+            return False
+        subjects = self.subjects(user or None, instance or None)
+        return any(_resource(name) in resources for subject in subjects for name in self.limits(subject))
+
+    def allocate(self, user: str | None, instance: str, priority: str) -> tuple[Amounts, Amounts]:
+        """Return what a task of class "P0" to "P6" requests, and what the limits let it have."""
+        multiplier = PRIORITY_MULTIPLIERS[priority] * (1 if user is None else self.weight(user))
+        requested = _scale({name: self._scopes["task"].get(name, 0) for name in BASE_ALLOCATION}, multiplier)
+        caps = [self.limits(subject) for subject in self.subjects(user, instance)]
+        # A limit of zero refuses the task. It must not turn into an allocation that always fits.
+        granted = {name: min(value, *(cap.get(name) or value for cap in caps)) for name, value in requested.items()}
+        return requested, granted
+
+    def task_hold(self, user: str, instance: str, priority: str) -> Amounts:
+        """Return what a task must hold while it runs."""
+        granted = {**self.allocate(user or None, instance, priority)[1], "tasks": 1}
+        return {name: granted[name] for name in TASK_RESOURCES}
+
+    def _rule(self, subject: Subject) -> Rule:
+        return self._rules.get(subject, _NO_RULE)
+
+    def _override(self, inherited: Amounts, subject: Subject) -> Amounts:
+        if not (own := dict(self._rule(subject).limits)):
+            return inherited
+        for resource in CONSUMABLES:
+            if (rate := own.get(f"{resource}_per_min")) is not None:
+                own.setdefault(f"{resource}_burst", rate and max(1, rate))
+        return {name: value for name, value in {**inherited, **own}.items() if value != math.inf}
+
+
+def _scale(amounts: Amounts, multiplier: float) -> Amounts:
+    return {
+        name: math.ceil(value * multiplier) if name in _WHOLE_LIMITS else round(value * multiplier, 6)
+        for name, value in amounts.items()
+    }
+
+
+def _resource(limit_name: str) -> str:
+    return prefix if (prefix := limit_name.partition("_")[0]) in CONSUMABLES else limit_name

@@ -1,0 +1,258 @@
+"""Decide one pool's size. Pure: the leader and the what-if replay run this same code.
+
+Each round, the first step that applies decides:
+
+1. A size outside the limits is corrected, even while paused or without data.
+2. If every instance is unhealthy, all are replaced.
+3. Without metrics, the size is held.
+4. Of the rules that ask for more instances, the largest wins.
+5. Of those that ask for fewer, the largest step wins. Demand, CPU load and the forecast can veto it.
+
+Cooldowns are in the replicated `PoolScale`. Averages and rule timers are local and restart after a failover or a gap in
+the data, so a decrease always rests on a full period of observation.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from coordinator.features.monitoring.expression import Expression, parse
+from coordinator.features.scaling.autoscaling.demand import Demand, DemandTracker
+from coordinator.features.scaling.autoscaling.limits import Bound, Fleet, limit_scale_in, limit_scale_out, minimum_size
+from coordinator.features.scaling.autoscaling.model import Cause, Decision, Limit, PoolScale
+from coordinator.features.scaling.autoscaling.settings import INDIRECT_RULES, PoolScalingSettings, ScalingRule
+
+TOLERANCE = 1.07
+"""Mean demand may differ from the target by this factor: 65% to 75% for a target of 70%."""
+BURST_TOLERANCE = 1.25
+PRESCALE_FACTOR = 1.3
+"""A forecast acts when it needs more than this multiple of the current size."""
+FORECAST_HORIZON_S = 900
+CPU_PERCENT_MAX = 70.0
+"""A decrease must not push CPU utilization above this, or the scale_out rule would undo it."""
+DEFAULT_SLOTS = 10.0
+"""Assumed slots per instance until one reports."""
+GAP_S_MAX = 15.0
+"""A longer gap in the data restarts all averages and timers. A dispatcher failover is shorter."""
+HOLD_RECORDED_AFTER_S = 5.0
+REPLACE_BACKOFF_S = 60
+REPLACE_MEMORY_S = 3_600
+"""The wait between emergency replacements doubles with each one in this period."""
+RECORDED_METRICS = (
+    "busy_slots",
+    "queue_depth",
+    "slots",
+    "throttled_slots",
+    "service_time",
+    "cpu_percent",
+    "unhealthy_instances",
+)
+_ROUTINE_LIMITS = ("", Limit.MINIMUM, Limit.SCALE_OUT_COOLDOWN, Limit.SCALE_IN_COOLDOWN)
+
+
+class Observation(NamedTuple):
+    """The inputs of one round."""
+
+    now_s: float
+    """Monotonic time, for averages and timers."""
+    wall_ms: int
+    """Unix time, for cooldowns, which outlive the process."""
+    metrics: Mapping[str, float]
+    """The pool's current metrics. Those without data are absent."""
+    fleet: Fleet
+    forecast: float | None = None
+    """Busy slots expected after FORECAST_HORIZON_S; None if there is no model or it is in shadow mode."""
+    evaluate: Callable[[Expression], bool | None] | None = None
+    """Evaluates a condition with access to history. By default, conditions see only `metrics`."""
+
+
+class _Proposal(NamedTuple):
+    wanted: int
+    rule: str
+    reason: str
+    ceilings: Sequence[Bound] = ()
+
+
+class Autoscaler:
+    """The decision logic for one pool. Call `decide` every few seconds, and commit what `should_record` accepts."""
+
+    def __init__(self, settings: PoolScalingSettings) -> None:
+        self._settings = settings
+        self._is_tracking = settings.policy == "tracking"
+        self._observation_s = max(settings.scale_in_cooldown_s, settings.window_s)
+        self._rules = settings.active_rules()
+        self._conditions = {rule.name: parse(rule.when, "pool") for rule in self._rules}
+        self._indirect = {rule.name for rule in self._rules if self._is_tracking and rule in INDIRECT_RULES}
+        self._true_since_s: dict[str, float] = {}
+        self._tracker = DemandTracker(settings, 0.0)
+        self._sampled_s = -math.inf
+        self._slots = DEFAULT_SLOTS
+        self._outcome = ("", "")
+        """The rule and limit of the latest decision."""
+        self._outcome_since_s = 0.0
+
+    def decide(self, scale: PoolScale | None, seen: Observation) -> Decision:
+        """Take a sample and return the decision for it. `scale` is None for a pool that has no state yet."""
+        demand = self._sample(seen)
+        proposal, bound = self._choose(scale, seen, demand)
+        if (outcome := (proposal.rule, bound.limit)) != self._outcome:
+            self._outcome, self._outcome_since_s = outcome, seen.now_s
+        before, inputs = scale.desired if scale else bound.size, self._inputs(seen, proposal.rule)
+        return Decision(
+            seen.wall_ms, before, bound.size, proposal.wanted, proposal.rule, proposal.reason, bound.limit, inputs
+        )
+
+    def should_record(self, scale: PoolScale | None, decision: Decision, now_s: float) -> bool:
+        """Return whether the latest decision is an action, or an unusual and lasting hold that is not on record."""
+        if scale is None or decision.after != decision.before or decision.replaces_all:
+            return True
+        if now_s - self._outcome_since_s < HOLD_RECORDED_AFTER_S:
+            return False
+        last = scale.decisions[-1] if scale.decisions else None
+        if (decision.rule == Cause.NO_DATA) != (last is not None and last.rule == Cause.NO_DATA):
+            return True  # The start or the end of an outage.
+        return decision.limit not in _ROUTINE_LIMITS and (last is None or last.limit != decision.limit)
+
+    def _sample(self, seen: Observation) -> Demand | None:
+        """Update the averages and rule timers. Return None if demand is unknown."""
+        metrics, now_s = seen.metrics, seen.now_s
+        if "busy_slots" not in metrics or "queue_depth" not in metrics:
+            return None
+        if now_s - self._sampled_s > GAP_S_MAX:
+            self._tracker = DemandTracker(self._settings, now_s)
+            self._true_since_s.clear()
+        self._sampled_s = now_s
+        self._slots = seen.fleet.slots_each or self._slots
+        demand = self._tracker.add(now_s, metrics)
+        is_above_target = self._instances_for(demand.stable) > seen.fleet.ready
+        for name, condition in self._conditions.items():
+            applies = is_above_target or name not in self._indirect
+            if applies and (seen.evaluate(condition) if seen.evaluate else condition.evaluate(metrics)):
+                self._true_since_s.setdefault(name, now_s)
+            else:
+                self._true_since_s.pop(name, None)
+        return demand
+
+    def _choose(self, scale: PoolScale | None, seen: Observation, demand: Demand | None) -> tuple[_Proposal, Bound]:
+        settings, fleet = self._settings, seen.fleet
+        low, high = minimum_size(settings, fleet), settings.instances_max
+        if scale is None:
+            # A pool accepts tasks only after one instance has registered the app.
+            size = min(high, max(low, fleet.ready, 1))
+            return _Proposal(size, Cause.INITIAL, "autoscaling enabled"), Bound(size)
+        size = min(high, max(low, scale.desired))
+        if size != scale.desired:
+            reason = (
+                f"{low} instances were started by hand" if size == fleet.unmanaged else f"{low} to {high} instances"
+            )
+            return _Proposal(size, Cause.LIMITS, reason), Bound(size)
+        if fleet.ready and seen.metrics.get("unhealthy_instances") and seen.metrics.get("healthy_instances") == 0:
+            limit = _replacement_limit(scale, seen.wall_ms)
+            return _Proposal(size, Cause.EMERGENCY, "all instances are unhealthy"), Bound(size, limit)
+        if demand is None:
+            return _Proposal(size, Cause.NO_DATA, "the pool's metrics are unavailable"), Bound(size)
+        increases = [
+            (each, limit_scale_out(settings, scale, fleet, seen.wall_ms, each.wanted, *each.ceilings))
+            for each in self._increases(scale, seen, demand)
+        ]
+        if increases:
+            return max(increases, key=lambda pair: (pair[1].size, pair[0].wanted))
+        decrease = min(self._decreases(size, seen, demand), key=lambda each: each.wanted, default=None)
+        if decrease and decrease.wanted < size:
+            floors = self._floors(scale, seen, demand)
+            return decrease, limit_scale_in(settings, scale, fleet, seen.wall_ms, decrease.wanted, *floors)
+        reason, remaining_s = self._describe("mean", demand.stable, size), self._observation_s - demand.observed_s
+        if self._is_tracking and remaining_s > 0 and max(low, self._instances_for(demand.stable)) < size:
+            reason += f"; a decrease needs {math.ceil(remaining_s)} s more of metrics"
+        return _Proposal(size, Cause.STEADY, reason), Bound(size)
+
+    def _increases(self, scale: PoolScale, seen: Observation, demand: Demand) -> Iterator[_Proposal]:
+        size, window_s = scale.desired, self._settings.window_s
+        if not size:
+            if seen.metrics["queue_depth"]:
+                wanted = self._instances_for(demand.current) if self._is_tracking else 1
+                yield _Proposal(wanted, Cause.ACTIVATION, "tasks are waiting and the pool is empty")
+        elif self._is_tracking and self._instances_for(demand.current) > size:
+            # An average lags behind a step, and the cooldown allows no second try. So size for the latest sample.
+            if demand.observed_s >= window_s / 10 and self._instances_for(demand.burst / BURST_TOLERANCE) > size:
+                yield self._track(Cause.BURST, "current", demand.current, size)
+            elif demand.observed_s >= window_s and self._instances_for(demand.stable / TOLERANCE) > size:
+                yield self._track(Cause.TRACKING, "mean", max(demand.stable, demand.burst), size)
+        for rule in self._firing(seen.now_s):
+            if rule.change > 0:
+                # Instances that are still starting already answer this condition.
+                ceiling = Bound(seen.fleet.ready + rule.change, Limit.STARTING)
+                yield _Proposal(size + rule.change, rule.name, _describe_rule(rule), [ceiling])
+        if seen.forecast is not None and (required := self._forecast_size(seen)) > size:
+            recent = scale.decisions_since(seen.wall_ms - FORECAST_HORIZON_S * 1_000)
+            is_unfinished = recent and recent[-1].rule == Cause.PREDICTIVE and recent[-1].limit == Limit.RATE
+            if required > size * PRESCALE_FACTOR or is_unfinished:
+                yield _Proposal(required, Cause.PREDICTIVE, self._describe("forecast", seen.forecast, size))
+
+    def _decreases(self, size: int, seen: Observation, demand: Demand) -> Iterator[_Proposal]:
+        if demand.observed_s >= self._observation_s:
+            if self._is_tracking and self._instances_for(demand.peak * TOLERANCE) <= size:
+                yield self._track(Cause.TRACKING, "peak", demand.peak, size)
+            elif size == 1 and not self._instances_for(demand.peak):
+                yield _Proposal(0, Cause.IDLE, "no recent tasks")
+        for rule in self._firing(seen.now_s):
+            if rule.change < 0:
+                yield _Proposal(max(1, size + rule.change), rule.name, _describe_rule(rule))
+
+    def _floors(self, scale: PoolScale, seen: Observation, demand: Demand) -> Iterator[Bound]:
+        """Yield the sizes below which a decrease would soon be undone."""
+        needed = self._instances_for(max(demand.occupied, demand.peak))
+        yield Bound(needed, Limit.DEMAND)
+        if needed and "scale_out" in self._conditions:
+            yield Bound(math.ceil(seen.fleet.ready * seen.metrics.get("cpu_percent", 0) / CPU_PERCENT_MAX), Limit.CPU)
+        for rule in self._rules:
+            if rule.change > 0 and rule.name in self._true_since_s:
+                yield Bound(scale.desired, f"rule {rule.name}")
+        yield Bound(math.ceil(self._forecast_size(seen) / PRESCALE_FACTOR), Limit.FORECAST)
+        # The forecast moves past a short peak before that peak arrives.
+        for earlier in scale.decisions_since(seen.wall_ms - (FORECAST_HORIZON_S + self._settings.window_s) * 1_000):
+            if earlier.rule == Cause.PREDICTIVE and earlier.after > earlier.before:
+                yield Bound(earlier.after, Limit.FORECAST)
+
+    def _firing(self, now_s: float) -> list[ScalingRule]:
+        since_s = self._true_since_s
+        return [rule for rule in self._rules if rule.name in since_s and now_s - since_s[rule.name] >= rule.for_s]
+
+    def _instances_for(self, slots: float) -> int:
+        # The margin absorbs rounding errors in the running sums.
+        return math.ceil(slots / (self._slots * self._settings.target_percent / 100) - 1e-9)
+
+    def _forecast_size(self, seen: Observation) -> int:
+        # A model rarely predicts exactly zero, and a fraction of a task must not keep an idle pool running.
+        return self._instances_for(round(seen.forecast or 0))
+
+    def _track(self, cause: Cause, kind: str, slots: float, size: int) -> _Proposal:
+        return _Proposal(self._instances_for(slots), cause, self._describe(kind, slots, size))
+
+    def _describe(self, kind: str, slots: float, size: int) -> str:
+        target = f", target {self._settings.target_percent:g}%" if self._is_tracking else ""
+        return f"{kind} demand {abs(slots):.1f} of {size * self._slots:.0f} slots{target}"
+
+    def _inputs(self, seen: Observation, rule: str) -> tuple[tuple[str, float], ...]:
+        names = RECORDED_METRICS + (self._conditions[rule].metrics if rule in self._conditions else ())
+        inputs = {name: seen.metrics[name] for name in names if name in seen.metrics}
+        inputs["ready_instances"] = seen.fleet.ready
+        if seen.forecast is not None:
+            inputs["demand_forecast"] = seen.forecast
+        return tuple(sorted(inputs.items()))
+
+
+def _describe_rule(rule: ScalingRule) -> str:
+    return f"{rule.when} for {rule.for_s:g} s"
+
+
+def _replacement_limit(scale: PoolScale, now_ms: int) -> str:
+    """Return what prevents an emergency replacement, if anything. The first one never waits."""
+    if scale.paused:
+        return Limit.PAUSED
+    earlier = [each for each in scale.decisions_since(now_ms - REPLACE_MEMORY_S * 1_000) if each.replaces_all]
+    if earlier and now_ms < earlier[-1].at_ms + REPLACE_BACKOFF_S * 1_000 * 2 ** (len(earlier) - 1):
+        return Limit.BACKOFF
+    return ""

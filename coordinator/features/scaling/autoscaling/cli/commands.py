@@ -1,0 +1,144 @@
+"""clusterctl scale: inspect and control the autoscaler."""
+
+from __future__ import annotations
+
+import click
+
+from coordinator.api.v1.scaling_pb2 import DemandForecast, ScalingStatus
+from coordinator.api.v1.scaling_types_pb2 import ScalingDecision
+from coordinator.common.console.formatting import NOTHING, age, ahead, local_time
+from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
+from coordinator.common.console.table import facts, paragraph
+from coordinator.features.scaling.autoscaling.cli.simulate import simulate
+from coordinator.features.scaling.autoscaling.model import DECISIONS_KEPT, Decision
+
+NO_POOLS = "No pool is autoscaled. Add a [scaling.pools.NAME] table to cluster.toml and restart the masters."
+
+
+@click.group(cls=Group, commands=[simulate])
+def scale() -> None:
+    """Inspect, control or simulate the autoscaling of pools."""
+
+
+@scale.command()
+@click.argument("pool", default="")
+@pass_session
+def status(session: Session, pool: str) -> None:
+    """Show the size of each pool, or of POOL, and the reason for it.
+
+    \b
+    Examples:
+      clusterctl scale status
+    """
+    response = session.client().scaling.status(pool)
+    session.show(response, lambda: "\n\n".join(map(_format_status, response.pools)) or NO_POOLS)
+
+
+@scale.command()
+@click.argument("pool", default="")
+@click.option(
+    "--limit", type=click.IntRange(1, DECISIONS_KEPT), default=20, show_default=True, help="Decisions per pool."
+)
+@pass_session
+def history(session: Session, pool: str, limit: int) -> None:
+    """List decisions with their inputs, rule and limiting factor.
+
+    \b
+    Examples:
+      clusterctl scale history gpt --limit 5
+    """
+    response = session.client().scaling.history(pool)
+    for each in response.pools:
+        del each.decisions[:-limit]
+    rows = [(each.pool, decision) for each in response.pools for decision in each.decisions]
+    lines = []
+    for name, decision in sorted(rows, key=lambda row: row[1].at_unix_ms):
+        prefix = f"{local_time(decision.at_unix_ms)}  {name}  "
+        lines.append(paragraph(_describe(decision), prefix))
+        if decision.inputs:
+            lines.append(paragraph(_format_inputs(decision), " " * len(prefix)))
+    session.show(response, lambda: "\n".join(lines) or ("No decisions yet." if response.pools else NO_POOLS))
+
+
+@scale.command("set")
+@click.argument("pool")
+@click.argument("instances", type=click.IntRange(0, 100_000))
+@pass_session
+def set_size(session: Session, pool: str, instances: int) -> None:
+    """Set the size of POOL now, within its limits.
+
+    Surplus instances finish their tasks first. Pause the pool to keep the size.
+
+    \b
+    Examples:
+      clusterctl scale set gpt 8
+    """
+    response = session.client().scaling.set_size(pool, instances)
+    note = "Autoscaling is paused." if response.paused else f"To keep it, run `clusterctl scale pause {pool}`."
+    session.show(response, lambda: f"The desired size of pool {pool} is {instances}. {note}")
+
+
+@scale.command()
+@click.argument("pool")
+@pass_session
+def pause(session: Session, pool: str) -> None:
+    """Keep POOL at its current size.
+
+    Crashed instances are still restarted, and `scale status` shows what the autoscaler would do.
+
+    \b
+    Examples:
+      clusterctl scale pause gpt
+    """
+    session.show(session.client().scaling.set_paused(pool, True), lambda: f"Autoscaling of pool {pool} paused.")
+
+
+@scale.command()
+@click.argument("pool")
+@pass_session
+def resume(session: Session, pool: str) -> None:
+    """Resume the autoscaling of POOL.
+
+    \b
+    Examples:
+      clusterctl scale resume gpt
+    """
+    session.show(session.client().scaling.set_paused(pool, False), lambda: f"Autoscaling of pool {pool} resumed.")
+
+
+def _format_status(pool: ScalingStatus) -> str:
+    now_ms = now_unix_ms()
+    ready = f"{pool.ready} ready" + (f" ({pool.unmanaged} started by hand)" if pool.unmanaged else "")
+    scale_out, scale_in = ahead(pool.scale_out_at_unix_ms, now_ms), ahead(pool.scale_in_at_unix_ms, now_ms)
+    pairs = [
+        ("pool", pool.pool + (" (paused)" if pool.paused else "")),
+        ("policy", f"{pool.policy}, {pool.instances_min} to {pool.instances_max} instances"),
+        ("instances", f"{pool.desired} desired, {ready}, {pool.starting} starting, {pool.draining} draining"),
+        ("decision", _describe(pool.decision) if pool.HasField("decision") else "waiting for the first metrics"),
+        ("inputs", _format_inputs(pool.decision)),
+        ("cooldowns", f"scale-out allowed {scale_out}, scale-in allowed {scale_in}"),
+        ("forecast", _format_forecast(pool.forecast)),
+    ]
+    if pool.HasField("last_change"):
+        pairs.append(("last change", f"{age(pool.last_change.at_unix_ms, now_ms)} ago: {_describe(pool.last_change)}"))
+    if pool.start_failures:
+        pairs.append(("failed starts", f"{pool.start_failures} in a row: {pool.start_error}"))
+    elif pool.start_error:
+        pairs.append(("provisioner", pool.start_error))
+    return facts(pairs)
+
+
+def _describe(decision: ScalingDecision) -> str:
+    return Decision.from_proto(decision).describe()
+
+
+def _format_inputs(decision: ScalingDecision) -> str:
+    return " ".join(f"{each.name}={each.value:.1f}".removesuffix(".0") for each in decision.inputs) or NOTHING
+
+
+def _format_forecast(forecast: DemandForecast) -> str:
+    if not forecast.HasField("slots"):
+        return f"none ({forecast.absent_reason})"
+    errors = ", ".join(f"{model} {error:.1%}" for model, error in sorted(forecast.errors.items()))
+    mode = "shadow mode" if forecast.shadow else "active"
+    return f"{forecast.slots:.1f} busy slots in 15 minutes ({forecast.model}, {mode}); backtest error: {errors}"

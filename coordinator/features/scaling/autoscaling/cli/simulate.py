@@ -1,0 +1,149 @@
+"""clusterctl scale simulate: compare scaling policies on a recorded load."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+
+import click
+
+from coordinator.common.console.formatting import duration
+from coordinator.common.console.session import Command, Session, pass_session
+from coordinator.common.console.table import Column, paragraph, table
+from coordinator.common.model.options import DAY_S
+from coordinator.features.scaling.autoscaling.replay.policies import POLICIES, make_policy
+from coordinator.features.scaling.autoscaling.replay.simulation import (
+    BAND_PERCENT,
+    Outcome,
+    Workload,
+    missing_metrics,
+    replay,
+)
+from coordinator.features.scaling.autoscaling.replay.trace import read_trace
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
+
+FIELDS = {
+    "instance_hours": ("INSTANCE-HOURS", ",.1f"),
+    "in_band_share": ("IN BAND", ".1%"),
+    "overloaded_share": ("OVERLOADED", ".2%"),
+    "backlog_max": ("PEAK BACKLOG", ",.0f"),
+    "instances_max": ("PEAK SIZE", ","),
+    "changes": ("CHANGES", ","),
+}
+"""The title and number format of each reported field of an Outcome."""
+CHART_FORMATS = (".png", ".svg", ".pdf")
+
+
+@click.command(cls=Command, context_settings={"show_default": True})
+@click.argument("path", metavar="TRACE", type=click.Path(path_type=Path))
+@click.option("--policy", "policies", type=click.Choice(POLICIES), multiple=True, help="Repeatable (default: all).")
+@click.option("--pool", metavar="NAME", help="Use [scaling.pools.NAME] of the configuration instead of the defaults.")
+@click.option("--min", "low", type=click.IntRange(0, 100_000), help="Override instances_min.")
+@click.option("--max", "high", type=click.IntRange(1, 100_000), help="Override instances_max.")
+@click.option("--target", type=click.IntRange(10, 95), help="Override target_percent.")
+@click.option(
+    "--peak", type=click.FloatRange(0.01, 100_000), help="Scale the load to a peak of so many busy instances."
+)
+@click.option("--column", metavar="NAME", help='The column with the load (default: "value", or the second of two).')
+@click.option("--requests", is_flag=True, help="Treat each row as one request, whatever the columns are.")
+@click.option("--slots", type=click.IntRange(1, 100_000), default=10, help="Slots per instance.")
+@click.option("--startup-s", type=click.IntRange(0, DAY_S), default=30, help="Time until a new instance serves.")
+@click.option("--service-s", type=click.FloatRange(0.001, DAY_S), default=2.0, help="Duration of one task.")
+@click.option("--cpu-percent", type=click.IntRange(0, 100), default=100, help="CPU use of a fully busy instance.")
+@click.option(
+    "--plot",
+    type=click.Path(dir_okay=False, path_type=Path),
+    is_flag=False,
+    flag_value="scaling.png",
+    help="Draw a PNG, SVG or PDF chart (scaling.png if no file is given). Needs the plot extra.",
+)
+@pass_session
+def simulate(
+    session: Session,
+    path: Path,
+    policies: tuple[str, ...],
+    pool: str | None,
+    low: int | None,
+    high: int | None,
+    target: int | None,
+    peak: float | None,
+    column: str | None,
+    requests: bool,
+    slots: int,
+    startup_s: int,
+    service_s: float,
+    cpu_percent: int,
+    plot: Path | None,
+) -> None:
+    """Compare scaling policies on a recorded load, without a cluster.
+
+    TRACE is a CSV file whose first column is the time. It holds a series of busy slots, as exported by `clusterctl
+    metrics query busy_slots --pool NAME --csv`, or one row per request. For a series in another unit, use --peak.
+
+    "tracking" and "rules" run the real autoscaler. "hpa" is the Kubernetes formula.
+
+    \b
+    Examples:
+      clusterctl scale simulate load.csv --peak 70 --plot load.png
+      clusterctl scale simulate requests.csv --service-s 8 --min 0
+    """
+    from coordinator.features.scaling.autoscaling.replay.forecasts import replay_forecasts  # Imports numpy.
+
+    if math.isnan(service_s + (peak or 0)):
+        raise click.UsageError("--peak and --service-s must be numbers")
+    if plot:
+        if plot.suffix.lower() not in CHART_FORMATS:
+            raise click.BadParameter(f"{plot} must end in {', '.join(CHART_FORMATS)}", param_hint="--plot")
+        from coordinator.features.scaling.autoscaling.replay.plot import (
+            draw,  # Reports a missing extra before the long part.
+        )
+    settings = _choose_settings(session, pool, low, high, target)
+    trace = read_trace(path, column=column or "", is_request_log=requests, service_s=service_s)
+    trace = trace.scaled_to(peak * slots) if peak else trace
+    peak = trace.peak / slots
+    session.say(
+        paragraph(f"{path.name}: {trace.source} over {duration(trace.duration_s)}, peak {peak:,.1f} busy instances")
+    )
+    if peak > settings.instances_max:
+        click.echo(f"warning: the peak exceeds the maximum of {settings.instances_max}; use --peak or --max", err=True)
+    for rule in settings.rules:
+        if rule in settings.active_rules() and (missing := ", ".join(missing_metrics(rule))):
+            click.echo(f"warning: the replay has no data for {missing}, which rule {rule.name} uses", err=True)
+    workload, forecasts = Workload(slots, startup_s, service_s, cpu_percent), replay_forecasts(trace, settings)
+    outcomes = {
+        name: replay(trace, make_policy(name, settings), settings, workload, forecasts) for name in policies or POLICIES
+    }
+    session.show(
+        {name: {field: getattr(outcome, field) for field in FIELDS} for name, outcome in outcomes.items()},
+        lambda: _format_outcomes(outcomes),
+    )
+    if plot:
+        draw(plot, path.name, trace, slots, outcomes)
+        session.say(f"Chart written to {plot}.")
+
+
+def _choose_settings(
+    session: Session, pool: str | None, low: int | None, high: int | None, target: int | None
+) -> PoolScalingSettings:
+    settings: PoolScalingSettings | None = PoolScalingSettings()
+    if pool:
+        config = session.load_config()
+        settings = config.scaling.pool(pool) if config else None
+    if settings is None:
+        raise click.BadParameter(f"the configuration has no [scaling.pools.{pool}]; see --config", param_hint="--pool")
+    low, high = settings.instances_min if low is None else low, high or settings.instances_max
+    if low > high:
+        raise click.UsageError(f"the minimum of {low} exceeds the maximum of {high}; change --min or --max")
+    return replace(settings, instances_min=low, instances_max=high, target_percent=target or settings.target_percent)
+
+
+def _format_outcomes(outcomes: Mapping[str, Outcome]) -> str:
+    columns = [Column("POLICY"), *(Column(title, right=True) for title, _ in FIELDS.values())]
+    rows = [
+        [name, *(format(getattr(outcome, field), style) for field, (_, style) in FIELDS.items())]
+        for name, outcome in outcomes.items()
+    ]
+    legend = "In band: {}-{}% of the slots are busy. Overloaded: tasks wait for a slot.".format(*BAND_PERCENT)
+    return f"\n{table(columns, rows)}\n\n{legend}"

@@ -1,0 +1,50 @@
+"""The client namespace for autoscaling."""
+
+from __future__ import annotations
+
+from coordinator.api.v1 import scaling_pb2
+from coordinator.api.v1.scaling_pb2_grpc import ScalingServiceStub
+from coordinator.common.rpc.blocking import Blocking, blocking
+from coordinator.common.rpc.masters import Masters, new_request_id
+
+
+class AsyncScalingClient:
+    """`cluster.scaling`: the sizes of autoscaled pools. Naming any other pool raises Refused."""
+
+    def __init__(self, masters: Masters) -> None:
+        self._masters = masters
+
+    async def status(self, pool: str = "") -> scaling_pb2.GetScalingStatusResponse:
+        """Return the size and the latest evaluation of one pool, or of all."""
+        request = scaling_pb2.GetScalingStatusRequest(pool=pool)
+        return await self._masters.call(lambda link: link.stub(ScalingServiceStub).GetScalingStatus, request)
+
+    async def history(self, pool: str = "") -> scaling_pb2.GetScalingHistoryResponse:
+        """Return the recorded decisions of one pool, or of all, oldest first."""
+        request = scaling_pb2.GetScalingHistoryRequest(pool=pool)
+        return await self._masters.call(lambda link: link.stub(ScalingServiceStub).GetScalingHistory, request)
+
+    async def set_size(self, pool: str, instances: int, *, request_id: str = "") -> scaling_pb2.SetPoolSizeResponse:
+        """Set the desired size. Pause the pool first to keep it. Raises InvalidRequest outside the pool's limits."""
+        request = scaling_pb2.SetPoolSizeRequest(
+            pool=pool, instances=instances, request_id=request_id or new_request_id()
+        )
+        return await self._masters.call(lambda link: link.stub(ScalingServiceStub).SetPoolSize, request)
+
+    async def set_paused(
+        self, pool: str, paused: bool, *, request_id: str = ""
+    ) -> scaling_pb2.SetScalingPausedResponse:
+        """Suspend or resume automatic decisions. Crashed instances are restarted either way."""
+        request = scaling_pb2.SetScalingPausedRequest(
+            pool=pool, paused=paused, request_id=request_id or new_request_id()
+        )
+        return await self._masters.call(lambda link: link.stub(ScalingServiceStub).SetScalingPaused, request)
+
+
+class ScalingClient(Blocking[AsyncScalingClient]):
+    """The blocking form of `AsyncScalingClient`."""
+
+    status = blocking(AsyncScalingClient.status)
+    history = blocking(AsyncScalingClient.history)
+    set_size = blocking(AsyncScalingClient.set_size)
+    set_paused = blocking(AsyncScalingClient.set_paused)

@@ -1,0 +1,62 @@
+"""The optional model: an LSTM over the last 60 samples, the previous day's load, the time of day and the weekday."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from coordinator.common.model.extras import requires_extra
+from coordinator.features.scaling.autoscaling.forecast.series import (
+    DAY_S,
+    WINDOW_STEPS,
+    Floats,
+    Indices,
+    Predict,
+    Series,
+)
+
+with requires_extra("lstm", "the LSTM forecast"):
+    import torch
+
+HIDDEN_UNITS = 24
+BATCHES = 300
+BATCH_SIZE = 64
+LEARNING_RATE = 0.01
+
+
+def fit_lstm(series: Series, origins: Indices) -> Predict:
+    """Train on the given origins and return the predictor. Takes a few seconds on one core."""
+    torch.set_num_threads(1)  # Leave the other cores to the master.
+    torch.manual_seed(0)
+    scale = float(np.abs(series.changes(origins)).mean()) or 1.0
+    lstm = torch.nn.LSTM(_inputs(series, origins[:1], scale).shape[-1], HIDDEN_UNITS, batch_first=True)
+    head = torch.nn.Linear(HIDDEN_UNITS, 1)
+
+    def scaled_changes(series: Series, origins: Indices) -> torch.Tensor:
+        outputs, _ = lstm(torch.from_numpy(_inputs(series, origins, scale)).float())
+        return head(outputs[:, -1]).squeeze(-1)
+
+    optimizer = torch.optim.Adam([*lstm.parameters(), *head.parameters()], lr=LEARNING_RATE)
+    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, BATCHES)
+    for batch in np.random.default_rng(0).choice(origins, (BATCHES, BATCH_SIZE)):
+        optimizer.zero_grad()
+        (scaled_changes(series, batch) - torch.from_numpy(series.changes(batch) / scale)).abs().mean().backward()
+        optimizer.step()
+        schedule.step()
+
+    def predict(series: Series, origins: Indices) -> Floats:
+        with torch.no_grad():
+            changes: Floats = scaled_changes(series, origins).double().numpy()
+        return series.values[origins] + changes * scale
+
+    return predict
+
+
+def _inputs(series: Series, origins: Indices, scale: float) -> Floats:
+    """Return the network's input, with shape (origins, WINDOW_STEPS, channels)."""
+    lags = np.arange(WINDOW_STEPS)[::-1]
+    recent = series.lagged(origins, lags) - series.values[origins, None]
+    day_lags = lags + series.day_steps
+    change_yesterday = series.lagged(origins, day_lags - series.horizon_steps) - series.lagged(origins, day_lags)
+    time_s = series.end_s - (len(series.values) - 1 - origins[:, None] + lags) * series.step_s
+    calendar = [wave(2 * np.pi * time_s / period_s) for period_s in (DAY_S, 7 * DAY_S) for wave in (np.sin, np.cos)]
+    return np.stack([recent / scale, change_yesterday / scale, *calendar], axis=-1)

@@ -1,0 +1,108 @@
+"""ScalingService on the masters."""
+
+from __future__ import annotations
+
+from coordinator.api.v1 import scaling_pb2, scaling_types_pb2
+from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
+from coordinator.api.v1.command_pb2 import Command
+from coordinator.api.v1.scaling_pb2_grpc import ScalingServiceServicer, add_ScalingServiceServicer_to_server
+from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
+from coordinator.core.machine.state import State
+from coordinator.core.serving import Call, Master, ServerPart, Service, require_leader
+from coordinator.features.scaling.autoscaling.leader import ScalingLeader
+from coordinator.features.scaling.autoscaling.limits import minimum_size, scale_in_at_ms, scale_out_at_ms
+from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
+from coordinator.features.scaling.autoscaling.model import Cause, Decision, PoolScale
+from coordinator.features.scaling.autoscaling.requests import describe_fleet, require_settings
+from coordinator.features.scaling.provisioning.status import pool_status
+
+
+class ScalingService(ScalingServiceServicer):
+    """Implements scaling.proto."""
+
+    def __init__(self, master: Master) -> None:
+        self._master = master
+
+    async def GetScalingStatus(
+        self, request: scaling_pb2.GetScalingStatusRequest, context: Call
+    ) -> scaling_pb2.GetScalingStatusResponse:
+        master = self._master
+        require_leader(master)
+        state = await master.read(CONSISTENCY_LINEARIZABLE, context)
+        return scaling_pb2.GetScalingStatusResponse(
+            pools=[self._status(state, scale) for scale in self._select(state, request.pool)]
+        )
+
+    async def GetScalingHistory(
+        self, request: scaling_pb2.GetScalingHistoryRequest, context: Call
+    ) -> scaling_pb2.GetScalingHistoryResponse:
+        state = await self._master.read(CONSISTENCY_LINEARIZABLE, context)
+        return scaling_pb2.GetScalingHistoryResponse(pools=map(PoolScale.to_proto, self._select(state, request.pool)))
+
+    async def SetPoolSize(
+        self, request: scaling_pb2.SetPoolSizeRequest, context: Call
+    ) -> scaling_pb2.SetPoolSizeResponse:
+        pool, size = request.pool, request.instances
+        settings = require_settings(self._master, pool)
+        state = await self._master.read(CONSISTENCY_LINEARIZABLE, context)
+        low = minimum_size(settings, describe_fleet(state, pool_status(state, pool)))
+        if not low <= size <= settings.instances_max:
+            advice = f"change the limits in [scaling.pools.{pool}]"
+            if settings.instances_min <= size < low:
+                advice = "drain the workers that were started by hand"
+            raise InvalidRequest(
+                f"cannot set pool {pool} to {size} instances; use {low} to {settings.instances_max}, or {advice}"
+            )
+        (scale,) = self._select(state, pool)
+        decision = Decision(0, scale.desired, size, size, Cause.MANUAL, "set by an operator")
+        command = Command(scale_pool=scaling_types_pb2.ScalePool(pool=pool, decision=decision.to_proto()))
+        await self._master.submit(command, request.request_id, context)
+        return scaling_pb2.SetPoolSizeResponse(paused=scale.paused)
+
+    async def SetScalingPaused(
+        self, request: scaling_pb2.SetScalingPausedRequest, context: Call
+    ) -> scaling_pb2.SetScalingPausedResponse:
+        pool = require_settings(self._master, request.pool).name
+        if pool not in POOL_SCALES.of(await self._master.read(CONSISTENCY_LINEARIZABLE, context)):
+            message = f"pool {pool} has no desired size yet; try again in a few seconds, or use `clusterctl scale set`"
+            raise Refused(RefusalReason.PRECONDITION, message)
+        command = Command(set_scaling_paused=scaling_types_pb2.SetScalingPaused(pool=pool, paused=request.paused))
+        await self._master.submit(command, request.request_id, context)
+        return scaling_pb2.SetScalingPausedResponse()
+
+    def _select(self, state: State, pool: str) -> list[PoolScale]:
+        """Return the state of one configured pool, or of all. It is empty before a pool's first decision."""
+        chosen = [require_settings(self._master, pool)] if pool else self._master.config.scaling.pools
+        return [POOL_SCALES.of(state).get(each.name) or PoolScale(each.name, 0) for each in chosen]
+
+    def _status(self, state: State, scale: PoolScale) -> scaling_pb2.ScalingStatus:
+        settings, instances = require_settings(self._master, scale.pool), pool_status(state, scale.pool)
+        leader = self._master.shared(ScalingLeader)
+        decision = leader.decisions.get(scale.pool)
+        change = next((each for each in reversed(scale.decisions) if each.after != each.before), None)
+        absent = scaling_pb2.DemandForecast(absent_reason="disabled" if settings.forecast == "off" else "training")
+        return scaling_pb2.ScalingStatus(
+            pool=scale.pool,
+            policy=settings.policy,
+            instances_min=settings.instances_min,
+            instances_max=settings.instances_max,
+            paused=scale.paused,
+            desired=scale.desired,
+            ready=len(instances.ready) + len(instances.unmanaged),
+            unmanaged=len(instances.unmanaged),
+            starting=len(instances.starting),
+            draining=len(instances.draining),
+            start_failures=instances.failures,
+            start_error=instances.error,
+            scale_out_at_unix_ms=scale_out_at_ms(settings, scale),
+            scale_in_at_unix_ms=scale_in_at_ms(settings, scale),
+            decision=decision.to_proto() if decision else None,
+            last_change=change.to_proto() if change else None,
+            forecast=leader.forecasts.get(scale.pool, absent),
+        )
+
+
+PART = ServerPart(
+    services=[Service("coordinator.api.v1.ScalingService", ScalingService, add_ScalingServiceServicer_to_server)],
+    leader_tasks=[lambda master: master.shared(ScalingLeader).run()],
+)

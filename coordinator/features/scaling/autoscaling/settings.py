@@ -1,0 +1,102 @@
+"""The [scaling] section of cluster.toml, and the built-in threshold rules."""
+
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+from coordinator.common.config.diagnostics import Report
+from coordinator.common.config.toml import KeyPath
+from coordinator.common.model.options import DAY_S, Check, Compare, Range, TableName
+from coordinator.features.monitoring.expression import check_expression
+from coordinator.features.scaling.autoscaling.model import Cause
+
+
+def _check_condition(text: str) -> str | None:
+    problem = check_expression(text, "pool")
+    return f"is refused: {problem}" if problem else None
+
+
+@dataclass(frozen=True, slots=True)
+class ScalingRule:
+    """A threshold rule. It replaces the built-in rule of the same name, if there is one."""
+
+    name: Annotated[str, TableName()]
+    when: Annotated[str, Check(_check_condition)]
+    """A condition on the pool's metrics, such as "wait_time > 2s"; see `clusterctl metrics list`."""
+    for_s: Annotated[float, Range(0, DAY_S)] = 120.0
+    """How long the condition must hold."""
+    change: Annotated[int, Range(-1000, 1000)] = 1
+    """Instances to add, or to remove if negative."""
+
+
+_CPU_RULES = (
+    ScalingRule("scale_out", "cpu_percent > 70", 120, 1),
+    ScalingRule("scale_out_fast", "cpu_percent > 85", 60, 3),
+)
+_QUEUE_RULE = ScalingRule("scale_out_max", "queue_depth > 100", 120, 5)
+INDIRECT_RULES = (
+    _QUEUE_RULE,
+    ScalingRule("model_latency", "gpt_response_time > 2s"),
+    ScalingRule("sessions", "active_users > 40 * healthy_instances"),
+    ScalingRule("rate_limit", "gpt_rate_limit_percent > 80"),
+)
+"""More instances may never clear these conditions, so target tracking obeys them only while it is above its target."""
+BUILT_IN_RULES = {
+    "tracking": (*_CPU_RULES, ScalingRule("memory", "memory_percent > 85"), *INDIRECT_RULES),
+    "rules": (
+        *_CPU_RULES,
+        _QUEUE_RULE,
+        ScalingRule("scale_in", "cpu_percent < 30", 600, -1),
+        ScalingRule("scale_in_safe", "cpu_percent < 20", 900, -2),
+    ),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class PoolScalingSettings:
+    """Autoscaling of one pool. An empty table enables it with these defaults."""
+
+    name: Annotated[str, TableName()] = ""
+    policy: Literal["tracking", "rules"] = "tracking"
+    """"tracking" follows target_percent and keeps the scale-out rules as backstops. "rules" uses only thresholds."""
+    instances_min: Annotated[int, Range(0, 100_000), Compare("at most", "instances_max")] = 1
+    """Smallest size. With 0, an idle pool stops completely and the next task starts it again."""
+    instances_max: Annotated[int, Range(1, 100_000)] = 100
+    """Largest size. Both limits include workers that were started by hand, which are never stopped."""
+    target_percent: Annotated[float, Range(10, 95)] = 70.0
+    """Share of the slots to keep busy."""
+    window_s: Annotated[float, Range(1, 3600)] = 60.0
+    """Demand is averaged over this time. Bursts are detected over a tenth of it."""
+    scale_out_cooldown_s: Annotated[float, Range(0, DAY_S)] = 60.0
+    """Shortest time between two increases."""
+    scale_in_cooldown_s: Annotated[float, Range(0, DAY_S)] = 300.0
+    """Shortest time from any change to a decrease. Target tracking also needs low demand for half of this time."""
+    forecast: Literal["off", "regression", "lstm"] = "regression"
+    """Scale out 15 minutes before a predicted peak. "lstm" adds a candidate model and needs the lstm extra."""
+    disabled_rules: tuple[str, ...] = ()
+    """Names of built-in rules to ignore."""
+    rules: tuple[ScalingRule, ...] = ()
+
+    def active_rules(self) -> list[ScalingRule]:
+        """Return the policy's built-in rules, merged with the configured ones."""
+        merged = {rule.name: rule for rule in (*BUILT_IN_RULES[self.policy], *self.rules)}
+        return [rule for rule in merged.values() if rule.change and rule.name not in self.disabled_rules]
+
+    def check(self, report: Report, path: KeyPath) -> None:
+        """Reject unknown and reserved rule names."""
+        known = {rule.name for rules in (*BUILT_IN_RULES.values(), self.rules) for rule in rules}
+        if unknown := set(self.disabled_rules) - known:
+            message = f"names the unknown rule {min(unknown)!r}; use {', '.join(sorted(known))}"
+            report.reject((*path, "disabled_rules"), message)
+        for name in sorted(known & set(Cause)):
+            report.reject((*path, "rules", name), "has a reserved name; choose another")
+
+
+@dataclass(frozen=True, slots=True)
+class ScalingSettings:
+    """Autoscaling; see coordinator/features/scaling/autoscaling/README.md. Give every master the same tables."""
+
+    pools: tuple[PoolScalingSettings, ...] = ()
+
+    def pool(self, name: str) -> PoolScalingSettings | None:
+        """Return a pool's settings, or None if it is not autoscaled."""
+        return next((pool for pool in self.pools if pool.name == name), None)

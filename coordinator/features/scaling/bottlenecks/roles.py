@@ -1,0 +1,5 @@
+"""Which roles may call the bottleneck methods."""
+
+from coordinator.common.tls.authorization import READERS
+
+ROLES = {"/coordinator.api.v1.BottleneckService/ListBottlenecks": READERS}

@@ -1,0 +1,89 @@
+"""Evaluate bottlenecks on the leader, commit the resulting commands, and serve BottleneckService."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from coordinator.api.v1.bottleneck_pb2 import Bottleneck, ListBottlenecksRequest, ListBottlenecksResponse
+from coordinator.api.v1.bottleneck_pb2_grpc import BottleneckServiceServicer, add_BottleneckServiceServicer_to_server
+from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE, CONSISTENCY_STALE
+from coordinator.api.v1.command_pb2 import Command
+from coordinator.common.model.errors import CoordinatorError, NoLeader
+from coordinator.core.serving import Call, Master, ServerPart, Service, require_leader
+from coordinator.features.monitoring.monitor import Monitor
+from coordinator.features.scaling.bottlenecks.detector import Detector
+from coordinator.features.scaling.bottlenecks.machine import CLUSTER_VERSION, REMEDIATIONS
+from coordinator.features.scaling.bottlenecks.pipelines import analyze_pipelines
+from coordinator.features.scaling.bottlenecks.remediation import plan_remediations
+from coordinator.features.scaling.bottlenecks.settings import SIGNATURES
+
+COMMANDS_MAX = 200
+"""Per round, because a network fault can affect every worker at once. The next round repeats the rest."""
+
+_log = logging.getLogger(__name__)
+
+
+class BottleneckService(BottleneckServiceServicer):
+    """Implements bottleneck.proto."""
+
+    def __init__(self, master: Master) -> None:
+        self._master = master
+        self._monitor = master.shared(Monitor)
+        self._latest: list[Bottleneck] | None = None
+
+    async def ListBottlenecks(self, request: ListBottlenecksRequest, context: Call) -> ListBottlenecksResponse:
+        require_leader(self._master)
+        state = await self._master.read(CONSISTENCY_LINEARIZABLE, context)
+        if self._latest is None:
+            raise NoLeader(f"{self._master.self_id} has not evaluated bottlenecks yet; try again")
+        return ListBottlenecksResponse(
+            bottlenecks=self._latest,
+            pipelines=analyze_pipelines(state, self._monitor),
+            remediations=sorted(REMEDIATIONS.sorted_rows(state), key=lambda row: -row.at_unix_ms),
+            remediation_mode=self._master.config.bottlenecks.remediation,
+        )
+
+    async def lead(self) -> None:
+        """Evaluate twice per metrics interval until the term ends."""
+        config = self._master.config
+        detectors = [Detector(signature, config.bottlenecks, self._monitor) for signature in SIGNATURES]
+        try:
+            while True:
+                try:
+                    await self._evaluate(detectors)
+                except CoordinatorError as error:
+                    _log.info("bottleneck decision failed and will be made again: %s", error)
+                await asyncio.sleep(config.monitoring.interval_s / 2)
+        finally:
+            self._latest = None
+
+    async def _evaluate(self, detectors: list[Detector]) -> None:
+        master, found, transitions = self._master, [], []
+        state = await master.read(CONSISTENCY_STALE, None)
+        for detector in detectors:
+            bottlenecks, due = detector.evaluate(state, master.clock.monotonic())
+            found += bottlenecks
+            transitions += due
+            await asyncio.sleep(0)  # Let Raft run between signatures.
+        actions = plan_remediations(master.config, state, self._monitor, found, master.clock.wall_ms())
+        self._latest = found
+        commands = [
+            *(
+                Command(cause=f"bottlenecks/{each.remediation.target}/{state.index}", remediate=each)
+                for each in actions
+            ),
+            *(Command(cause=f"bottlenecks/{each.subject}/{state.index}", set_bottleneck=each) for each in transitions),
+        ]
+        if commands and state.cluster_version >= CLUSTER_VERSION:
+            await master.submit_all([(command, "") for command in commands[:COMMANDS_MAX]], None)
+
+
+def _service(master: Master) -> BottleneckService:
+    return master.shared(BottleneckService)
+
+
+PART = ServerPart(
+    services=[Service("coordinator.api.v1.BottleneckService", _service, add_BottleneckServiceServicer_to_server)],
+    leader_tasks=[lambda master: _service(master).lead()],
+)

@@ -1,0 +1,68 @@
+"""The bottleneck signatures, and the [bottlenecks] section of cluster.toml that holds their indicators."""
+
+from dataclasses import dataclass
+from typing import Annotated, Literal, NamedTuple
+
+from coordinator.common.config.diagnostics import Report
+from coordinator.common.config.toml import KeyPath
+from coordinator.common.model.options import DAY_S, Range
+from coordinator.features.monitoring.expression import check_expression
+from coordinator.features.monitoring.registry import Scope
+
+INDICATORS_MIN = 2
+"""A signature matches when this many of its indicators are true."""
+
+
+class Signature(NamedTuple):
+    """A kind of bottleneck. Its name is also the option that lists its indicators."""
+
+    name: str
+    scope: Scope
+    severity: str
+    advice: str
+
+
+GPT = Signature("gpt_throttling", "pool", "critical", "Contact the model provider about latency and rate limits.")
+MEMORY = Signature("memory_pressure", "node", "critical", "Look for a memory leak in the handlers.")
+CPU = Signature("cpu_saturation", "node", "high", "Profile and optimize CPU-intensive handlers.")
+NETWORK = Signature("network_congestion", "node", "high", "Review the network infrastructure.")
+DISK = Signature("disk_io", "node", "medium", "Upgrade the storage.")
+SIGNATURES = (GPT, MEMORY, CPU, NETWORK, DISK)
+"""Most severe first."""
+
+
+@dataclass(frozen=True, slots=True)
+class BottleneckSettings:
+    """Bottleneck detection; see coordinator/features/scaling/bottlenecks/README.md. A signature matches when two of its indicators are
+    true. An empty list disables it. Give every master the same values."""
+
+    remediation: Literal["on", "dry-run", "off"] = "on"
+    """Whether to act on bottlenecks. "dry-run" only records the actions as events."""
+    for_s: Annotated[float, Range(0, DAY_S)] = 30.0
+    """How long a signature must match to become active, and must not match to clear."""
+    cooldown_s: Annotated[float, Range(1, DAY_S)] = 300.0
+    """Minimum time between two scale-outs or two restarts in a pool, and between two cache changes on a worker."""
+    gpt_throttling: tuple[str, ...] = ("gpt_response_time > 5s", "gpt_tokens_per_min < 500", "queue_depth_gpt > 20")
+    """Indicators per pool. The action is to scale out."""
+    memory_pressure: tuple[str, ...] = ("memory_percent > 90", "swap_usage > 50", "gc_frequency > 10/min")
+    """Indicators per worker. The actions are to scale out and to restart the heaviest instance."""
+    cpu_saturation: tuple[str, ...] = ("cpu_percent > 95", "load_avg > cpu_cores * 2", "context_switches > 50000/s")
+    """Indicators per worker. The action is to scale out."""
+    network_congestion: tuple[str, ...] = ("network_latency > 200ms", "packet_loss > 1%", "bandwidth_utilization > 90%")
+    """Indicators per worker. The action is to compress cache values and keep more of them in memory."""
+    disk_io: tuple[str, ...] = ("disk_queue_depth > 10", "disk_utilization > 90%", "io_wait > 20%")
+    """Indicators per worker. The action is to write cache values in the background and keep more of them in memory."""
+
+    def indicators(self, signature: Signature) -> tuple[str, ...]:
+        """Return a signature's conditions."""
+        return tuple(getattr(self, signature.name))
+
+    def check(self, report: Report, path: KeyPath) -> None:
+        """Require valid conditions, and enough of them to match."""
+        for signature in SIGNATURES:
+            key, conditions = (*path, signature.name), self.indicators(signature)
+            if 0 < len(conditions) < INDICATORS_MIN:
+                report.reject(key, f"can never match; list at least {INDICATORS_MIN} indicators, or none")
+            for condition in conditions:
+                if problem := check_expression(condition, signature.scope):
+                    report.reject(key, f"is refused: {problem}")

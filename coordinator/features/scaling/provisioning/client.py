@@ -1,0 +1,32 @@
+"""The client namespace for managed instances."""
+
+from __future__ import annotations
+
+from coordinator.api.v1 import provisioning_pb2
+from coordinator.api.v1.provisioning_pb2_grpc import ProvisioningServiceStub
+from coordinator.common.rpc.blocking import Blocking, blocking
+from coordinator.common.rpc.masters import Masters, new_request_id
+
+
+class AsyncInstancesClient:
+    """`cluster.instances`: the workers that provisioners run."""
+
+    def __init__(self, masters: Masters) -> None:
+        self._masters = masters
+
+    async def list(self) -> provisioning_pb2.ListManagedInstancesResponse:
+        """List the managed pools and instances."""
+        request = provisioning_pb2.ListManagedInstancesRequest()
+        return await self._masters.call(lambda link: link.stub(ProvisioningServiceStub).ListManagedInstances, request)
+
+    async def replace(self, instance_id: str) -> provisioning_pb2.ReplaceInstanceResponse:
+        """Request a new instance in place of this one, without waiting for it."""
+        request = provisioning_pb2.ReplaceInstanceRequest(id=instance_id, request_id=new_request_id())
+        return await self._masters.call(lambda link: link.stub(ProvisioningServiceStub).ReplaceInstance, request)
+
+
+class InstancesClient(Blocking[AsyncInstancesClient]):
+    """The blocking form of `AsyncInstancesClient`."""
+
+    list = blocking(AsyncInstancesClient.list)
+    replace = blocking(AsyncInstancesClient.replace)

@@ -1,0 +1,166 @@
+"""Run the planner on the leader: observe, plan, commit, and only then call the provisioner."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
+from coordinator.api.v1.command_pb2 import Command
+from coordinator.api.v1.provisioning_types_pb2 import ReplaceInstance
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.core.machine.state import State
+from coordinator.core.serving import Master
+from coordinator.features.auth.enrolment.signing import read_ca_hash
+from coordinator.features.auth.enrolment.token import JoinToken
+from coordinator.features.scaling.provisioning.calls import Calls
+from coordinator.features.scaling.provisioning.machine import MANAGED_INSTANCES, MANAGED_POOLS
+from coordinator.features.scaling.provisioning.model import Phase
+from coordinator.features.scaling.provisioning.planner import Observation, PoolPlanner
+from coordinator.features.scaling.provisioning.provisioners.interface import (
+    CALL_TIMEOUT_S,
+    Provisioner,
+    Scope,
+    make_provisioner,
+)
+
+ROUND_S, SETTLED_ROUND_S = 0.5, 2.0
+LIST_S, SETTLED_LIST_S = 1.0, 10.0
+RETRY_S = 5.0
+"""The delay before a list or stop call is repeated."""
+
+_log = logging.getLogger(__name__)
+
+
+async def replace_instance(master: Master, instance_id: str, reason: str) -> None:
+    """Have a new instance started and then this one drained. Idempotent. Raises Refused if it is not managed."""
+    await master.submit(Command(replace_instance=ReplaceInstance(id=instance_id, reason=reason)), "", None)
+
+
+class Reconciler:
+    """Keeps every managed pool at its desired size, for one leader term."""
+
+    def __init__(self, master: Master, provisioner: Callable[[Scope], Provisioner] = make_provisioner) -> None:
+        self._master = master
+        self._make_provisioner = provisioner
+        self._desired: dict[str, int] = {}
+        self._pools: dict[str, _PoolDriver] = {}
+        self._wake = asyncio.Event()
+        self._problem = ""
+
+    def set_desired(self, counts: Mapping[str, int]) -> None:
+        """Set the number of managed instances by pool. A pool that is omitted keeps its last count."""
+        desired = {pool: max(count, 0) for pool, count in counts.items()}
+        if desired != self._desired:
+            self._desired = desired
+            self._wake.set()
+
+    async def run(self) -> None:
+        """Reconcile until cancelled."""
+        while True:
+            self._wake.clear()
+            await self.reconcile()
+            with suppress(TimeoutError):
+                is_settled = all(pool.is_settled for pool in self._pools.values())
+                async with asyncio.timeout(SETTLED_ROUND_S if is_settled else ROUND_S):
+                    await self._wake.wait()
+
+    async def reconcile(self) -> None:
+        """Run one round for every pool. A round that cannot be committed is logged and has no effect."""
+        problem = ""
+        try:
+            state = await self._master.read(CONSISTENCY_LINEARIZABLE, None)
+        except CoordinatorError:
+            return  # This master is about to lose its leadership.
+        if not state.cluster_id:
+            return
+        counts = {pool.name: pool.desired for pool in MANAGED_POOLS.sorted_rows(state)} | self._desired
+        for name, desired in counts.items():
+            if name not in self._pools:
+                scope = Scope(self._master.config, state.cluster_id, name)
+                self._pools[name] = _PoolDriver(self._master, scope, self._make_provisioner(scope))
+            try:
+                await self._pools[name].reconcile(state, desired)
+            except CoordinatorError as error:
+                problem = f"cannot update the instances of pool {name}: {error}"
+        if problem and problem != self._problem:
+            _log.warning("%s; retrying", problem)
+        self._problem = problem
+
+
+class _PoolDriver:
+    """The provisioner calls of one pool, and their latest results."""
+
+    def __init__(self, master: Master, scope: Scope, provisioner: Provisioner) -> None:
+        self._master = master
+        self._scope = scope
+        self._provisioner = provisioner
+        settings = scope.settings
+        heartbeat_s = scope.config.session.for_worker(is_stateless=True).heartbeat_s
+        self._planner = PoolPlanner(
+            scope.pool, settings.start_timeout_s, settings.app, scope.config.worker.app, heartbeat_s=heartbeat_s
+        )
+        self._starts, self._stops, self._lists = Calls[None](), Calls[None](), Calls[Mapping[str, str]]()
+        self._listed: Mapping[str, str] | None = None
+        self._listed_at_s = -math.inf
+        self._list_error = ""
+        self._start_results: dict[str, str] = {}
+        self._stopped: dict[str, tuple[float, str]] = {}
+        """When each instance's latest stop call ended, and its error."""
+        self.is_settled = False
+
+    async def reconcile(self, state: State, desired: int) -> None:
+        now_s = self._master.clock.monotonic()
+        plan = self._planner.plan(state, desired, self._observe(state, now_s), self._master.clock.wall_ms())
+        self.is_settled = plan.is_settled
+        if plan.update is not None:
+            tokens = {name: JoinToken() for name in plan.start}
+            for name, token in tokens.items():
+                ttl_s = self._scope.settings.start_timeout_s
+                plan.update.tokens.add(public_key=token.public_key, node_id=name, uses=1, ttl_s=ttl_s)
+            command = Command(update_instances=plan.update, cause=f"provisioning/{self._scope.pool}/{state.index}")
+            await self._master.submit(command, "", None)
+            for name, token in tokens.items():
+                self._starts.add(name, partial(self._start, name, plan.update.pool.app, token))
+        self._stopped = {name: self._stopped[name] for name in plan.stop if name in self._stopped}
+        for name in plan.stop:
+            if name not in self._stopped or now_s - self._stopped[name][0] >= RETRY_S:
+                self._stops.add(name, partial(self._provisioner.stop, name))
+        interval_s = SETTLED_LIST_S if plan.is_settled else RETRY_S if self._list_error else LIST_S
+        if now_s - self._listed_at_s >= interval_s:
+            self._lists.add("", self._provisioner.list)
+        for calls in (self._starts, self._stops, self._lists):
+            calls.launch(now_s)
+
+    def _observe(self, state: State, now_s: float) -> Observation:
+        for listing in self._lists.collect().values():
+            self._listed, self._list_error, self._listed_at_s = listing.result, listing.error, listing.started_s or 0
+        if self._lists.longest_s(now_s) > CALL_TIMEOUT_S:
+            self._listed, self._list_error = None, f"listing instances takes more than {CALL_TIMEOUT_S:g} s"
+        self._stopped |= {name: (now_s, call.error) for name, call in self._stops.collect().items()}
+        starting = {row.id for row in MANAGED_INSTANCES.of(state).values() if row.phase is Phase.STARTING}
+        results = self._start_results | {name: call.error for name, call in self._starts.collect().items()}
+        self._start_results = {name: error for name, error in results.items() if name in starting}
+        for name in self._starts.pending.keys() - starting:
+            self._starts.cancel(name)
+        stop_errors = (f"cannot stop {name}: {error}" for name, (_, error) in self._stopped.items() if error)
+        error = self._list_error or next(stop_errors, "")
+        return Observation(self._master.heartbeat, self._listed, self._starts.pending, self._start_results, error)
+
+    def _start(self, instance_id: str, app: str, token: JoinToken) -> None:
+        config = self._scope.config
+        environment = {
+            **dict(self._scope.settings.environment),
+            "WORKER_AGENT_ID": instance_id,
+            "WORKER_AGENT_JOIN": ",".join(master.http_address for master in config.masters),
+            "WORKER_AGENT_TOKEN": replace(token, ca_hash=read_ca_hash(config)).encode(),
+            "WORKER_AGENT_APP": app,
+            "WORKER_AGENT_POOL": self._scope.pool,
+            "WORKER_AGENT_STATELESS": "true",
+        }
+        self._provisioner.start(instance_id, environment)

@@ -1,0 +1,7 @@
+"""Which roles may call the provisioning methods."""
+
+from coordinator.common.tls.authorization import OPERATORS, READERS
+
+_SERVICE = "/coordinator.api.v1.ProvisioningService/"
+
+ROLES = {_SERVICE + "ListManagedInstances": READERS, _SERVICE + "ReplaceInstance": OPERATORS}

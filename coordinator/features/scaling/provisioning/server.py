@@ -1,0 +1,43 @@
+"""ProvisioningService on the masters. The autoscaler's leader task runs the reconciler."""
+
+from __future__ import annotations
+
+from coordinator.api.v1 import provisioning_pb2 as api
+from coordinator.api.v1 import provisioning_pb2_grpc as rpc
+from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
+from coordinator.api.v1.command_pb2 import Command
+from coordinator.api.v1.provisioning_types_pb2 import ReplaceInstance
+from coordinator.core.serving import Call, Master, ServerPart, Service
+from coordinator.features.scaling.provisioning.machine import MANAGED_INSTANCES, MANAGED_POOLS
+from coordinator.features.scaling.provisioning.status import problems
+
+
+class ProvisioningService(rpc.ProvisioningServiceServicer):
+    """Implements provisioning.proto."""
+
+    def __init__(self, master: Master) -> None:
+        self._master = master
+
+    async def ListManagedInstances(
+        self, request: api.ListManagedInstancesRequest, context: Call
+    ) -> api.ListManagedInstancesResponse:
+        state = await self._master.read(CONSISTENCY_LINEARIZABLE, context)
+        return api.ListManagedInstancesResponse(
+            pools=[row.to_proto() for row in MANAGED_POOLS.sorted_rows(state)],
+            instances=[row.to_proto() for row in MANAGED_INSTANCES.sorted_rows(state)],
+        )
+
+    async def ReplaceInstance(self, request: api.ReplaceInstanceRequest, context: Call) -> api.ReplaceInstanceResponse:
+        command = Command(replace_instance=ReplaceInstance(id=request.id, reason="requested by an operator"))
+        await self._master.submit(command, request.request_id, context)
+        return api.ReplaceInstanceResponse()
+
+
+PART = ServerPart(
+    services=[
+        Service(
+            "coordinator.api.v1.ProvisioningService", ProvisioningService, rpc.add_ProvisioningServiceServicer_to_server
+        )
+    ],
+    problems=lambda state, now_ms: problems(state),
+)

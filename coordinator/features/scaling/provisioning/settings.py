@@ -1,0 +1,48 @@
+"""The [provisioner] and [provisioners.POOL] sections of cluster.toml."""
+
+from dataclasses import dataclass, field
+from typing import Annotated, Literal
+
+from coordinator.common.config.diagnostics import Report
+from coordinator.common.config.toml import KeyPath
+from coordinator.common.model.options import IMPORT_PATH, Range, StringMap, TableName
+
+
+@dataclass(frozen=True, slots=True)
+class ProvisionerSettings:
+    """How the instances of autoscaled pools are started. [provisioner] holds the defaults; a [provisioners.POOL] table
+    overrides them for one pool. See coordinator/features/scaling/provisioning/README.md."""
+
+    pool: Annotated[str, TableName()] = ""
+    kind: Literal["local", "kubernetes", "docker", "command", "windows-service"] = "local"
+    """The platform. "local" starts processes on the leader's machine."""
+    app: Annotated[str, IMPORT_PATH] = ""
+    """The application to run; empty for the one that the pool's other workers run, or else worker.app."""
+    environment: StringMap = field(default=(), repr=False)
+    """Extra environment variables of each instance."""
+    start_timeout_s: Annotated[float, Range(1, 3600)] = 180.0
+    """An instance that is not ready after this long has failed to start. This is also its join token's lifetime."""
+    image: str = ""
+    """Kubernetes and Docker: an image that contains worker-agent and the application."""
+    namespace: str = ""
+    """Kubernetes: where to create pods; empty for the master's own namespace."""
+    pod_template: str = ""
+    """Kubernetes: the name of a PodTemplate whose first container is the worker; empty for a minimal pod."""
+    network: str = ""
+    """Docker: the network to attach containers to; empty for the default bridge."""
+    start_command: tuple[str, ...] = field(default=(), repr=False)
+    """Command: starts worker-agent somewhere with the WORKER_AGENT_* variables that it is given, then exits."""
+    stop_command: tuple[str, ...] = field(default=(), repr=False)
+    """Command: removes the instance $WORKER_AGENT_ID."""
+    list_command: tuple[str, ...] = field(default=(), repr=False)
+    """Command: prints the id of each instance of $WORKER_AGENT_POOL, one per line."""
+
+    def check(self, report: Report, path: KeyPath) -> None:
+        """Require the options that the platform needs."""
+        required = {
+            "kubernetes": [] if self.pod_template else ["image"],
+            "docker": ["image"],
+            "command": ["start_command", "stop_command", "list_command"],
+        }
+        if missing := [name for name in required.get(self.kind, []) if not getattr(self, name)]:
+            report.reject((*path, "kind"), f"needs more options; set {', '.join(missing)}")

@@ -1,0 +1,225 @@
+"""Decide which instances of a pool may receive tasks, and choose among them. The caller supplies time and randomness.
+
+    instance                          normally    in panic mode
+    healthy                           yes         yes
+    degraded, or ejected              no          yes
+    starting, unhealthy or draining   no          no
+
+Panic mode begins when too few instances are routable, because the cause is then probably shared. Unlike a proxy, a
+dispatcher has a queue: a task waits instead of spending its attempts on an instance that cannot run it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from random import Random
+
+from coordinator.api.v1 import dispatch_pb2
+from coordinator.features.tasks.balancing.algorithms import (
+    ALGORITHMS,
+    GREEDY,
+    Algorithm,
+    Candidate,
+    Request,
+    consistent_hash,
+    unit_hash,
+)
+from coordinator.features.tasks.settings import PoolSettings
+
+__all__ = ["PoolBalancer", "Request"]
+
+SERVING = ("healthy", "degraded")
+SMOOTHING = 0.2
+"""Weight of the latest sample in a moving average."""
+FAILURE_MS_MIN = 1_000.0
+"""Even an instant failure costs its task a retry backoff."""
+FAILURE_MS_MAX = 86_400_000.0
+STALE_ROUNDS = 50
+"""A response time expires after this many results per instance, so trial tasks are at most 2% of the traffic."""
+EJECTION_FAILURES = 5
+EJECTION_S = 30.0
+"""Multiplied by the number of ejections since the instance's last success."""
+EJECTION_S_MAX = 300.0
+WARMTH_MIN = 0.1
+
+
+@dataclass(slots=True)
+class _Instance(Candidate):
+    last_result: int = 0
+    """Sequence number of its latest result; 0 for none."""
+    failures: int = 0
+    """Consecutive failed attempts."""
+    ejections: int = 0
+    ejected_until_s: float | None = None
+    warming_since_s: float = -math.inf
+    excluded_reason: str = ""
+
+
+class PoolBalancer:
+    """The routing state of one dispatcher."""
+
+    def __init__(self, rng: Random, settings: PoolSettings | None = None) -> None:
+        self._rng = rng
+        self._settings = settings or PoolSettings()
+        self._instances: dict[str, _Instance] = {}
+        self._picks = 0
+        self._results = 0
+        self._mean_ms = 0.0
+        """Moving average of the pool's successful attempts."""
+        self._refresh_at_s = -math.inf
+        self._warm_at_s = -math.inf
+
+    def update(self, instance_id: str, status: dispatch_pb2.InstanceStatus, now_s: float) -> None:
+        """Add an instance or replace its status."""
+        instance = self._instances.setdefault(instance_id, _Instance(instance_id, dispatch_pb2.InstanceStatus()))
+        if status.health in SERVING and instance.status.health not in SERVING:
+            self._start_warming(instance, now_s)
+        instance.status.CopyFrom(status)
+        self._refresh_at_s = -math.inf
+
+    def remove(self, instance_id: str) -> None:
+        """Forget an instance, if it is known."""
+        self._instances.pop(instance_id, None)
+        self._refresh_at_s = -math.inf
+
+    def record(self, instance_id: str, duration_ms: float, succeeded: bool, now_s: float) -> None:
+        """Record a finished attempt. A failure never lowers the instance's response time."""
+        instance = self._instances.get(instance_id)
+        if instance is None:
+            return
+        if succeeded:
+            instance.failures = instance.ejections = 0
+            self._mean_ms += (SMOOTHING if self._mean_ms else 1) * (duration_ms - self._mean_ms)
+        else:
+            penalty_ms = 2 * max(duration_ms, instance.response_ms, self._mean_ms, FAILURE_MS_MIN)
+            duration_ms = max(instance.response_ms, min(penalty_ms, FAILURE_MS_MAX))
+            self._record_failure(instance, now_s)
+        instance.response_ms += (1 if self._is_stale(instance) else SMOOTHING) * (duration_ms - instance.response_ms)
+        instance.last_result = self._results = self._results + 1
+
+    def pick(self, algorithm: str, free: Mapping[str, int], request: Request, now_s: float) -> str | None:
+        """Choose an instance, or return None if none in `free` is routable.
+
+        `free` maps the instances that have a slot for the task to their number of running tasks.
+        """
+        self._refresh(now_s)
+        candidates = []
+        for instance_id, running in free.items():
+            instance = self._instances.get(instance_id)
+            if instance is not None and not instance.excluded_reason:
+                instance.running = running
+                instance.needs_sample = self._is_stale(instance)
+                if not instance.last_result:
+                    instance.response_ms = self._mean_ms
+                candidates.append(instance)
+        if not candidates:
+            return None
+        choose = ALGORITHMS[algorithm]
+        if request.avoid:
+            candidates = [each for each in candidates if each.id != request.avoid] or candidates
+        if now_s < self._warm_at_s and len(candidates) > 1:
+            candidates = self._apply_slow_start(candidates, choose, request, now_s)
+        chosen = choose(candidates, request, self._rng) if len(candidates) > 1 else candidates[0]
+        chosen.last_pick = self._picks = self._picks + 1
+        return chosen.id
+
+    def excluded_reason(self, instance_id: str, now_s: float) -> str:
+        """Return why an instance receives no tasks, or "" if it is routable."""
+        self._refresh(now_s)
+        instance = self._instances.get(instance_id)
+        return "not connected" if instance is None else instance.excluded_reason
+
+    def _is_stale(self, instance: _Instance) -> bool:
+        return not instance.last_result or self._results - instance.last_result > STALE_ROUNDS * len(self._instances)
+
+    # Slow start
+
+    def _start_warming(self, instance: _Instance, since_s: float) -> None:
+        instance.warming_since_s = since_s
+        self._warm_at_s = max(self._warm_at_s, since_s + self._settings.slow_start_s)
+
+    def _apply_slow_start(
+        self, candidates: list[_Instance], choose: Algorithm, request: Request, now_s: float
+    ) -> list[_Instance]:
+        """Leave new instances out of some picks. The warmest always stays, so no task waits for a slow start."""
+        window_s = self._settings.slow_start_s
+        warmths = [min(1.0, max(WARMTH_MIN, (now_s - each.warming_since_s) / window_s)) for each in candidates]
+        warmest = max(warmths)
+        # A fixed draw per key moves each user to the new instance once, instead of back and forth.
+        draw = unit_hash(request.key) if choose is consistent_hash else self._rng.random()
+        # A greedy algorithm may choose the idle newcomer whenever it can, not once in n picks: divide its odds by n.
+        divisor = len(candidates) if choose in GREEDY else 1
+        return [
+            each
+            for each, warmth in zip(candidates, warmths, strict=True)
+            if draw < warmth / (warmth + (warmest - warmth) * divisor)
+        ]
+
+    # Ejection and panic mode
+
+    def _record_failure(self, instance: _Instance, now_s: float) -> None:
+        self._refresh(now_s)
+        if instance.ejected_until_s is not None:
+            return
+        instance.failures += 1
+        if instance.failures < EJECTION_FAILURES:
+            return
+        group = self._group(instance.status.is_dedicated)
+        if sum(each.ejected_until_s is not None for each in group) < self._ejected_max(group):
+            instance.failures = 0
+            instance.ejections += 1
+            instance.ejected_until_s = now_s + min(EJECTION_S * instance.ejections, EJECTION_S_MAX)
+            self._refresh_at_s = -math.inf
+
+    def _group(self, is_dedicated: bool) -> list[_Instance]:
+        """Return the instances that percentages refer to. Dedicated instances cannot stand in for the others."""
+        return [
+            each
+            for each in self._instances.values()
+            if each.status.is_dedicated == is_dedicated
+            and each.status.health in (*SERVING, "unhealthy")
+            and not each.status.is_draining
+        ]
+
+    def _ejected_max(self, group: list[_Instance]) -> int:
+        return len(group) * self._settings.ejected_percent_max // 100
+
+    def _refresh(self, now_s: float) -> None:
+        """Recompute the exclusions if a status has changed or an ejection has ended."""
+        if now_s < self._refresh_at_s:
+            return
+        self._refresh_at_s = math.inf
+        for instance in self._instances.values():
+            instance.excluded_reason = _status_reason(instance.status)
+        for group in (self._group(is_dedicated=False), self._group(is_dedicated=True)):
+            self._apply_ejections(group, now_s)
+            if 100 * sum(not each.excluded_reason for each in group) < self._settings.panic_percent * len(group):
+                for instance in group:
+                    if instance.status.health in SERVING:
+                        instance.excluded_reason = ""
+
+    def _apply_ejections(self, group: list[_Instance], now_s: float) -> None:
+        """Exclude ejected instances. Readmit those whose time is up, and any above the cap of a pool that shrank."""
+        allowed = self._ejected_max(group)
+        for instance in group:
+            if (until_s := instance.ejected_until_s) is None:
+                continue
+            if until_s > now_s and allowed:
+                allowed -= 1
+                self._refresh_at_s = min(self._refresh_at_s, until_s)
+                if not instance.excluded_reason:
+                    instance.excluded_reason = f"ejected after {EJECTION_FAILURES} consecutive failed attempts"
+            else:
+                instance.ejected_until_s = None
+                self._start_warming(instance, min(until_s, now_s))
+
+
+def _status_reason(status: dispatch_pb2.InstanceStatus) -> str:
+    if status.is_draining:
+        return "draining"
+    if status.health == "healthy":
+        return ""
+    health = status.health or "starting"
+    return f"{health}: {status.health_reason}" if status.health_reason else health

@@ -1,0 +1,152 @@
+"""The replicated task catalog: its tables, its command, and the view that callers get. Pure.
+
+The latest registration of a name wins. Definitions outlive their instances, so a pool can scale to zero and two
+versions of an application can overlap. A pool's partition count never changes, because task ids depend on it.
+Rows are protobuf messages and must not be modified.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from copy import copy
+
+from coordinator.api.v1.catalog_pb2 import (
+    AppInstance,
+    Catalog,
+    PipelineDefinition,
+    PoolDefinition,
+    RegisterApp,
+    RegisterAppRequest,
+    TaskDefinition,
+)
+from coordinator.common.model import NodeState
+from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.model.options import check_id
+from coordinator.core.machine.draft import Draft
+from coordinator.core.machine.feature import MachinePart
+from coordinator.core.machine.state import RowChanged, State
+from coordinator.core.machine.table import Table
+from coordinator.features.tasks.model import CLASSES
+
+REGISTRATION_BYTES_MAX = 512 << 10
+DEFINITIONS_BYTES_MAX = 8 << 20
+"""Half of a gRPC message, so that the catalog can always be fetched."""
+
+
+class CatalogChanged(RowChanged[TaskDefinition | PipelineDefinition | PoolDefinition | AppInstance]):
+    """A definition or instance was created, updated or deleted."""
+
+
+TASKS = Table[str, TaskDefinition]("task_definitions", lambda row: row.name, copy, copy, CatalogChanged)
+PIPELINES = Table[str, PipelineDefinition]("pipelines", lambda row: row.name, copy, copy, CatalogChanged)
+POOLS = Table[str, PoolDefinition]("pools", lambda row: row.name, copy, copy, CatalogChanged)
+INSTANCES = Table[str, AppInstance]("app_instances", lambda row: row.id, copy, copy, CatalogChanged)
+
+
+def list_instances(state: State) -> list[AppInstance]:
+    """Return the instances, sorted by id, with the status of their workers."""
+    instances = [copy(row) for row in INSTANCES.sorted_rows(state)]
+    for instance in instances:
+        node = state.nodes.get(instance.id)
+        instance.is_alive = node is not None and node.is_serving and node.incarnation == instance.incarnation
+        instance.is_draining = node is not None and (node.drain_requested or node.state is NodeState.LEFT)
+        instance.weight = node.weight if node else 1.0
+    return instances
+
+
+def build_catalog(state: State) -> Catalog:
+    """Return the catalog as GetCatalog serves it."""
+    return Catalog(
+        tasks=dict(TASKS.of(state)),
+        pipelines=dict(PIPELINES.of(state)),
+        instances={instance.id: instance for instance in list_instances(state)},
+        partitions={pool.name: pool.partitions for pool in POOLS.of(state).values()},
+    )
+
+
+def pool_names(app: RegisterAppRequest) -> list[str]:
+    """Return the pools that a registration mentions, sorted."""
+    return sorted({*app.instance.slots, *(task.pool for task in app.tasks)})
+
+
+def check_registration(app: RegisterAppRequest) -> None:
+    """Raise Refused if a registration is invalid, regardless of the catalog's contents."""
+    if (size := app.ByteSize()) > REGISTRATION_BYTES_MAX:
+        raise _invalid(f"the definitions have {size} bytes; shorten schemas and docstrings to {REGISTRATION_BYTES_MAX}")
+    definitions: list[TaskDefinition | PipelineDefinition] = [*app.tasks, *app.pipelines]
+    counts = Counter(definition.name for definition in definitions)
+    for kind, names in (("worker id", [app.instance.id]), ("name", list(counts)), ("pool", pool_names(app))):
+        for name in names:
+            if advice := check_id(name):
+                raise _invalid(f"invalid {kind} {name[:100]!r}; {advice}")
+    for definition in definitions:
+        if counts[definition.name] > 1:
+            raise _invalid(f"{definition.name!r} is defined twice; give each task and pipeline its own name")
+        if definition.priority and definition.priority not in CLASSES:
+            raise _invalid(f"{definition.name!r} has invalid priority {definition.priority}; use P0 to P6")
+    for task in app.tasks:
+        if not 0 <= task.timeout_s < math.inf:
+            raise _invalid(f"task {task.name!r} has invalid timeout_s {task.timeout_s}; use a positive number")
+    for pipeline in app.pipelines:
+        if not pipeline.stages:
+            raise _invalid(f"pipeline {pipeline.name!r} has no stages; add at least one")
+
+
+def _register_app(draft: Draft, command: RegisterApp) -> None:
+    app = command.app
+    check_registration(app)
+    node, current = draft.nodes.get(app.instance.id), INSTANCES.of(draft).get(app.instance.id)
+    if node and current and node.is_serving and node.incarnation == current.incarnation != app.instance.incarnation:
+        # A second process with the same id must not displace the first. After a crash, the new session ends this.
+        raise Refused(RefusalReason.STALE, f"another process is still registered as worker {node.id}")
+    for task in app.tasks:
+        PIPELINES.delete(draft, task.name)
+        TASKS.put(draft, copy(task))
+    for pipeline in app.pipelines:
+        TASKS.delete(draft, pipeline.name)
+        PIPELINES.put(draft, copy(pipeline))
+    _check_definitions(draft)
+    for pool in pool_names(app):
+        if pool not in POOLS.of(draft):
+            POOLS.put(draft, PoolDefinition(name=pool, partitions=command.partitions.get(pool) or 1))
+    INSTANCES.put(draft, copy(app.instance))
+    if draft.changes:
+        slots = ", ".join(f"{pool}={count}" for pool, count in sorted(app.instance.slots.items()))
+        draft.record("app", app.instance.id, f"registered {app.instance.app} (slots: {slots or 'none'})")
+
+
+def _check_definitions(draft: Draft) -> None:
+    tasks, pipelines = TASKS.of(draft), PIPELINES.of(draft)
+    for name in sorted(pipelines):
+        for stage in pipelines[name].stages:
+            if stage.task not in tasks:
+                raise _invalid(f"pipeline {name!r} needs {stage.task!r} to be a task; define it or change the pipeline")
+    size = sum(row.ByteSize() for row in tasks.values()) + sum(row.ByteSize() for row in pipelines.values())
+    if size > DEFINITIONS_BYTES_MAX:
+        raise _invalid(f"the catalog would have {size} bytes; shorten the definitions to {DEFINITIONS_BYTES_MAX}")
+
+
+def _invalid(message: str) -> Refused:
+    return Refused(RefusalReason.INVALID, f"cannot register the application: {message}")
+
+
+def _forget_workers(draft: Draft) -> None:
+    for instance_id in sorted(INSTANCES.of(draft)):
+        INSTANCES.delete(draft, instance_id)
+
+
+def _validate(state: State) -> None:
+    tasks, pipelines = TASKS.of(state), PIPELINES.of(state)
+    assert set(tasks).isdisjoint(pipelines), "a task and a pipeline share a name"
+    assert all(task.pool in POOLS.of(state) for task in tasks.values()), "a task has no pool"
+    assert all(stage.task in tasks for each in pipelines.values() for stage in each.stages), "a stage has no task"
+
+
+PART = MachinePart(
+    handlers={1: {"register_app": _register_app}},
+    tables=(TASKS, PIPELINES, POOLS, INSTANCES),
+    on_node_removed=INSTANCES.delete,
+    forget_workers=_forget_workers,
+    validate=_validate,
+)

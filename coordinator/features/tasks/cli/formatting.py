@@ -1,0 +1,208 @@
+"""Format tasks, queues and pools for the terminal."""
+
+from __future__ import annotations
+
+import json
+import re
+import textwrap
+from collections.abc import Iterable, Sequence
+
+from coordinator.api.v1 import catalog_pb2, task_pb2
+from coordinator.common.console.formatting import NOTHING, age, duration, local_time, names, percent, word
+from coordinator.common.console.session import now_unix_ms
+from coordinator.common.console.structure import Plain, to_plain
+from coordinator.common.console.table import Column, facts, paragraph, table
+from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, Priority, state_name
+from coordinator.features.tasks.summary import PoolSummary, QueueSummary
+
+NO_APPLICATION = "no application is registered; start a worker with --app MODULE:APP"
+PAYLOAD_CHARS_MAX = 500
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff]")
+
+
+def escape(text: str) -> str:
+    """Escape control characters, so that a caller's data cannot drive the operator's terminal."""
+    return _CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
+
+
+def value_text(value: object) -> str:
+    """Format a string as itself and any other value as JSON."""
+    return escape(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False))
+
+
+def task_to_plain(task: task_pb2.Task) -> dict[str, Plain]:
+    """Convert a task for `-o json` and `-o yaml`, with its payloads decoded."""
+    return to_plain(task) | {
+        "arguments": json.loads(task.arguments or "{}"),
+        "result": json.loads(task.result or "null"),
+        "steps": {name: json.loads(value) for name, value in sorted(task.steps.items())},
+        "output": [to_plain(output) | {"value": json.loads(output.value)} for output in task.output],
+    }
+
+
+def task_text(task: task_pb2.Task) -> str:
+    """Format a task with its attempts and their logs."""
+    pipeline, is_waiting = task.pipeline.definition, task.state == task_pb2.TASK_STATE_WAITING
+    is_stopping = task.cancel_requested and not task.finished_unix_ms
+    pairs = [
+        ("task", task.id),
+        ("name", task.name),
+        ("pipeline", pipeline.name and f"{pipeline.name}, stage {task.pipeline.stage + 1} of {len(pipeline.stages)}"),
+        ("state", state_name(task.state) + (", cancellation requested" if is_stopping else "")),
+        ("reason", task.waiting_reason),
+        ("error", task.error),
+        ("user", task.user),
+        ("pool", task.pool),
+        ("class", _class_name(task.priority)),
+        ("parent", task.parent_id),
+        ("submitted", local_time(task.submitted_unix_ms)),
+        ("expires", local_time(task.expires_unix_ms) if is_waiting else ""),
+        ("finished", local_time(task.finished_unix_ms) if task.finished_unix_ms else ""),
+        ("failures", f"{task.failures} of {task.attempts_max} attempts" if task.failures else ""),
+        ("steps done", ", ".join(sorted(task.steps))),
+        ("arguments", _shorten(task.arguments)),
+        ("result", _shorten(task.result)),
+    ]
+    summary = facts([(name, escape(value)) for name, value in pairs if value])
+    return "\n\n".join([summary, *map(_attempt_text, task.attempts)])
+
+
+def _attempt_text(attempt: task_pb2.TaskAttempt) -> str:
+    took = age(attempt.started_unix_ms, attempt.finished_unix_ms or now_unix_ms())
+    outcome = f"{word(task_pb2.AttemptOutcome.DESCRIPTOR, attempt.outcome)} after" if attempt.outcome else "running for"
+    heading = f"attempt {attempt.number} on {attempt.instance_id}: {outcome} {took}"
+    details = attempt.log if attempt.error in attempt.log else f"{attempt.error}\n{attempt.log}"
+    return f"{heading}\n{textwrap.indent(escape(details), '  ')}".rstrip()
+
+
+def _shorten(payload: str) -> str:
+    return payload if len(payload) <= PAYLOAD_CHARS_MAX else f"{payload[:PAYLOAD_CHARS_MAX]}... (see -o json)"
+
+
+def tasks_table(response: task_pb2.ListTasksResponse) -> str:
+    """Format a list of tasks."""
+    now_ms = now_unix_ms()
+    rows = [
+        [
+            task.id,
+            task.name,
+            escape(task.user) or NOTHING,
+            _class_name(task.priority),
+            state_name(task.state),
+            age(task.submitted_unix_ms, now_ms),
+        ]
+        for task in response.tasks
+    ]
+    columns = [*map(Column, ("ID", "NAME", "USER", "CLASS", "STATE")), *_numbers("AGE")]
+    return (table(columns, rows) if rows else "no tasks") + _truncation_note(response)
+
+
+def dead_letters_table(response: task_pb2.ListTasksResponse) -> str:
+    """Format a list of failed tasks."""
+    now_ms = now_unix_ms()
+    rows = [
+        [
+            task.id,
+            task.name,
+            escape(task.user) or NOTHING,
+            age(task.finished_unix_ms, now_ms),
+            escape(task.error) or NOTHING,
+        ]
+        for task in response.tasks
+    ]
+    columns = [*map(Column, ("ID", "NAME", "USER")), *_numbers("AGE"), Column("ERROR", wrap=True)]
+    return (table(columns, rows) if rows else "no dead letters") + _truncation_note(response)
+
+
+def _truncation_note(response: task_pb2.ListTasksResponse) -> str:
+    return "\n\nmore tasks may match; raise --limit or add a filter" if response.is_truncated else ""
+
+
+def catalog_table(catalog: catalog_pb2.Catalog) -> str:
+    """Format the task and pipeline definitions."""
+    rows = [
+        [name, task.pool, _class_name(task.priority), _parameters(task), task.description.partition("\n")[0] or NOTHING]
+        for name, task in catalog.tasks.items()
+    ]
+    for name, pipeline in catalog.pipelines.items():
+        first, stages = catalog.tasks[pipeline.stages[0].task], " -> ".join(stage.task for stage in pipeline.stages)
+        rows.append([name, first.pool, _class_name(pipeline.priority or first.priority), _parameters(first), stages])
+    columns = [*map(Column, ("NAME", "POOL", "CLASS")), Column("ARGUMENTS", wrap=True), Column("SUMMARY", wrap=True)]
+    return table(columns, sorted(rows)) if rows else NO_APPLICATION
+
+
+def _parameters(task: catalog_pb2.TaskDefinition) -> str:
+    schema = json.loads(task.arguments_schema or "{}")
+    return names([name if name in schema.get("required", ()) else f"[{name}]" for name in schema.get("properties", ())])
+
+
+def queues_table(queues: Sequence[QueueSummary]) -> str:
+    """Format queues, with warnings first."""
+    rows = [
+        [
+            queue.pool,
+            queue.name,
+            queue.backend or NOTHING,
+            *map(str, (queue.ready, queue.delayed, queue.blocked, queue.running, queue.dead)),
+            duration(queue.oldest_ready_s) if queue.ready else NOTHING,
+            NOTHING if queue.sla_share is None else percent(queue.sla_share),
+        ]
+        for queue in queues
+    ]
+    counts = _numbers("READY", "DELAYED", "BLOCKED", "RUNNING", "DEAD", "OLDEST", "SLA")
+    text = table([*map(Column, ("POOL", "QUEUE", "BACKEND")), *counts], rows) if rows else NO_APPLICATION
+    return _with_warnings((f"pool {queue.pool}: {queue.problem}" for queue in queues if queue.problem), text)
+
+
+def pool_problems(pools: Iterable[PoolSummary]) -> list[str]:
+    """Return one line per problem, naming the pools that have it."""
+    affected: dict[str, list[str]] = {}
+    for pool in pools:
+        for problem in pool.problems:
+            affected.setdefault(problem, []).append(pool.name)
+    return [f"{'pools' if len(group) > 1 else 'pool'} {names(group)}: {problem}" for problem, group in affected.items()]
+
+
+def pools_table(pools: Sequence[PoolSummary]) -> str:
+    """Format pools, with warnings first."""
+    rows = [
+        [
+            pool.name,
+            f"{sum(not instance.excluded_reason for instance in pool.instances)}/{len(pool.instances)}",
+            *map(str, (pool.slots, pool.running, pool.waiting, pool.dead)),
+            pool.balancer or "by_class",
+            names(sorted(set(pool.dispatchers) - {""})),
+        ]
+        for pool in pools
+    ]
+    counts = _numbers("INSTANCES", "SLOTS", "RUNNING", "WAITING", "DEAD")
+    columns = [Column("POOL"), *counts, Column("BALANCER"), Column("DISPATCHER", wrap=True)]
+    return _with_warnings(pool_problems(pools), table(columns, rows) if rows else NO_APPLICATION)
+
+
+def pool_text(pool: PoolSummary) -> str:
+    """Format a pool and its instances."""
+    rows = [
+        [
+            each.id,
+            str(each.slots),
+            str(each.running),
+            each.excluded_reason or ("P0 only" if each.is_dedicated else "ready"),
+        ]
+        for each in pool.instances
+    ]
+    columns = [Column("INSTANCE"), *_numbers("SLOTS", "RUNNING"), Column("STATUS", wrap=True)]
+    return f"{pools_table([pool])}\n\n{table(columns, rows) if rows else 'no instance is connected'}"
+
+
+def _class_name(priority: Priority) -> str:
+    return CLASSES[priority or DEFAULT_PRIORITY].name
+
+
+def _numbers(*titles: str) -> list[Column]:
+    return [Column(title, right=True) for title in titles]
+
+
+def _with_warnings(problems: Iterable[str], text: str) -> str:
+    warnings = "\n".join(paragraph(problem, "warning: ") for problem in dict.fromkeys(problems))
+    return f"{warnings}\n\n{text}" if warnings else text

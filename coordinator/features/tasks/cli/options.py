@@ -1,0 +1,36 @@
+"""Options shared by the task and queue commands."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import click
+
+from coordinator.common.console.times import parse_duration_s
+from coordinator.features.tasks.model import LIST_TASKS_DEFAULT, LIST_TASKS_MAX, QUEUES
+
+pool_option = click.option("--pool", default="", help="Only this pool.")
+queue_option = click.option("--queue", type=click.Choice(QUEUES), help="Only this queue.")
+limit_option = click.option(
+    "--limit",
+    type=click.IntRange(1, LIST_TASKS_MAX),
+    default=LIST_TASKS_DEFAULT,
+    show_default=True,
+    help="Maximum number of tasks to list.",
+)
+
+
+def duration_option(*names: str, help: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Declare an option that takes seconds or a duration such as 2h30m. It is 0 if absent."""
+    return click.option(*names, type=_parse_seconds, default="0", metavar="DURATION", help=help)
+
+
+def _parse_seconds(text: str) -> float:
+    with suppress(ValueError):
+        parsed_s = parse_duration_s(text)
+        if 0 <= (seconds := float(text.removesuffix("s") if parsed_s is None else parsed_s)) < math.inf:
+            return seconds
+    raise click.BadParameter(f"{text!r} is not a duration; use seconds, or a value such as 90s or 2h30m")

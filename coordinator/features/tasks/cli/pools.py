@@ -1,0 +1,46 @@
+"""clusterctl pools: inspect pools and their instances."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+
+import click
+
+from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.features.tasks.cli.formatting import pool_text, pools_table
+
+
+@click.group(cls=Group)
+def pools() -> None:
+    """Inspect task pools and their instances."""
+
+
+@pools.command("list")
+@pass_session
+def list_pools(session: Session) -> None:
+    """List the pools and their load.
+
+    INSTANCES shows how many accept tasks, out of those connected. SLOTS counts only those that accept tasks.
+
+    \b
+    Example:
+      clusterctl pools list
+    """
+    summaries = session.client().pools.list()
+    session.show({"pools": [asdict(pool) for pool in summaries]}, lambda: pools_table(summaries))
+
+
+@pools.command()
+@click.argument("pool")
+@pass_session
+def show(session: Session, pool: str) -> None:
+    """Show a pool's instances, and why any of them gets no tasks.
+
+    \b
+    Example:
+      clusterctl pools show gpt
+    """
+    if not pool:
+        raise click.UsageError("POOL is empty; see `clusterctl pools list`")
+    (summary,) = session.client().pools.list(pool=pool)
+    session.show(asdict(summary), lambda: pool_text(summary))

@@ -1,0 +1,110 @@
+"""clusterctl queues: inspect queues, and replay or drop dead letters."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import asdict
+
+import click
+
+from coordinator.common.console.errors import EXIT_FAILED
+from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.common.model.errors import Forbidden, TaskNotFound
+from coordinator.features.tasks.cli.formatting import dead_letters_table, queues_table
+from coordinator.features.tasks.cli.options import limit_option, pool_option, queue_option
+
+_all_option = click.option("--all", is_flag=True, help="Select every dead letter that matches --pool and --queue.")
+
+
+@click.group(cls=Group)
+def queues() -> None:
+    """Inspect task queues, and replay or drop dead letters."""
+
+
+@queues.command("list")
+@pool_option
+@pass_session
+def list_queues(session: Session, pool: str) -> None:
+    """List the four queues of each pool.
+
+    READY tasks only need a slot, and OLDEST is how long the next one has waited. BLOCKED tasks are held by serial order
+    or back pressure. SLA is the share of tasks that started on time since the dispatcher started.
+
+    \b
+    Example:
+      clusterctl queues list --pool gpt
+    """
+    summaries = session.client().queues.list(pool=pool)
+    session.show({"queues": [asdict(queue) for queue in summaries]}, lambda: queues_table(summaries))
+
+
+@queues.command()
+@pool_option
+@queue_option
+@limit_option
+@pass_session
+def dead(session: Session, pool: str, queue: str | None, limit: int) -> None:
+    """List dead letters: tasks that have failed permanently.
+
+    Errors may contain user data, so read-only roles do not see them. `tasks show` has the logs.
+
+    \b
+    Example:
+      clusterctl queues dead --pool gpt
+    """
+    client = session.client()
+    response = client.queues.dead(pool=pool, queue=queue or "", limit=limit)
+    with suppress(Forbidden):
+        for task in response.tasks:
+            with suppress(TaskNotFound):
+                task.error = client.tasks.handle(task.id).get().error
+    session.show(response, lambda: dead_letters_table(response))
+
+
+@queues.command()
+@click.argument("ids", nargs=-1, metavar="[ID]...")
+@_all_option
+@pool_option
+@queue_option
+@pass_session
+def replay(session: Session, ids: tuple[str, ...], all: bool, pool: str, queue: str | None) -> int:
+    """Queue dead letters again.
+
+    A replayed task keeps its id and its completed steps, and gets a new set of attempts.
+
+    \b
+    Example:
+      clusterctl queues replay --all --pool gpt
+    """
+    _check_selection(ids, all)
+    return _report(session, "replayed", ids, session.client().queues.replay(ids, all=all, pool=pool, queue=queue or ""))
+
+
+@queues.command()
+@click.argument("ids", nargs=-1, metavar="[ID]...")
+@_all_option
+@pool_option
+@queue_option
+@pass_session
+def drop(session: Session, ids: tuple[str, ...], all: bool, pool: str, queue: str | None) -> int:
+    """Delete dead letters permanently.
+
+    \b
+    Example:
+      clusterctl queues drop "$id"
+    """
+    _check_selection(ids, all)
+    return _report(session, "dropped", ids, session.client().queues.drop(ids, all=all, pool=pool, queue=queue or ""))
+
+
+def _check_selection(ids: tuple[str, ...], all: bool) -> None:
+    if bool(ids) == all:
+        raise click.UsageError("give either task ids or --all")
+
+
+def _report(session: Session, verb: str, ids: tuple[str, ...], count: int) -> int:
+    session.show({"count": count}, lambda: f"{verb} {count} dead letter{'' if count == 1 else 's'}")
+    if (skipped := len(set(ids)) - count) > 0:
+        click.echo(f"error: {skipped} of the ids matched no dead letter; see `clusterctl queues dead`", err=True)
+        return EXIT_FAILED
+    return 0

@@ -1,0 +1,225 @@
+"""clusterctl tasks: submit, inspect and cancel tasks."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from typing import Any, Unpack
+
+import click
+
+from coordinator.api.v1 import task_pb2
+from coordinator.common.console.errors import EXIT_FAILED
+from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.common.model.errors import CoordinatorError, TaskError
+from coordinator.common.model.options import parse_json_object
+from coordinator.features.tasks.cli import formatting
+from coordinator.features.tasks.cli.options import duration_option, limit_option, pool_option, queue_option
+from coordinator.features.tasks.client import TaskHandle, TaskOptions
+from coordinator.features.tasks.model import FINAL_STATES, STATES, state_name
+from coordinator.features.tasks.router import task_result
+
+NOTICE_AFTER_S = 3.0
+"""How long to wait before saying why a task has not finished."""
+
+_wait_timeout_option = duration_option(
+    "--wait-timeout", "wait_timeout_s", help="Stop waiting after this long. The task is not cancelled."
+)
+_follow_option = click.option(
+    "-f", "--follow", is_flag=True, help="Print emitted values as they arrive, then the result."
+)
+
+
+@click.group(cls=Group)
+def tasks() -> None:
+    """Submit, inspect and cancel tasks."""
+
+
+def _read_arguments(text: str) -> dict[str, Any]:
+    try:
+        if text.startswith("@"):
+            with click.open_file(text[1:], encoding="utf-8-sig") as file:
+                text = file.read()
+        return parse_json_object(text)
+    except (OSError, ValueError) as error:
+        raise click.BadParameter(str(error)) from None
+
+
+@tasks.command()
+@click.argument("name")
+@click.option(
+    "--args",
+    "arguments",
+    type=_read_arguments,
+    default="{}",
+    metavar="JSON",
+    help="The arguments: a JSON object, @FILE, or @- for standard input.",
+)
+@click.option("--user", default="", help="The user whose state the handler sees.")
+@click.option("--priority", default="", metavar="P0..P6", help="The priority class. Defaults to the handler's.")
+@duration_option("--delay", "delay_s", help="Do not start before this much time has passed.")
+@duration_option("--deadline", "deadline_s", help="Expire unless finished this long after submission.")
+@duration_option("--timeout", "timeout_s", help="The time limit of one attempt.")
+@click.option("--attempts", "attempts_max", type=click.IntRange(1, 1000), help="The total number of runs.")
+@click.option("--idempotency-key", default="", help="Submissions with the same name, user and key are one task.")
+@click.option("--wait", is_flag=True, help="Wait for the task and print its result.")
+@_wait_timeout_option
+@_follow_option
+@pass_session
+def submit(
+    session: Session,
+    name: str,
+    arguments: dict[str, Any],
+    wait: bool,
+    wait_timeout_s: float,
+    follow: bool,
+    **options: Unpack[TaskOptions],
+) -> int:
+    """Submit a task or pipeline and print its id.
+
+    With --wait or --follow, continues like `tasks result`. A DURATION is in seconds, or a value such as 2h30m.
+
+    \b
+    Examples:
+      clusterctl tasks submit chat --user ann --args '{"message":"hi"}' --wait
+      clusterctl tasks submit report --args @report.json --priority P6 --delay 10m
+    """
+    if wait_timeout_s and not (wait or follow):
+        raise click.UsageError("--wait-timeout requires --wait or --follow")
+    _check_follow(session, follow)
+    handle = session.client().tasks.submit(name, arguments, **options)
+    if handle.is_duplicate and options["idempotency_key"]:
+        click.echo("a task with this idempotency key already exists", err=True)
+    if wait or follow:
+        return _show_result(session, handle, wait_timeout_s, follow)
+    session.show({"id": handle.id, "is_duplicate": handle.is_duplicate}, lambda: handle.id)
+    return 0
+
+
+@tasks.command()
+@click.argument("task_id", metavar="ID")
+@_wait_timeout_option
+@_follow_option
+@pass_session
+def result(session: Session, task_id: str, wait_timeout_s: float, follow: bool) -> int:
+    """Wait for a task and print its result.
+
+    Exits with status 1 if the task fails, expires or is cancelled, and 4 if --wait-timeout passes first.
+
+    \b
+    Example:
+      clusterctl tasks result "$id" -o json | jq .result
+    """
+    _check_follow(session, follow)
+    return _show_result(session, session.client().tasks.handle(task_id), wait_timeout_s, follow)
+
+
+def _check_follow(session: Session, follow: bool) -> None:
+    if follow and session.output != "table":
+        raise click.UsageError(f"--follow prints text; omit it to get the result and the output as {session.output}")
+
+
+def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow: bool) -> int:
+    notice = threading.Timer(NOTICE_AFTER_S, _explain_wait, [handle])
+    notice.daemon = True
+    notice.start()
+    try:
+        if follow:
+            with suppress(TaskError):  # Reported below.
+                restart = object()
+                for value in handle.stream(timeout_s or None, restart_marker=restart):
+                    if value is restart:
+                        click.echo("a new attempt began; its output starts again", err=True)
+                    else:
+                        click.echo(formatting.value_text(value))
+        task = handle.wait(timeout_s or None)
+    except KeyboardInterrupt:
+        click.echo(f"the task continues; stop it with `clusterctl tasks cancel {handle.id}`", err=True)
+        raise
+    finally:
+        notice.cancel()
+    text, exit_status = "", 0
+    try:
+        text = formatting.value_text(task_result(task))
+    except TaskError as error:
+        click.echo(f"error: {formatting.escape(str(error))}", err=True)
+        exit_status = EXIT_FAILED
+    session.show(formatting.task_to_plain(task), lambda: text)
+    return exit_status
+
+
+def _explain_wait(handle: TaskHandle) -> None:
+    with suppress(CoordinatorError):
+        if reason := handle.get().waiting_reason:
+            click.echo(f"task {handle.id} is waiting: {formatting.escape(reason)}", err=True)
+
+
+@tasks.command("list")
+@pool_option
+@queue_option
+@click.option("--name", default="", help="Only this task or pipeline.")
+@click.option("--user", default="", help="Only this user.")
+@click.option("--state", "states", type=click.Choice(tuple(STATES)), multiple=True, help="May be repeated.")
+@limit_option
+@pass_session
+def list_tasks(session: Session, /, queue: str | None, **filters: Any) -> None:
+    """List tasks, newest first.
+
+    \b
+    Example:
+      clusterctl tasks list --user ann --state waiting --state running
+    """
+    response = session.client().tasks.list(queue=queue or "", **filters)
+    session.show(response, lambda: formatting.tasks_table(response))
+
+
+@tasks.command()
+@click.argument("task_id", metavar="ID")
+@pass_session
+def show(session: Session, task_id: str) -> None:
+    """Show a task, its attempts and logs, and why it is waiting.
+
+    \b
+    Example:
+      clusterctl tasks show "$id"
+    """
+    task = session.client().tasks.handle(task_id).get()
+    session.show(formatting.task_to_plain(task), lambda: formatting.task_text(task))
+
+
+@tasks.command()
+@click.argument("task_id", metavar="ID")
+@pass_session
+def cancel(session: Session, task_id: str) -> int:
+    """Cancel a task.
+
+    A running task is asked to stop and may still succeed. Exits with status 1 if the task had already finished.
+
+    \b
+    Example:
+      clusterctl tasks cancel "$id"
+    """
+    task = session.client().tasks.handle(task_id).cancel()
+    if task.state == task_pb2.TASK_STATE_CANCELLED:
+        text, exit_status = "is cancelled", 0
+    elif task.state in FINAL_STATES:
+        text, exit_status = f"has already {state_name(task.state)}", EXIT_FAILED
+    else:
+        text, exit_status = "was asked to stop", 0
+    session.show(formatting.task_to_plain(task), lambda: f"task {task.id} {text}")
+    return exit_status
+
+
+@tasks.command()
+@pass_session
+def catalog(session: Session) -> None:
+    """List the tasks and pipelines that can be submitted.
+
+    Optional arguments are in brackets. `-o json` includes their JSON Schemas.
+
+    \b
+    Example:
+      clusterctl tasks catalog
+    """
+    response = session.client().tasks.catalog()
+    session.show(response, lambda: formatting.catalog_table(response))

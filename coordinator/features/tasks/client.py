@@ -1,0 +1,295 @@
+"""The client namespaces for tasks, queues and pools. Routing, batching and retries are in router.py."""
+
+from __future__ import annotations
+
+import asyncio
+import builtins
+import json
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager
+from typing import Any, Required, TypedDict, Unpack
+
+from coordinator.api.v1 import catalog_pb2, task_pb2
+from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceStub
+from coordinator.common.model.errors import CoordinatorError, InvalidArguments, InvalidRequest, TimedOut
+from coordinator.common.rpc.blocking import Blocking, blocking, blocking_handle, blocking_iterator
+from coordinator.common.rpc.loop_thread import LoopThread
+from coordinator.common.rpc.masters import Masters, new_request_id
+from coordinator.features.tasks import model, router
+from coordinator.features.tasks.summary import PoolSummary, QueueSummary, summarize_pools, summarize_queues
+
+
+class TaskOptions(TypedDict, total=False):
+    """The options of a submission. Defaults come from the handler's definition."""
+
+    user: str
+    """The user whose state the handler sees."""
+    priority: str
+    """The class, "P0" to "P6"."""
+    delay_s: float
+    """Do not start before this much time has passed."""
+    deadline_s: float
+    """Expire unless finished this long after submission."""
+    timeout_s: float
+    """The time limit of one attempt."""
+    attempts_max: int
+    """The total number of runs."""
+    idempotency_key: str
+    """Submissions with the same name, user and key are one task, for as long as its record is kept."""
+
+
+class TaskRequest(TaskOptions, total=False):
+    """One item of `submit_many`: the arguments of `submit`, as a dictionary."""
+
+    name: Required[str]
+    arguments: Mapping[str, Any]
+
+
+class AsyncTaskHandle:
+    """A submitted task. Its methods raise TaskNotFound once the task's record has expired."""
+
+    def __init__(self, task_router: router.TaskRouter, task_id: str, is_duplicate: bool = False) -> None:
+        self._router = task_router
+        self.id = task_id
+        self.is_duplicate = is_duplicate
+        """Whether the task already existed."""
+
+    def __repr__(self) -> str:
+        return f"<task {self.id}>"
+
+    async def result(self, timeout_s: float | None = None) -> Any:
+        """Wait for the task and return what its handler returned.
+
+        Raises:
+            TaskError: It finished without a result: TaskFailed, TaskCancelled or TaskExpired.
+            TimedOut: It did not finish within `timeout_s`. The task is not cancelled.
+        """
+        return router.task_result(await self.wait(timeout_s))
+
+    async def wait(self, timeout_s: float | None = None) -> task_pb2.Task:
+        """Wait for the task and return its final record, whatever the outcome. Raises TimedOut."""
+        if timeout_s is None:
+            return await self._router.wait(self.id)
+        async with self._time_limit(timeout_s, asyncio.get_running_loop().time()):
+            return await self._router.wait(self.id)
+
+    async def stream(self, timeout_s: float | None = None, *, restart_marker: Any = None) -> AsyncGenerator[Any, None]:
+        """Yield the values passed to `ctx.emit` until the task finishes.
+
+        A task that is retried or throttled starts its output again. If `restart_marker` is given, it is yielded
+        between the abandoned output and the new. In a pipeline, only the current stage starts again.
+
+        Raises:
+            TaskError: The task finished without a result.
+            TimedOut: It did not finish within `timeout_s`. The task is not cancelled.
+        """
+        started_s = asyncio.get_running_loop().time()
+        previous: task_pb2.TaskOutput | None = None
+        async with aclosing(self._router.stream(self.id)) as responses:
+            while True:
+                async with self._time_limit(timeout_s, started_s):
+                    response = await anext(responses)
+                for output in response.output:
+                    has_restarted = previous and previous.stage == output.stage and previous.attempt != output.attempt
+                    if has_restarted and restart_marker is not None:
+                        yield restart_marker
+                    previous = output
+                    yield json.loads(output.value)
+                if response.HasField("task"):
+                    router.task_result(response.task)
+                    return
+
+    async def get(self) -> task_pb2.Task:
+        """Return the task's record: its state, attempts, logs, and why it is waiting."""
+        return await self._router.get(self.id)
+
+    async def cancel(self) -> task_pb2.Task:
+        """Cancel the task and return its record. A running task is asked to stop and may still succeed."""
+        return await self._router.cancel(self.id)
+
+    @asynccontextmanager
+    async def _time_limit(self, timeout_s: float | None, started_s: float) -> AsyncGenerator[None, None]:
+        try:
+            async with asyncio.timeout_at(None if timeout_s is None else started_s + timeout_s):
+                yield
+        except TimeoutError:
+            raise TimedOut(
+                f"timed out after {timeout_s:g} s waiting for the task; see `clusterctl tasks show {self.id}`"
+            ) from None
+
+
+class TaskHandle(Blocking[AsyncTaskHandle]):
+    """The blocking form of `AsyncTaskHandle`."""
+
+    def __init__(self, wrapped: AsyncTaskHandle, loop: LoopThread) -> None:
+        super().__init__(wrapped, loop)
+        self.id = wrapped.id
+        self.is_duplicate = wrapped.is_duplicate
+
+    def __repr__(self) -> str:
+        return repr(self._wrapped)
+
+    result = blocking(AsyncTaskHandle.result)
+    wait = blocking(AsyncTaskHandle.wait)
+    stream = blocking_iterator(AsyncTaskHandle.stream)
+    get = blocking(AsyncTaskHandle.get)
+    cancel = blocking(AsyncTaskHandle.cancel)
+
+
+class AsyncTasksClient:
+    """`cluster.tasks`: submit and inspect tasks."""
+
+    def __init__(self, task_router: router.TaskRouter) -> None:
+        self._router = task_router
+
+    async def submit(
+        self, name: str, arguments: Mapping[str, Any] | None = None, **options: Unpack[TaskOptions]
+    ) -> AsyncTaskHandle:
+        """Submit a task or pipeline with JSON-serializable arguments, and return once it is durable.
+
+        Raises:
+            DefiniteError: It was refused: UnknownTask, InvalidArguments, PayloadTooLarge, QueueFull and others.
+            IndefiniteError: It may have been accepted. Submitting again is safe with an idempotency key.
+        """
+        return self._accepted(await self._router.submit(_submission(name, arguments, **options)))
+
+    async def submit_many(self, requests: Iterable[TaskRequest]) -> builtins.list[AsyncTaskHandle | CoordinatorError]:
+        """Submit independent tasks in order, and return a handle or an error for each.
+
+        Raises:
+            InvalidRequest: A request cannot be encoded. Nothing was submitted.
+        """
+        outcomes = await self._router.submit_many([_submission(**request) for request in requests])
+        return [each if isinstance(each, CoordinatorError) else self._accepted(each) for each in outcomes]
+
+    def handle(self, task_id: str) -> AsyncTaskHandle:
+        """Return a handle for a task that any client submitted, without contacting the cluster."""
+        return AsyncTaskHandle(self._router, task_id)
+
+    async def list(
+        self,
+        *,
+        pool: str = "",
+        queue: str = "",
+        name: str = "",
+        user: str = "",
+        states: Sequence[str] = (),
+        limit: int = model.LIST_TASKS_DEFAULT,
+    ) -> task_pb2.ListTasksResponse:
+        """List the newest matching tasks, without payloads, errors and logs. A state is a name such as "waiting"."""
+        if not 1 <= limit <= model.LIST_TASKS_MAX:
+            raise InvalidRequest(f"invalid limit {limit}; use 1 to {model.LIST_TASKS_MAX}")
+        request = task_pb2.ListTasksRequest(pool=pool, queue=queue, name=name, user=user, limit=limit)
+        request.states.extend(map(model.parse_state, _as_list(states)))
+        return await self._router.list_tasks(request)
+
+    async def catalog(self) -> catalog_pb2.Catalog:
+        """Return the task and pipeline definitions, and the instances that run them."""
+        return await self._router.catalog.refresh()
+
+    def _accepted(self, outcome: task_pb2.SubmitOutcome) -> AsyncTaskHandle:
+        return AsyncTaskHandle(self._router, outcome.id, outcome.is_duplicate)
+
+
+def _blocking_outcomes(
+    outcomes: list[AsyncTaskHandle | CoordinatorError], loop: LoopThread
+) -> list[TaskHandle | CoordinatorError]:
+    return [each if isinstance(each, CoordinatorError) else TaskHandle(each, loop) for each in outcomes]
+
+
+class TasksClient(Blocking[AsyncTasksClient]):
+    """The blocking form of `AsyncTasksClient`."""
+
+    submit = blocking_handle(AsyncTasksClient.submit, TaskHandle)
+    submit_many = blocking_handle(AsyncTasksClient.submit_many, _blocking_outcomes)
+    list = blocking(AsyncTasksClient.list)
+    catalog = blocking(AsyncTasksClient.catalog)
+
+    def handle(self, task_id: str) -> TaskHandle:
+        """Return a handle for a task that any client submitted, without contacting the cluster."""
+        return TaskHandle(self._wrapped.handle(task_id), self._loop)
+
+
+class AsyncQueuesClient:
+    """`cluster.queues`: the four queues of each pool, and their dead letters."""
+
+    def __init__(self, task_router: router.TaskRouter) -> None:
+        self._router = task_router
+
+    async def list(self, *, pool: str = "") -> builtins.list[QueueSummary]:
+        """Return the depth and backend of each queue."""
+        return summarize_queues(await self._router.stats(pool))
+
+    async def dead(
+        self, *, pool: str = "", queue: str = "", limit: int = model.LIST_TASKS_DEFAULT
+    ) -> task_pb2.ListTasksResponse:
+        """List the newest dead letters. Use `tasks.handle(id).get()` for their errors and logs."""
+        return await AsyncTasksClient(self._router).list(pool=pool, queue=queue, states=["failed"], limit=limit)
+
+    async def replay(self, ids: Sequence[str] = (), *, all: bool = False, pool: str = "", queue: str = "") -> int:
+        """Queue the given dead letters again, or `all` that match, and return how many. Finished steps are kept."""
+        request = task_pb2.ResolveDeadLettersRequest(ids=_as_list(ids), all=all, pool=pool, queue=queue)
+        return await self._router.resolve_dead_letters(request)
+
+    async def drop(self, ids: Sequence[str] = (), *, all: bool = False, pool: str = "", queue: str = "") -> int:
+        """Delete the given dead letters, or `all` that match, and return how many."""
+        request = task_pb2.ResolveDeadLettersRequest(ids=_as_list(ids), all=all, pool=pool, queue=queue, drop=True)
+        return await self._router.resolve_dead_letters(request)
+
+
+class QueuesClient(Blocking[AsyncQueuesClient]):
+    """The blocking form of `AsyncQueuesClient`."""
+
+    list = blocking(AsyncQueuesClient.list)
+    dead = blocking(AsyncQueuesClient.dead)
+    replay = blocking(AsyncQueuesClient.replay)
+    drop = blocking(AsyncQueuesClient.drop)
+
+
+class AsyncPoolsClient:
+    """`cluster.pools`: pools and their instances."""
+
+    def __init__(self, masters: Masters, task_router: router.TaskRouter) -> None:
+        self._masters = masters
+        self._router = task_router
+
+    async def list(self, *, pool: str = "") -> builtins.list[PoolSummary]:
+        """Return the instances, load and problems of each pool."""
+        return summarize_pools(await self._router.stats(pool))
+
+    async def register(self, request: catalog_pb2.RegisterAppRequest) -> None:
+        """Record what an instance offers. Workers call this at start-up. Raises Refused for an invalid definition."""
+        unique = catalog_pb2.RegisterAppRequest(request_id=new_request_id())
+        unique.MergeFrom(request)
+        await self._masters.call(lambda link: link.stub(CatalogServiceStub).RegisterApp, unique)
+
+
+class PoolsClient(Blocking[AsyncPoolsClient]):
+    """The blocking form of `AsyncPoolsClient`."""
+
+    list = blocking(AsyncPoolsClient.list)
+    register = blocking(AsyncPoolsClient.register)
+
+
+_encode_json = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode
+
+
+def _submission(name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> task_pb2.TaskSubmission:
+    if unknown := options.keys() - TaskOptions.__optional_keys__:
+        raise InvalidRequest(f"unknown task option {min(unknown)!r}; pass the handler's arguments as a dictionary")
+    if not isinstance(arguments, Mapping | None):
+        raise InvalidArguments(f"the arguments of {name!r} must be a dictionary, got {type(arguments).__name__}")
+    options["priority"] = model.parse_priority(str(options.get("priority", "")))
+    try:
+        submission = task_pb2.TaskSubmission(name=name, **options)
+    except (TypeError, ValueError) as error:
+        raise InvalidRequest(f"invalid name or options for task {name!r}: {error}") from None
+    try:
+        submission.arguments = _encode_json(dict(arguments or {}))
+    except (TypeError, ValueError, RecursionError) as error:
+        raise InvalidArguments(f"cannot encode the arguments of {name!r} as JSON: {error}") from None
+    return submission
+
+
+def _as_list(values: Sequence[str]) -> list[str]:
+    return [values] if isinstance(values, str) else list(values)

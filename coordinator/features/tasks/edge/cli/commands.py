@@ -1,0 +1,132 @@
+"""clusterctl lb: generate the configuration of a proxy in front of the gateways."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict, replace
+from pathlib import Path
+
+import click
+
+from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.rpc.retry import may_retry
+from coordinator.common.tls.certificates import Role, role_dns_name
+from coordinator.features.tasks.edge.config_file import ConfigFile, ReloadFailed
+from coordinator.features.tasks.edge.model import Edge, select_backends
+from coordinator.features.tasks.edge.render import RENDERERS
+
+POLL_S = 1.0
+NO_GATEWAYS = "no gateway is available; start a worker with --app"
+
+
+def _parse_listen(context: click.Context, parameter: click.Parameter, value: str) -> str:
+    match = re.fullmatch(r"(?:([\w.-]*|\[[0-9a-fA-F:]+\]):)?(\d{1,5})", value, re.ASCII)
+    if match is None or not 1 <= int(match[2]) <= 65_535:
+        raise click.BadParameter(f"{value!r} is not an address; use PORT or HOST:PORT")
+    return f"{match[1] or '0.0.0.0'}:{match[2]}"
+
+
+def _proxy_options(command: Callable[..., None]) -> Callable[..., None]:
+    for option in (
+        click.option("--ca-file", metavar="FILE", help="Path of the cluster's CA on the proxy, for gateway_tls."),
+        click.option("--certificate", metavar="FILE", help="Serve HTTPS with this PEM certificate chain and key."),
+        click.option(
+            "--listen",
+            metavar="[HOST:]PORT",
+            default="80",
+            show_default=True,
+            callback=_parse_listen,
+            help="The proxy's public address.",
+        ),
+        click.argument("proxy", type=click.Choice(tuple(RENDERERS))),
+    ):
+        command = option(command)
+    return command
+
+
+@click.group(cls=Group)
+def lb() -> None:
+    """Configure nginx, HAProxy, Traefik or IIS ARR for the HTTP gateways."""
+
+
+@lb.command()
+@_proxy_options
+@pass_session
+def render(session: Session, proxy: str, listen: str, certificate: str | None, ca_file: str | None) -> None:
+    """Print a proxy configuration for the current instances.
+
+    \b
+    Examples:
+      clusterctl lb render nginx
+      clusterctl lb render haproxy --listen 443 --certificate /etc/ssl/site.pem
+    """
+    edge = _with_backends(session, _configure(session, listen, certificate, ca_file))
+    text = RENDERERS[proxy](edge)
+    if not edge.backends:
+        click.echo(f"warning: {NO_GATEWAYS}", err=True)
+    session.show({"backends": [asdict(backend) for backend in edge.backends], "config": text}, text.rstrip)
+
+
+@lb.command()
+@_proxy_options
+@click.option("--file", required=True, type=click.Path(dir_okay=False, path_type=Path), help="The file to overwrite.")
+@click.option("--reload", metavar="COMMAND", default="", help="Shell command to run after each change.")
+@pass_session
+def watch(
+    session: Session, proxy: str, listen: str, certificate: str | None, ca_file: str | None, file: Path, reload: str
+) -> None:
+    """Update a proxy configuration as instances join, drain or fail.
+
+    Runs until Ctrl-C. A failed reload is retried. While the masters are unavailable, the file is left as it is.
+
+    \b
+    Examples:
+      clusterctl lb watch nginx --file /etc/nginx/conf.d/agents.conf --reload "nginx -s reload"
+      clusterctl lb watch traefik --file agents.yml
+    """
+    edge, config_file = _configure(session, listen, certificate, ca_file), ConfigFile(file, reload)
+    last_warning = ""
+    with suppress(KeyboardInterrupt):
+        while True:
+            try:
+                edge = _with_backends(session, edge)
+                if config_file.update(RENDERERS[proxy](edge)):
+                    _report_update(session, file, edge)
+                last_warning = ""
+            except OSError as error:
+                raise CoordinatorError(f"cannot write {file}: {error.strerror}; check --file") from None
+            except CoordinatorError as error:
+                if not isinstance(error, ReloadFailed) and not may_retry(error):
+                    raise
+                if str(error) != last_warning:
+                    click.echo(f"warning: {error}; retrying", err=True)
+                last_warning = str(error)
+            time.sleep(POLL_S)
+
+
+def _configure(session: Session, listen: str, certificate: str | None, ca_file: str | None) -> Edge:
+    edge = Edge(listen=listen, certificate=_proxy_path(certificate) if certificate else "")
+    if (credentials := session.credentials()) is None:
+        return edge
+    server_name = role_dns_name(credentials.identity.cluster, Role.WORKER)
+    return replace(edge, ca_file=_proxy_path(ca_file or credentials.files.ca), server_name=server_name)
+
+
+def _proxy_path(path: str | Path) -> str:
+    absolute = Path(path).absolute().as_posix()
+    if re.search(r'["$\\\n]', absolute):
+        raise click.UsageError(f"cannot use {absolute!r} in a proxy configuration; avoid quotes, $ and backslashes")
+    return absolute
+
+
+def _with_backends(session: Session, edge: Edge) -> Edge:
+    return replace(edge, backends=select_backends(session.client().tasks.catalog()))
+
+
+def _report_update(session: Session, file: Path, edge: Edge) -> None:
+    names = ", ".join(backend.id for backend in edge.backends) or NO_GATEWAYS
+    session.show({"backends": [asdict(backend) for backend in edge.backends]}, lambda: f"updated {file}: {names}")

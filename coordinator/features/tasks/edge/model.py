@@ -1,0 +1,65 @@
+"""Select the gateways that should receive traffic."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from coordinator.api.v1.catalog_pb2 import Catalog
+from coordinator.common.config.addresses import check_address
+from coordinator.common.model.options import check_id
+
+UNIT_WEIGHT = 5
+"""The proxy weight of a worker with weight 1."""
+WEIGHT_MAX = 256
+"""HAProxy's limit."""
+
+
+@dataclass(frozen=True)
+class Backend:
+    """One gateway."""
+
+    id: str
+    address: str
+    weight: int
+    uses_tls: bool = False
+
+
+@dataclass(frozen=True)
+class Edge:
+    """The input of a proxy configuration. Paths refer to the proxy's machine."""
+
+    backends: tuple[Backend, ...] = ()
+    listen: str = "0.0.0.0:80"
+    certificate: str = ""
+    """A PEM file with the public certificate chain and its key; empty for plain HTTP."""
+    ca_file: str = ""
+    """The CA that signed the gateways' certificates."""
+    server_name: str = ""
+    """The DNS name in all of those certificates."""
+
+    @property
+    def backends_use_tls(self) -> bool:
+        """Whether the proxy must connect to the gateways with TLS."""
+        return any(backend.uses_tls for backend in self.backends)
+
+
+def select_backends(catalog: Catalog) -> tuple[Backend, ...]:
+    """Return the live gateways that are not draining, sorted by id.
+
+    An nginx upstream cannot mix HTTP and HTTPS. While `gateway_tls` is being rolled out, the larger group is used.
+    """
+    serving = [
+        instance
+        for _, instance in sorted(catalog.instances.items())
+        if instance.is_alive and not instance.is_draining
+        # Workers supply these strings, and the proxy may read them as root.
+        if not check_id(instance.id) and not check_address(instance.gateway_address)
+        if "%" not in instance.gateway_address  # An IPv6 zone can be any text.
+    ]
+    uses_tls = 2 * sum(instance.gateway_tls for instance in serving) >= len(serving)
+    scale = min([UNIT_WEIGHT, *(WEIGHT_MAX / instance.weight for instance in serving if instance.weight)])
+    return tuple(
+        Backend(instance.id, instance.gateway_address, max(1, round(instance.weight * scale)), uses_tls)
+        for instance in serving
+        if instance.gateway_tls == uses_tls
+    )

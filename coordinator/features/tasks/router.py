@@ -1,0 +1,411 @@
+"""Route task calls to dispatchers. Used by the client, executors, the gateway and workers that forward calls.
+
+The router chooses a task's id before sending it, so its retries apply once. Each partition has one batch of submissions
+in flight, which keeps them in order; whatever arrives meanwhile forms the next batch. Calls that name a pipeline item
+follow it from stage to stage and report it under the caller's id.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import aclosing, suppress
+from copy import copy
+from importlib import import_module
+from typing import Any, TypeVar
+
+from coordinator.api.v1 import catalog_pb2, task_pb2
+from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
+from coordinator.common.model import check_key, errors, key_hash
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.rpc.errors import CLOSED, error_of_detail, translate_rpc_errors
+from coordinator.common.rpc.masters import Masters
+from coordinator.common.rpc.retry import may_retry
+from coordinator.common.rpc.state.calls import StateCalls
+from coordinator.common.rpc.workers import WorkerLink
+from coordinator.common.tls import attribution
+from coordinator.features.tasks import catalog_cache, model
+
+T = TypeVar("T")
+Submitted = SubmitOutcome | CoordinatorError
+Waiter = asyncio.Future[Task | CoordinatorError]
+
+RECONNECT_S = 0.2
+STREAM_CHECK_S = 2.0
+STATS_TIMEOUT_S = 3.0
+
+
+def task_result(task: Task) -> Any:
+    """Return the decoded result of a finished task. Raises TaskFailed, TaskCancelled or TaskExpired."""
+    if task.state == task_pb2.TASK_STATE_SUCCEEDED:
+        return json.loads(task.result or "null")
+    kinds = {task_pb2.TASK_STATE_CANCELLED: errors.TaskCancelled, task_pb2.TASK_STATE_EXPIRED: errors.TaskExpired}
+    message = f"task {task.id} ({task.name}) {model.state_name(task.state)}: {task.error}"
+    raise kinds.get(task.state, errors.TaskFailed)(message)
+
+
+class TaskRouter:
+    """Sends task calls to the right dispatchers, with batching and retries. Bound to one event loop."""
+
+    def __init__(self, masters: Masters, calls: StateCalls) -> None:
+        self.catalog = catalog_cache.CatalogCache(masters)
+        self._calls = calls
+        self._timeout_s = masters.timeout_s
+        self._submissions: dict[str, list[tuple[TaskSubmission, asyncio.Future[Submitted]]]] = {}
+        """Unsent submissions by partition. A partition has an entry while its sender runs."""
+        self._new_waiters: dict[str, dict[str, list[Waiter]]] = {}
+        """Waiters that have no stream yet, by partition and task id."""
+        self._pending: set[asyncio.Future[Any]] = set()
+        self._background: set[asyncio.Task[None]] = set()
+
+    async def close(self) -> None:
+        """Fail the calls in progress."""
+        for future in self._pending:
+            _resolve(future, errors.IndefiniteError(CLOSED))
+        for task in self._background:
+            task.cancel()
+        await asyncio.gather(self.catalog.close(), *self._background, return_exceptions=True)
+        self._submissions.clear()
+        self._new_waiters.clear()
+
+    # Submitting
+
+    async def submit(self, submission: TaskSubmission) -> SubmitOutcome:
+        """Submit one task and wait until it is durable.
+
+        Raises:
+            DefiniteError: It was refused, for example with UnknownTask, InvalidArguments or QueueFull.
+            IndefiniteError: It may have been accepted. Submitting again is safe with an idempotency key.
+        """
+        (outcome,) = await self.submit_many([submission])
+        if isinstance(outcome, CoordinatorError):
+            raise outcome
+        return outcome
+
+    async def submit_many(self, submissions: Sequence[TaskSubmission]) -> list[Submitted]:
+        """Submit tasks in order, and return the outcome or error of each."""
+        catalog = await self.catalog.get(lambda catalog: model.defines_all(catalog, submissions))
+        trace_context = _current_trace_context()
+        futures = [self._enqueue(submission, catalog, trace_context) for submission in submissions]
+        return [await future for future in futures]
+
+    def _enqueue(
+        self, original: TaskSubmission, catalog: catalog_pb2.Catalog, trace_context: dict[str, str]
+    ) -> asyncio.Future[Submitted]:
+        future = self._new_future()
+        try:
+            pool = model.find_definition(catalog, original.name).pool
+            if original.user:
+                check_key(original.user, "user")
+            # The dispatcher applies the configured limit. This one keeps a huge task from failing its whole batch.
+            if (size := original.ByteSize()) > model.BATCH_BYTES:
+                raise errors.PayloadTooLarge(f"the task has {size} bytes, over tasks.payload_bytes_max; send less")
+        except CoordinatorError as error:
+            future.set_result(error)
+            return future
+        submission = TaskSubmission()
+        submission.CopyFrom(original)
+        submission.id = model.new_task_id(submission, pool, catalog.partitions.get(pool, 1))
+        if trace_context and not submission.trace_context:
+            submission.trace_context.update(trace_context)
+        partition = model.task_partition(submission.id)
+        if partition not in self._submissions:
+            self._submissions[partition] = []
+            self._spawn(self._send_submissions(partition))
+        self._submissions[partition].append((submission, future))
+        return future
+
+    async def _send_submissions(self, partition: str) -> None:
+        while queued := self._submissions[partition]:
+            self._submissions[partition] = []
+            failure: CoordinatorError | None = None
+            for batch in model.batches(queued, lambda item: item[0].ByteSize()):
+                outcomes: list[Submitted] = []
+                try:
+                    # After a failure, do not spend another timeout on each remaining batch.
+                    outcomes = [] if failure else await self._send_batch(partition, [each for each, _ in batch])
+                except CoordinatorError as error:
+                    failure = error
+                for index, (_, future) in enumerate(batch):
+                    _resolve(future, failure or outcomes[index])
+        del self._submissions[partition]
+
+    async def _send_batch(self, partition: str, submissions: list[TaskSubmission]) -> list[Submitted]:
+        request = task_pb2.SubmitTasksRequest(tasks=submissions, partition=partition)
+        may_be_applied = False
+
+        async def attempt(link: WorkerLink, timeout_s: float) -> task_pb2.SubmitTasksResponse:
+            nonlocal may_be_applied
+            try:
+                with translate_rpc_errors(link.address):
+                    return await link.tasks.SubmitTasks(request, timeout=timeout_s)
+            except errors.IndefiniteError:
+                may_be_applied = True
+                raise
+
+        def qualify(error: CoordinatorError) -> CoordinatorError:
+            if may_be_applied and not isinstance(error, errors.InvalidRequest | errors.QueueFull):
+                return errors.OutcomeUnknown(f"the task may have been accepted: {error}")
+            return error
+
+        try:
+            response = await self._calls.call_primary(_partition_hash(partition), attempt, self._timeout_s)
+        except CoordinatorError as error:
+            raise qualify(error) from None
+        return [each if each.id else qualify(error_of_detail(each.error)) for each in response.outcomes]
+
+    # One task
+
+    async def get(self, task_id: str) -> Task:
+        """Return a task's record. Raises TaskNotFound."""
+        return await self._follow(task_id, lambda id_: self._task_call("GetTask", task_pb2.GetTaskRequest(id=id_)))
+
+    async def stages(self, task_id: str) -> list[Task]:
+        """Return the retained records of a pipeline item's stages in order, or a plain task's. Raises TaskNotFound."""
+
+        async def fetch(id_: str) -> Task:
+            return await self._task_call("GetTask", task_pb2.GetTaskRequest(id=id_))
+
+        stages = [await fetch(task_id)]
+        while stages[-1].next_task_id:
+            stages.append(await fetch(stages[-1].next_task_id))
+        with suppress(errors.TaskNotFound):  # Earlier stages can expire first.
+            while stages[0].pipeline.stage:
+                stages.insert(0, await fetch(stages[0].parent_id))
+        return stages
+
+    async def cancel(self, task_id: str) -> Task:
+        """Request cancellation and return the task, which may still be running. Raises TaskNotFound."""
+        return await self._follow(
+            task_id, lambda id_: self._task_call("CancelTask", task_pb2.CancelTaskRequest(id=id_))
+        )
+
+    async def wait(self, task_id: str) -> Task:
+        """Return a task's final record, waiting through outages without a time limit. Raises TaskNotFound."""
+        return await self._follow(task_id, self._wait_for_stage)
+
+    async def stream(
+        self, task_id: str, after: task_pb2.TaskOutput | None = None
+    ) -> AsyncGenerator[task_pb2.StreamTaskResponse, None]:
+        """Yield a task's output after the given position. The last response has the final record."""
+        stage_id = task_id
+
+        def open_call(link: WorkerLink) -> Any:
+            return link.tasks.StreamTask(task_pb2.StreamTaskRequest(id=stage_id, after=after, partition=partition))
+
+        while stage_id:
+            partition = model.task_partition(stage_id)
+            async with aclosing(self._read_stream(partition, open_call)) as responses:
+                async for response in responses:
+                    after = response.output[-1] if response.output else after
+                    if is_last := response.HasField("task"):
+                        stage_id, response.task.id = response.task.next_task_id, task_id
+                        if stage_id:
+                            response.ClearField("task")
+                    yield response
+                    if is_last:
+                        break
+
+    @staticmethod
+    async def _follow(task_id: str, fetch: Callable[[str], Awaitable[Task]]) -> Task:
+        task = await fetch(task_id)
+        while task.next_task_id:
+            task = copy(await fetch(task.next_task_id))  # Waiters share the record.
+            task.id = task_id
+        return task
+
+    async def _task_call(self, method: str, request: task_pb2.GetTaskRequest | task_pb2.CancelTaskRequest) -> Task:
+        task: Task = (await self._call(model.task_partition(request.id), method, request)).task
+        return task
+
+    async def _wait_for_stage(self, task_id: str) -> Task:
+        partition = model.task_partition(task_id)
+        if not self._new_waiters:
+            asyncio.get_running_loop().call_soon(self._open_wait_streams)
+        waiter: Waiter = self._new_future()
+        self._new_waiters.setdefault(partition, {}).setdefault(task_id, []).append(waiter)
+        if isinstance(outcome := await waiter, CoordinatorError):
+            raise outcome
+        return outcome
+
+    def _open_wait_streams(self) -> None:
+        by_partition, self._new_waiters = self._new_waiters, {}
+        for partition, waiters in by_partition.items():
+            for batch in model.batches(waiters.items(), len):
+                reader = self._spawn(self._read_results(partition, dict(batch)))
+                _cancel_when_abandoned(reader, (waiter for _, group in batch for waiter in group))
+
+    async def _read_results(self, partition: str, waiters: dict[str, list[Waiter]]) -> None:
+        def open_call(link: WorkerLink) -> Any:
+            return link.tasks.WaitTasks(task_pb2.WaitTasksRequest(ids=list(waiters), partition=partition))
+
+        def finish(task_id: str, outcome: Task | CoordinatorError) -> None:
+            for waiter in waiters.pop(task_id, ()):
+                _resolve(waiter, outcome)
+
+        try:
+            async for response in self._read_stream(partition, open_call):
+                for task in response.tasks:
+                    finish(task.id, task)
+                for task_id, detail in response.errors.items():
+                    finish(task_id, error_of_detail(detail))
+        except CoordinatorError as error:
+            for task_id in list(waiters):
+                finish(task_id, error)
+
+    # Many partitions
+
+    async def list_tasks(self, request: task_pb2.ListTasksRequest) -> task_pb2.ListTasksResponse:
+        """Return the newest matching tasks of all partitions."""
+        pages = await self._call_all(await self._partitions(request.pool), "ListTasks", request)
+        tasks = sorted((task for page in pages for task in page.tasks), key=lambda task: -task.submitted_unix_ms)
+        limit = request.limit or model.LIST_TASKS_DEFAULT
+        is_truncated = len(tasks) > limit or any(page.is_truncated for page in pages)
+        return task_pb2.ListTasksResponse(tasks=tasks[:limit], is_truncated=is_truncated)
+
+    async def resolve_dead_letters(self, request: task_pb2.ResolveDeadLettersRequest) -> int:
+        """Replay or drop dead letters, and return how many. Raises TaskNotFound for an unknown id."""
+        if bool(request.ids) == request.all:
+            raise errors.InvalidRequest("select dead letters either by id or with `all`")
+        request = copy(request)
+        for index in range(len(request.ids)):
+            while next_id := (
+                await self._task_call("GetTask", task_pb2.GetTaskRequest(id=request.ids[index]))
+            ).next_task_id:
+                request.ids[index] = next_id
+        partitions = set(map(model.task_partition, request.ids)) or await self._partitions(request.pool)
+        return sum(response.count for response in await self._call_all(partitions, "ResolveDeadLetters", request))
+
+    async def stats(self, pool: str = "") -> list[task_pb2.PartitionStats]:
+        """Return the statistics of each partition. One whose dispatcher does not answer has `problem` set."""
+
+        async def fetch(partition: str) -> task_pb2.PartitionStats:
+            try:
+                response: task_pb2.GetPoolStatsResponse = await self._call(
+                    partition, "GetPoolStats", task_pb2.GetPoolStatsRequest(), STATS_TIMEOUT_S
+                )
+            except CoordinatorError as error:
+                name, index = model.split_partition(partition)
+                return task_pb2.PartitionStats(pool=name, index=index, problem=str(error))
+            return response.partitions[0]
+
+        return await asyncio.gather(*map(fetch, await self._partitions(pool)))
+
+    async def _partitions(self, pool: str) -> list[str]:
+        counts = (await self.catalog.get(lambda catalog: pool in catalog.partitions)).partitions
+        if pool and pool not in counts:
+            message = f"unknown pool {pool!r}; see `clusterctl pools list`"
+            raise errors.Refused(errors.RefusalReason.NOT_FOUND, message)
+        pools = [pool] if pool else sorted(counts)
+        return [partition for name in pools for partition in model.pool_partitions(name, counts[name])]
+
+    # Transport
+
+    async def connect(self, partition: str, failure: CoordinatorError | None = None) -> WorkerLink:
+        """Make one attempt to connect to a partition's dispatcher. Pass the previous attempt's error to re-route."""
+        deadline = self._calls.clock(self._timeout_s)
+        table = await self._calls.map.table(self._timeout_s)
+        if isinstance(failure, errors.NotPrimary) and failure.primary_address:
+            self._calls.map.start_refresh()
+            return await self._calls.connect(failure.primary_address, deadline)
+        if failure is not None:
+            table = await self._calls.refresh_or_keep(deadline, table)
+        if not (address := table.locate_hash(_partition_hash(partition)).address):
+            raise errors.NotPrimary(f"the shard of partition {partition} has no primary at the moment")
+        return await self._calls.connect(address, deadline)
+
+    async def _call(self, partition: str, method: str, request: Any, timeout_s: float = 0) -> Any:
+        request.partition = partition
+        return await self._calls.call_primary(
+            _partition_hash(partition),
+            lambda link, attempt_s: getattr(link.tasks, method)(
+                request, timeout=attempt_s, **attribution.call_options()
+            ),
+            timeout_s or self._timeout_s,
+        )
+
+    async def _call_all(self, partitions: Iterable[str], method: str, request: Any) -> list[Any]:
+        return await asyncio.gather(*(self._call(partition, method, copy(request)) for partition in partitions))
+
+    async def _read_stream(self, partition: str, open_call: Callable[[WorkerLink], Any]) -> AsyncGenerator[Any, None]:
+        """Yield the responses of a streaming call, opening it again after each transient failure."""
+        await self._calls.map.table(self._timeout_s)  # Fail if the cluster has never been reachable.
+        failure: CoordinatorError | None = None
+        while True:
+            try:
+                link = await self.connect(partition, failure)
+                call = open_call(link)
+                link.streams += 1
+                watch = self._spawn(self._cancel_when_moved(call, partition, link.address))
+                try:
+                    with translate_rpc_errors(link.address):
+                        async for response in call:
+                            yield response
+                    return
+                except CoordinatorError:
+                    if watch.done() and not watch.cancelled():
+                        raise errors.NotPrimary(f"{link.address} no longer hosts partition {partition}") from None
+                    raise
+                finally:
+                    link.streams -= 1
+                    watch.cancel()
+                    call.cancel()
+            except CoordinatorError as error:
+                if not may_retry(error) and not isinstance(error, errors.BackendUnavailable):
+                    raise
+                await asyncio.sleep(RECONNECT_S if failure else 0)
+                failure = error
+
+    async def _cancel_when_moved(self, call: Any, partition: str, address: str) -> None:
+        """Cancel a stream once its partition has another primary. A frozen or cut-off worker cannot end it."""
+        loop = asyncio.get_running_loop()
+        primary = address
+        older = await self._calls.map.table(self._timeout_s)  # The stream may have followed a newer redirect.
+        while primary in ("", address):
+            # All streams wake together, so they share one fetch of the shard map.
+            await asyncio.sleep(STREAM_CHECK_S - loop.time() % STREAM_CHECK_S)
+            with suppress(CoordinatorError):
+                if (table := await self._calls.map.poll(STREAM_CHECK_S)) is not older:
+                    primary = table.locate_hash(_partition_hash(partition)).address
+        call.cancel()
+
+    def _new_future(self) -> asyncio.Future[Any]:
+        future = asyncio.get_running_loop().create_future()
+        self._pending.add(future)
+        future.add_done_callback(self._pending.discard)
+        return future
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
+        return task
+
+
+def _partition_hash(partition: str) -> int:
+    return key_hash(model.partition_key(partition))
+
+
+def _resolve(future: asyncio.Future[T], value: T) -> None:
+    if not future.done():
+        future.set_result(value)
+
+
+def _cancel_when_abandoned(reader: asyncio.Task[None], waiters: Iterable[Waiter]) -> None:
+    """Cancel a stream's reader once no waiter is left. If none of them gave up, the stream ends by itself."""
+
+    def on_done(outcomes: asyncio.Future[list[Any]]) -> None:
+        if any(isinstance(outcome, asyncio.CancelledError) for outcome in outcomes.result()):
+            reader.cancel()
+
+    asyncio.gather(*waiters, return_exceptions=True).add_done_callback(on_done)
+
+
+def _current_trace_context() -> dict[str, str]:
+    """Return the caller's W3C trace context. A process that has not imported OpenTelemetry has none."""
+    carrier: dict[str, str] = {}
+    if "opentelemetry.trace" in sys.modules:
+        import_module("opentelemetry.propagate").inject(carrier)
+    return carrier

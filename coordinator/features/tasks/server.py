@@ -1,0 +1,94 @@
+"""Serve the task catalog on the masters."""
+
+from __future__ import annotations
+
+import hashlib
+import operator
+from copy import copy
+
+from coordinator.api.v1 import catalog_pb2, cluster_pb2, command_pb2
+from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceServicer, add_CatalogServiceServicer_to_server
+from coordinator.common.model.errors import Forbidden
+from coordinator.common.rpc import digests
+from coordinator.common.tls.interceptor import caller_of
+from coordinator.core.machine.state import State
+from coordinator.core.serving import Call, Master, ServerPart, Service
+from coordinator.features.tasks import catalog
+
+
+class CatalogService(CatalogServiceServicer):
+    """Any master answers. Registrations go through Raft."""
+
+    def __init__(self, master: Master) -> None:
+        self._master = master
+        self._response = catalog_pb2.GetCatalogResponse()
+        self._definitions = catalog_pb2.Catalog()
+        """The catalog without instances."""
+        self._definitions_digest = b""
+        self._sources: tuple[object, ...] = (None,)
+        """The immutable maps that `_response` was built from."""
+
+    async def GetCatalog(self, request: catalog_pb2.GetCatalogRequest, context: Call) -> catalog_pb2.GetCatalogResponse:
+        """Return the catalog, unless the caller already has this version."""
+        response = self._select(await self._master.read(request.consistency, context), request.instance_id)
+        if request.known_version == response.version:
+            return catalog_pb2.GetCatalogResponse(version=response.version, digest=response.digest)
+        return response
+
+    def instance_digest(self, state: State, instance_id: str) -> bytes:
+        """Return the digest of the catalog without the other instances, whose changes a worker need not fetch."""
+        instance = self._encode(state).catalog.instances.get(instance_id)
+        content = b"" if instance is None else instance.SerializeToString(deterministic=True)
+        return hashlib.sha256(self._definitions_digest + content).digest()
+
+    def _select(self, state: State, instance_id: str) -> catalog_pb2.GetCatalogResponse:
+        whole = self._encode(state)
+        if not instance_id:
+            return whole
+        response = catalog_pb2.GetCatalogResponse(
+            catalog=self._definitions, version=whole.version, digest=self.instance_digest(state, instance_id)
+        )
+        if instance_id in whole.catalog.instances:
+            response.catalog.instances[instance_id].CopyFrom(whole.catalog.instances[instance_id])
+        return response
+
+    def _encode(self, state: State) -> catalog_pb2.GetCatalogResponse:
+        """Return the catalog, which is built once per change."""
+        sources = (state.nodes, *(table.of(state) for table in catalog.PART.tables))
+        if not all(map(operator.is_, sources, self._sources)):
+            # The version is a Raft index at which this catalog was current, so it is comparable between masters.
+            self._response = catalog_pb2.GetCatalogResponse(catalog=catalog.build_catalog(state), version=state.index)
+            self._definitions = copy(self._response.catalog)
+            self._definitions.ClearField("instances")
+            self._response.digest, self._definitions_digest = map(_digest, (self._response.catalog, self._definitions))
+            self._sources = sources
+        return self._response
+
+    async def RegisterApp(
+        self, request: catalog_pb2.RegisterAppRequest, context: Call
+    ) -> catalog_pb2.RegisterAppResponse:
+        """Record what an instance offers."""
+        catalog.check_registration(request)  # Keeps oversized requests out of the log.
+        if (caller := caller_of(context)) and caller.id != request.instance.id:
+            raise Forbidden(f"{caller.uri} may not register an app for instance {request.instance.id!r}")
+        partitions = {name: self._master.config.tasks.pool(name).partitions for name in catalog.pool_names(request)}
+        command = command_pb2.Command(register_app=catalog_pb2.RegisterApp(app=request, partitions=partitions))
+        await self._master.submit(command, request.request_id, context)
+        return catalog_pb2.RegisterAppResponse()
+
+
+def _digest(content: catalog_pb2.Catalog) -> bytes:
+    return hashlib.sha256(content.SerializeToString(deterministic=True)).digest()
+
+
+def _fill_status(response: cluster_pb2.GetStatusResponse, state: State) -> None:
+    response.pools = len(catalog.POOLS.of(state))
+
+
+PART = ServerPart(
+    services=[Service("coordinator.api.v1.CatalogService", CatalogService, add_CatalogServiceServicer_to_server)],
+    cache_digests={
+        digests.CATALOG: lambda master, state, node_id: master.shared(CatalogService).instance_digest(state, node_id)
+    },
+    fill_status=_fill_status,
+)

@@ -1,0 +1,111 @@
+"""The [tasks] section of cluster.toml."""
+
+from dataclasses import dataclass, field
+from typing import Annotated, Literal
+
+from coordinator.common.model.options import (
+    DAY_S,
+    URL_ADDRESS,
+    URL_HOST,
+    URL_LOGIN,
+    URL_PATH,
+    Compare,
+    Range,
+    TableName,
+    matches,
+)
+
+BACKEND_URL = matches(
+    rf"embedded|((redis|amqp)s?://{URL_LOGIN}{URL_ADDRESS}"
+    rf"|rediss?\+cluster://{URL_LOGIN}({URL_ADDRESS}|{URL_HOST}(,{URL_HOST})+)){URL_PATH}",
+    'is not a backend; use "embedded" or a redis://, redis+cluster:// or amqp:// URL with a percent-encoded password',
+)
+
+
+@dataclass(frozen=True, slots=True)
+class QueueSettings:
+    """The backend of each queue: "embedded" (the replicated shards), or a redis://, redis+cluster:// or amqp:// URL.
+    Use rediss or amqps for TLS. All workers must agree. Let a queue empty before changing its backend."""
+
+    critical: Annotated[str, BACKEND_URL] = field(default="embedded", repr=False)
+    """P0 and P1."""
+    high: Annotated[str, BACKEND_URL] = field(default="embedded", repr=False)
+    """P2 and P3."""
+    normal: Annotated[str, BACKEND_URL] = field(default="embedded", repr=False)
+    """P4 and P5. Users take turns."""
+    background: Annotated[str, BACKEND_URL] = field(default="embedded", repr=False)
+    """P6. Rate-limited."""
+
+    def url(self, queue: str) -> str:
+        """Return a queue's backend URL, which may contain a password."""
+        return str(getattr(self, queue))
+
+    def backend(self, queue: str) -> str:
+        """Return "embedded", "redis" or "rabbitmq"."""
+        url = self.url(queue)
+        return "redis" if url.startswith("redis") else "rabbitmq" if url.startswith("amqp") else "embedded"
+
+
+@dataclass(frozen=True, slots=True)
+class PoolSettings:
+    """Optional settings of one pool."""
+
+    name: Annotated[str, TableName()] = ""
+    balancer: Literal[
+        "",
+        "least_connections",
+        "round_robin",
+        "weighted_round_robin",
+        "consistent_hash",
+        "priority_queue",
+        "random_with_retry",
+        "least_response_time",
+        "resource_based",
+        "dynamic_weighted",
+        "power_of_two",
+    ] = ""
+    """How to choose an instance; empty uses the default of each task's class."""
+    slow_start_s: Annotated[float, Range(0, 3600)] = 30.0
+    """Time over which a new or recovered instance ramps up to its full share of tasks; 0 disables this."""
+    ejected_percent_max: Annotated[int, Range(0, 100)] = 50
+    """Share of instances that may be ejected for failing tasks. It does not limit exclusion by health checks."""
+    panic_percent: Annotated[int, Range(1, 100)] = 50
+    """If a smaller share of instances is routable, ejected and degraded instances receive tasks again."""
+    partitions: Annotated[int, Range(1, 256)] = 1
+    """Dispatchers that share the pool by user hash. Fixed when the pool is first registered. Each
+    instance needs at least as many slots."""
+    reserved_slots: Annotated[int, Range(0, 100_000)] = 0
+    """Slots per partition that only P0 tasks may use. Other classes always keep at least one slot."""
+    waiting_max: Annotated[int, Range(1, 10_000_000)] = 200_000
+    """Unfinished tasks per queue and partition. Further submissions are refused."""
+    background_per_s: Annotated[float, Range(0.001, 1_000_000)] = 100.0
+    """Rate at which the pool starts background tasks."""
+
+
+@dataclass(frozen=True, slots=True)
+class TaskSettings:
+    """Task queues."""
+
+    lease_s: Annotated[float, Range(0.2, 3600)] = 10.0
+    """An instance that cannot reach its dispatcher for this long loses its running tasks. Keep it above the shard
+    failover time."""
+    attempts_max: Annotated[int, Range(1, 1000)] = 3
+    """Default number of runs before a task becomes a dead letter."""
+    timeout_s: Annotated[float, Range(0.01, 30 * DAY_S)] = 600.0
+    """Default time limit of one attempt."""
+    backoff_s: Annotated[float, Range(0, DAY_S), Compare("at most", "backoff_s_max")] = 1.0
+    """Wait before the first retry, plus up to 25% jitter. It doubles with each failure."""
+    backoff_s_max: Annotated[float, Range(0, DAY_S)] = 60.0
+    """Longest wait before a retry."""
+    payload_bytes_max: Annotated[int, Range(1 << 10, 1 << 20)] = 524_288
+    """Limit for each of a task's arguments, result and stored output, as JSON."""
+    result_ttl_s: Annotated[float, Range(1, 366 * DAY_S)] = 3600.0
+    """How long a finished task, and with it its idempotency key, is kept."""
+    dead_letter_ttl_s: Annotated[float, Range(1, 366 * DAY_S)] = 604_800.0
+    """How long a failed task is kept."""
+    queues: QueueSettings = field(default_factory=QueueSettings)
+    pools: tuple[PoolSettings, ...] = ()
+
+    def pool(self, name: str) -> PoolSettings:
+        """Return a pool's settings, or the defaults if it has none."""
+        return next((pool for pool in self.pools if pool.name == name), PoolSettings(name))

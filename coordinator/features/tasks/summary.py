@@ -1,0 +1,132 @@
+"""Add up the statistics of partitions into one summary per pool or queue. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from typing import TypeVar
+
+from coordinator.api.v1.task_pb2 import PartitionStats
+from coordinator.features.tasks.model import CLASSES, QUEUES
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class QueueSummary:
+    """One queue of a pool. The counts are those of `ClassStats`, and may be incomplete if there is a `problem`."""
+
+    pool: str
+    name: str
+    backend: str
+    ready: int
+    delayed: int
+    blocked: int
+    running: int
+    dead: int
+    oldest_ready_s: float
+    sla_share: float | None
+    """The share of tasks that started within their SLA under the current dispatchers; None if none has started."""
+    problem: str
+
+
+@dataclass(frozen=True, slots=True)
+class InstanceSummary:
+    """One instance's share of a pool."""
+
+    id: str
+    slots: int
+    running: int
+    excluded_reason: str
+    """Why it gets no tasks; empty if it does."""
+    is_dedicated: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class PoolSummary:
+    """One pool."""
+
+    name: str
+    balancer: str
+    """Empty if each class uses its default."""
+    dispatchers: list[str]
+    """The worker that hosts each partition; empty for one that did not answer."""
+    instances: list[InstanceSummary]
+    slots: int
+    """Slots of the instances that accept tasks."""
+    running: int
+    waiting: int
+    dead: int
+    problems: list[str]
+
+
+def summarize_queues(partitions: Iterable[PartitionStats]) -> list[QueueSummary]:
+    """Return the queues of each pool, in priority order."""
+    return [_queue(group, name) for group in _group(partitions, lambda each: each.pool) for name in QUEUES]
+
+
+def summarize_pools(partitions: Iterable[PartitionStats]) -> list[PoolSummary]:
+    """Return the pools, sorted by name."""
+    return [_pool(group) for group in _group(partitions, lambda each: each.pool)]
+
+
+def _queue(partitions: Sequence[PartitionStats], name: str) -> QueueSummary:
+    classes = [stats for each in partitions for stats in each.classes if CLASSES[stats.priority].queue == name]
+    backends = [queue for each in partitions for queue in each.queues if queue.name == name]
+    started = sum(stats.started_total for stats in classes)
+    unanswered = _first(each.problem for each in partitions)
+    return QueueSummary(
+        pool=partitions[0].pool,
+        name=name,
+        backend=_first(queue.backend for queue in backends),
+        ready=sum(stats.ready for stats in classes),
+        delayed=sum(stats.delayed for stats in classes),
+        blocked=sum(stats.blocked for stats in classes),
+        running=sum(stats.running for stats in classes),
+        dead=sum(stats.dead for stats in classes),
+        oldest_ready_s=max((stats.oldest_ready_s for stats in classes), default=0.0),
+        sla_share=sum(stats.started_in_sla_total for stats in classes) / started if started else None,
+        problem=f"dispatcher unavailable: {unanswered}" if unanswered else _first(queue.problem for queue in backends),
+    )
+
+
+def _pool(partitions: Sequence[PartitionStats]) -> PoolSummary:
+    queues = summarize_queues(partitions)
+    offers = [instance for each in partitions for instance in each.instances]
+    slots = sum(offer.slots for offer in offers if not offer.excluded_reason)
+    problems = list(dict.fromkeys(queue.problem for queue in queues if queue.problem))
+    # An idle pool may have scaled to zero on purpose.
+    if not slots and (ready := sum(queue.ready for queue in queues)):
+        start = "start a worker with --app, unless the pool is autoscaled"
+        advice = f"see `clusterctl pools show {partitions[0].pool}`" if offers else start
+        problems.append(f"no instance accepts tasks ({ready} ready); {advice}")
+    return PoolSummary(
+        name=partitions[0].pool,
+        balancer=_first(each.balancer for each in partitions),
+        dispatchers=[each.dispatcher_id for each in partitions],
+        instances=[
+            InstanceSummary(
+                id=group[0].id,
+                slots=sum(offer.slots for offer in group),
+                running=sum(offer.running for offer in group),
+                excluded_reason=_first(offer.excluded_reason for offer in group),
+                is_dedicated=any(offer.is_dedicated for offer in group),
+            )
+            for group in _group(offers, lambda offer: offer.id)
+        ],
+        slots=slots,
+        running=sum(queue.running for queue in queues),
+        waiting=sum(queue.ready + queue.delayed + queue.blocked for queue in queues),
+        dead=sum(queue.dead for queue in queues),
+        problems=problems,
+    )
+
+
+def _group(items: Iterable[T], key: Callable[[T], str]) -> list[list[T]]:
+    return [list(group) for _, group in groupby(sorted(items, key=key), key)]
+
+
+def _first(values: Iterable[str]) -> str:
+    """Return the first non-empty string, or ""."""
+    return next(filter(None, values), "")
