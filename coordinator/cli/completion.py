@@ -1,56 +1,7 @@
-"""Shell completion, including worker and job names fetched from the cluster."""
-
-from __future__ import annotations
-
-import contextlib
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
+"""clusterctl completion: print a script for the shell."""
 
 import click
-from click.shell_completion import CompletionItem, get_completion_class
-
-from coordinator.client import ClusterClient
-from coordinator.common.console.session import Session
-from coordinator.common.model.errors import CoordinatorError
-
-COMPLETION_TIMEOUT_S = 0.7
-"""Keeps the shell responsive when the cluster is unreachable."""
-
-
-if TYPE_CHECKING:
-    TextType = click.ParamType[str]
-    IntegerType = click.ParamType[int]
-else:
-    # ParamType is not generic in all supported versions of click.
-    TextType = IntegerType = click.ParamType
-
-
-class ClusterName(TextType):
-    """A parameter whose completions come from the cluster."""
-
-    def __init__(self, name: str, fetch: Callable[[ClusterClient], Iterable[str]]) -> None:
-        self.name = name
-        self._fetch = fetch
-
-    def shell_complete(
-        self, context: click.Context, parameter: click.Parameter, incomplete: str
-    ) -> list[CompletionItem]:
-        root = context.find_root()
-        session = Session(
-            root.params.get("config"),
-            tuple(root.params.get("address") or ()),
-            timeout_s=COMPLETION_TIMEOUT_S,
-            certificate_directory=root.params.get("certificate_directory"),
-            identity_name=root.params.get("identity_name") or "",
-        )
-        # An error message would corrupt the command line being typed.
-        with contextlib.suppress(CoordinatorError, OSError), contextlib.closing(session):
-            return [CompletionItem(name) for name in self._fetch(session.client()) if name.startswith(incomplete)]
-        return []
-
-
-NODE = ClusterName("node", lambda client: [view.node.id for view in client.nodes.list().nodes])
-JOB = ClusterName("job", lambda client: [view.job.spec.id for view in client.cron.list().jobs])
+from click.shell_completion import get_completion_class
 
 
 @click.command()

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import local_time
-from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.console.nodes import get_node
 from coordinator.features.cron.codec import job_spec_from_proto, launch_from_proto
 from coordinator.features.cron.launches.retries import should_retry_loss
 
@@ -38,14 +38,6 @@ class Run:
 
     def __str__(self) -> str:
         return f"{self.job_id} since {local_time(self.since_unix_ms)}"
-
-
-def get_node(client: ClusterClient, node_id: str) -> cluster_pb2.NodeView:
-    """Fetch one worker. Raise Refused if it does not exist."""
-    for view in client.nodes.list(node_id=node_id).nodes:
-        if view.node.id == node_id:
-            return view
-    raise Refused(RefusalReason.NOT_FOUND, f"unknown worker {node_id!r}; see `clusterctl nodes list`")
 
 
 def runs_of(view: cluster_pb2.NodeView) -> int:

@@ -8,6 +8,7 @@ from itertools import islice
 import click
 
 from coordinator.api.v1 import types_pb2
+from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.structure import to_plain
@@ -50,7 +51,7 @@ def events(session: Session, follow: bool, kind: str | None, latest: int | None,
       clusterctl events --follow --kind move
       clusterctl events -n 1000 -o json | jq -r 'select(.subject == "w1") | .message'
     """
-    stream = session.client().events(
+    stream = session.client(ClusterClient).events(
         from_sequence=from_sequence or 0, latest=latest or LATEST, follow=follow, kind=kind or ""
     )
     for event in islice(stream, latest if from_sequence else None):

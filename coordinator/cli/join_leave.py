@@ -14,11 +14,11 @@ import click
 import psutil
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.cli.completion import NODE
 from coordinator.cli.drain import DrainMonitor
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import load, worker_settings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import duration, percent
 from coordinator.common.console.progress import Progress, wait_until
 from coordinator.common.console.session import Command, Session, pass_session
@@ -99,13 +99,14 @@ def join(
     if options["app"] is None and worker.joined_id() is None:
         options["app"] = worker_settings(cluster, node).app or _common_app(session)
     config = worker.build_config(cluster, **options | {"pools": options["pools"] or None})
-    view, process = _find_node(session.client(), node), worker.process(source)
+    view, process = _find_node(session.client(ClusterClient), node), worker.process(source)
     if process is not None:
         session.say(f"{node} is already running (process {process.pid})")
     elif view is not None and view.connected:
         raise LocalError(f"{node} is already running at {view.node.grpc_address}; choose another id")
     elif dry_run:
-        session.say(f"would write {worker.config}\n{_describe_join(session.client(), worker_settings(config, node))}")
+        plan = _describe_join(session.client(ClusterClient), worker_settings(config, node))
+        session.say(f"would write {worker.config}\n{plan}")
     else:
         try:
             if cluster.security.mode != PLAINTEXT and not masters:
@@ -143,7 +144,7 @@ def leave(session: Session, node: str, directory: Path | None, wait_timeout: flo
     """
     worker = _local_worker(node, directory)
     cluster, source = _connect(session, worker, prefer_saved=not session.config_path)
-    client = session.client()
+    client = session.client(ClusterClient)
     view, process = _find_node(client, node), worker.process(source)
     # An unknown id has left only if it once joined from here and is stopped. Anything else is a typo, a master or a
     # worker of another cluster, and must not be stopped.
@@ -217,7 +218,7 @@ def _connect_as_worker(session: Session, config: ClusterConfig, node: str) -> No
 
 def _common_app(session: Session) -> str:
     """Return the app of the other workers, or "" unless there is exactly one and it can be imported here."""
-    apps = {each.app for each in session.client().tasks.catalog().instances.values() if each.is_alive}
+    apps = {each.app for each in session.client(ClusterClient).tasks.catalog().instances.values() if each.is_alive}
     if len(apps) != 1:
         return ""
     [app] = apps
@@ -248,7 +249,7 @@ def _connect(session: Session, worker: LocalWorker, *, prefer_saved: bool) -> tu
             _connect_as_worker(session, config, worker.id)
     if config.discovery.backend == "consul":
         consul_get(load_access(config.discovery.consul, os.environ), "/v1/status/leader")
-    if (actual := session.client().status().cluster_name) != config.name:
+    if (actual := session.client(ClusterClient).status().cluster_name) != config.name:
         raise LocalError(f"the masters belong to cluster {actual!r}, not {config.name!r}; check --config")
     return config, source
 
@@ -287,7 +288,7 @@ def _wait(pending: Callable[[], str | None], timeout_s: float, on_timeout: Calla
 
 
 def _wait_for_share(session: Session, worker: LocalWorker, process: psutil.Process, timeout_s: float) -> None:
-    client, node = session.client(), worker.id
+    client, node = session.client(ClusterClient), worker.id
 
     def pending() -> str | None:
         if not is_alive(process):
@@ -320,7 +321,7 @@ def wait_drained(client: ClusterClient, node: str, timeout_s: float, force: bool
 
 
 def _wait_deregistered(session: Session, config: ClusterConfig, node: str) -> None:
-    client, uses_consul = session.client(), config.discovery.backend == "consul"
+    client, uses_consul = session.client(ClusterClient), config.discovery.backend == "consul"
 
     def pending() -> str | None:
         view = _find_node(client, node)

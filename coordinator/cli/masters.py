@@ -7,6 +7,7 @@ from collections.abc import Iterable
 import click
 
 from coordinator.api.v1 import cluster_pb2
+from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import NOTHING, age, size
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, paragraph, table
@@ -71,7 +72,7 @@ def list_masters(session: Session) -> None:
       clusterctl masters list
       clusterctl masters list -o json | jq -r '.masters[] | select(.role == "leader") | .id'
     """
-    response = session.client().masters.list()
+    response = session.client(ClusterClient).masters.list()
     session.show(response, lambda: masters_table(response.masters))
 
 
@@ -89,7 +90,7 @@ def transfer(session: Session, master: str) -> None:
       clusterctl masters transfer
       clusterctl masters transfer m2
     """
-    response = session.client().masters.transfer(master)
+    response = session.client(ClusterClient).masters.transfer(master)
     session.show(response, lambda: f"{response.leader_id} leads in term {response.term}")
 
 
@@ -114,5 +115,5 @@ def replace(session: Session, master: str, address: str) -> None:
       clusterctl masters replace m2
       clusterctl masters replace m2 --with 10.0.0.7:7152
     """
-    response = session.client().masters.replace(master, address)
+    response = session.client(ClusterClient).masters.replace(master, address)
     session.show(response, lambda: f"{master} promoted to voter (disk {response.disk_id})")

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 import click
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import NOTHING, age, duration, local_time, percent, size, word
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.structure import to_plain
@@ -143,7 +144,7 @@ def list_moves(session: Session, include_ended: bool) -> None:
       clusterctl moves list
       clusterctl moves list --all -o json | jq '.moves[] | select(.phase == "aborted")'
     """
-    response = session.client().moves.list(include_ended=include_ended, with_progress=True)
+    response = session.client(ClusterClient).moves.list(include_ended=include_ended, with_progress=True)
     session.show(response, lambda: moves_table(response.moves, response.progress))
 
 
@@ -157,7 +158,7 @@ def show_move(session: Session, move: int) -> None:
     Example:
       clusterctl moves show 17
     """
-    response = session.client().moves.list(include_ended=True, move_id=move, with_progress=True)
+    response = session.client(ClusterClient).moves.list(include_ended=True, move_id=move, with_progress=True)
     found = next((item for item in response.moves if item.id == move), None)
     if found is None:
         raise Refused(RefusalReason.NOT_FOUND, f"unknown move {move}; see `clusterctl moves list --all`")
@@ -179,5 +180,5 @@ def abort(session: Session, move: int, reason: str) -> None:
     Example:
       clusterctl moves abort 17 --reason "w2 is about to be replaced"
     """
-    response = session.client().moves.abort(move, reason)
+    response = session.client(ClusterClient).moves.abort(move, reason)
     session.show(response, lambda: f"move {move} is rolled back")

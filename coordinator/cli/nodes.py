@@ -8,11 +8,13 @@ from collections.abc import Iterable, Sequence
 import click
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.cli.completion import NODE
-from coordinator.cli.drain import DrainMonitor, get_node, runs_of
+from coordinator.cli.drain import DrainMonitor, runs_of
 from coordinator.cli.join_leave import join, leave
 from coordinator.cli.moves import planned_moves_table
+from coordinator.client import ClusterClient
+from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import NOTHING, age, duration, local_time, percent, size, word
+from coordinator.common.console.nodes import get_node
 from coordinator.common.console.progress import Progress, wait_until
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, facts, paragraph, table
@@ -142,7 +144,7 @@ def list_nodes(session: Session) -> None:
       clusterctl nodes list
       clusterctl nodes list -o json | jq -r '.nodes[] | select(.node.state == "active") | .node.id'
     """
-    response = session.client().nodes.list()
+    response = session.client(ClusterClient).nodes.list()
     session.show(response, lambda: nodes_table(response.nodes))
 
 
@@ -156,7 +158,7 @@ def show_node(session: Session, node: str) -> None:
     Example:
       clusterctl nodes show w1
     """
-    view = get_node(session.client(), node)
+    view = get_node(session.client(ClusterClient), node)
     session.show(view, lambda: node_text(view))
 
 
@@ -185,7 +187,7 @@ def drain(
     """
     if force and not wait:
         raise click.UsageError("--force requires --wait")
-    client = session.client()
+    client = session.client(ClusterClient)
     response = client.nodes.drain(node, dry_run=dry_run)
 
     def text() -> str:
@@ -226,7 +228,7 @@ def undrain(session: Session, node: str) -> None:
     Example:
       clusterctl nodes undrain w1
     """
-    response = session.client().nodes.undrain(node)
+    response = session.client(ClusterClient).nodes.undrain(node)
     session.show(response, lambda: f"{node} is no longer draining")
 
 
@@ -243,7 +245,7 @@ def remove(session: Session, node: str) -> None:
     Example:
       clusterctl nodes remove w9
     """
-    response = session.client().nodes.remove(node)
+    response = session.client(ClusterClient).nodes.remove(node)
     session.show(response, lambda: f"{node} was removed")
 
 
@@ -260,5 +262,5 @@ def set_weight(session: Session, node: str, weight: float) -> None:
     Example:
       clusterctl nodes set-weight w1 2
     """
-    response = session.client().nodes.set_weight(node, weight)
+    response = session.client(ClusterClient).nodes.set_weight(node, weight)
     session.show(response, lambda: f"{node} has weight {weight:g} now; `clusterctl rebalance` shows the moves")

@@ -131,7 +131,7 @@ def rebalance(
         raise click.UsageError(
             "--dry-run changes nothing and cannot be used with --pause, --resume, --copy-rate, --replicas or --wait"
         )
-    client = session.client()
+    client = session.client(ClusterClient)
     if changes_something:
         response = client.change_settings(
             rebalance_paused=None if paused is None else paused == "yes", copy_bytes_per_s=copy_rate, replicas=replicas

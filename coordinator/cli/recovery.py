@@ -7,7 +7,8 @@ from pathlib import Path
 import click
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.cli.completion import NODE
+from coordinator.client import ClusterClient
+from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.progress import Progress
 from coordinator.common.console.session import Group, Session, pass_session
@@ -60,7 +61,7 @@ def recover(
     if backup_path is not None:
         _recover_from_backup(session, shard, backup_path, dry_run=dry_run, accept_data_loss=accept_data_loss)
         return
-    response = session.client().shards.recover(
+    response = session.client(ClusterClient).shards.recover(
         shard, node_id=worker, empty=empty, dry_run=dry_run, accept_data_loss=accept_data_loss
     )
     session.show(response, lambda: _describe_recovery(shard, response, empty=empty, dry_run=dry_run))
@@ -71,7 +72,7 @@ def _recover_from_backup(session: Session, shard: int, path: Path, *, dry_run: b
     from coordinator.cli.backup.file import read_backup
     from coordinator.cli.backup.load import load_user_state
 
-    client = session.client()
+    client = session.client(ClusterClient)
     with Progress() as progress:
         backup = read_backup(path, progress.update)
         backup.require_user_state()
@@ -108,7 +109,7 @@ def discard(session: Session, shard: int, worker: str, accept_data_loss: bool) -
     Example:
       clusterctl shards discard 17 --from w2 --accept-data-loss
     """
-    response = session.client().shards.discard(shard, worker, accept_data_loss=accept_data_loss)
+    response = session.client(ClusterClient).shards.discard(shard, worker, accept_data_loss=accept_data_loss)
     if others := ", ".join(map(str, response.kept_for_shard_ids)):
         session.show(response, lambda: f"kept the copy: it also holds shard {others}; recover or discard that too")
         return

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 import click
 
 from coordinator.api.v1 import cluster_pb2, session_pb2, types_pb2
-from coordinator.cli.completion import NODE, IntegerType
-from coordinator.cli.drain import get_node
 from coordinator.cli.recovery import describe_copy, discard, recover
+from coordinator.client import ClusterClient
+from coordinator.common.console.completion import NODE, IntegerType
 from coordinator.common.console.formatting import (
     NOTHING,
     age,
@@ -21,6 +21,7 @@ from coordinator.common.console.formatting import (
     share,
     size,
 )
+from coordinator.common.console.nodes import get_node
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.structure import to_plain
 from coordinator.common.console.table import Column, facts, table
@@ -148,9 +149,9 @@ def list_shards(session: Session, node: str) -> None:
       clusterctl shards list --node w1
       clusterctl shards list -o json | jq '[.shards[] | select((.in_sync | length) < 2)] | length'
     """
-    response = session.client().shards.list(node_id=node, with_stats=True)
+    response = session.client(ClusterClient).shards.list(node_id=node, with_stats=True)
     if node and not response.shards:
-        get_node(session.client(), node)  # Report a mistyped ID instead of printing an empty list.
+        get_node(session.client(ClusterClient), node)  # Report a mistyped ID instead of printing an empty list.
     session.show(response, lambda: shards_table(response.shards, response.stats))
 
 
@@ -164,7 +165,7 @@ def show_shard(session: Session, shard: int) -> None:
     Example:
       clusterctl shards show 17
     """
-    response = session.client().shards.list(shard_ids=[shard], with_stats=True)
+    response = session.client(ClusterClient).shards.list(shard_ids=[shard], with_stats=True)
     found = next((item for item in response.shards if item.id == shard), None)
     if found is None:
         raise Refused(RefusalReason.NOT_FOUND, f"unknown shard {shard}; IDs change after a split or merge")
@@ -185,7 +186,7 @@ def locate(session: Session, users: tuple[str, ...]) -> None:
       clusterctl shards locate alice
       clusterctl shards locate alice bob -o json | jq -r '.locations[].primary_address'
     """
-    response = session.client().shards.locate(list(users))
+    response = session.client(ClusterClient).shards.locate(list(users))
     session.show(response, lambda: locations_table(response.locations))
 
 
@@ -206,7 +207,7 @@ def split(session: Session, shard: int, at: int | None) -> None:
       clusterctl shards split 17
       clusterctl shards split 17 --at 0x10c0000000000000
     """
-    response = session.client().shards.split(shard, at=at or 0)
+    response = session.client(ClusterClient).shards.split(shard, at=at or 0)
     session.show(
         response, lambda: f"shard {shard} is now shard {response.lower_shard_id} and shard {response.upper_shard_id}"
     )
@@ -226,7 +227,7 @@ def merge(session: Session, lower: int, upper: int) -> None:
     Example:
       clusterctl shards merge 17 18
     """
-    response = session.client().shards.merge(lower, upper)
+    response = session.client(ClusterClient).shards.merge(lower, upper)
     session.show(response, lambda: f"shards {lower} and {upper} are now shard {response.shard_id}")
 
 
@@ -243,7 +244,7 @@ def release(session: Session, shard: int) -> None:
     Example:
       clusterctl shards release 17
     """
-    response = session.client().shards.release(shard)
+    response = session.client(ClusterClient).shards.release(shard)
     session.show(response, lambda: f"shard {shard} is released from quarantine")
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import click
 
+from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import hash_text, size
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.structure import Plain, hex_fields
@@ -121,7 +122,7 @@ def get_key(session: Session, user: str, key: str, stale: bool, raw: bool) -> No
       clusterctl state get ann photo --raw > photo.jpg
       clusterctl state get ann name -o json | jq -r .version
     """
-    found = session.client().state.read(user, [key], stale=stale)
+    found = session.client(ClusterClient).state.read(user, [key], stale=stale)
     entry = next(iter(found.entries), None)
     if entry is None:
         advice = f"`clusterctl state scan {user}` lists the keys"
@@ -154,7 +155,7 @@ def put_key(
       date | clusterctl state put ann seen -
     """
     content = _content(value, path)
-    written = session.client().state.put(user, key, content, expected_version=expected_version)
+    written = session.client(ClusterClient).state.put(user, key, content, expected_version=expected_version)
     response: dict[str, Plain] = {"key": key, "version": written.version}
     session.show(response, lambda: f"stored {len(content)} bytes as version {written.version}")
 
@@ -172,7 +173,7 @@ def delete_key(session: Session, user: str, key: str, expected_version: int | No
       clusterctl state delete ann draft
       clusterctl state delete ann draft --expected-version 7
     """
-    written = session.client().state.delete(user, key, expected_version=expected_version)
+    written = session.client(ClusterClient).state.delete(user, key, expected_version=expected_version)
     response: dict[str, Plain] = {"key": key, "version": written.version}
     session.show(response, lambda: f"deleted key {key!r} of {user} (version {written.version})")
 
@@ -187,7 +188,7 @@ def delete_user(session: Session, user: str) -> None:
     Example:
       clusterctl state delete-user ann
     """
-    written = session.client().state.delete_user(user)
+    written = session.client(ClusterClient).state.delete_user(user)
     response: dict[str, Plain] = {"user": user, "version": written.version}
     session.show(response, lambda: f"user {line_text(user)} has no keys now (version {written.version})")
 
@@ -203,7 +204,7 @@ def list_users(session: Session, limit: int | None) -> None:
       clusterctl state users --limit 20
       clusterctl state users -o json | jq -r '.users[]'
     """
-    with closing(session.client().state.users()) as users:
+    with closing(session.client(ClusterClient).state.users()) as users:
         if session.output != "table":
             session.show({"users": list(islice(users, limit))}, str)
             return
@@ -231,7 +232,7 @@ def scan_keys(session: Session, user: str, prefix: str, from_key: str, limit: in
     ages_s: list[float] = []
     while not ages_s or (from_key and (limit is None or len(entries) < limit)):
         page_size = min(PAGE_ITEMS_MAX, limit - len(entries) if limit is not None else PAGE_ITEMS_MAX)
-        page = session.client().state.scan_page(Scan(user, from_key, prefix, page_size, stale))
+        page = session.client(ClusterClient).state.scan_page(Scan(user, from_key, prefix, page_size, stale))
         entries += page.entries
         ages_s.append(page.age_s)
         from_key = page.next_key
@@ -252,7 +253,7 @@ def describe_user(session: Session, user: str) -> None:
     Example:
       clusterctl state describe ann
     """
-    about = session.client().state.describe_user(user)
+    about = session.client(ClusterClient).state.describe_user(user)
     response: dict[str, Plain] = {
         "user": user,
         "key_hash": about.key_hash,

@@ -8,6 +8,7 @@ import click
 
 from coordinator.api.v1 import cluster_pb2
 from coordinator.cli.masters import masters_table
+from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.table import facts, paragraph
@@ -72,7 +73,7 @@ def status(session: Session) -> int:
       clusterctl status
       clusterctl -o json status | jq '.problems'
     """
-    client = session.client()
+    client = session.client(ClusterClient)
     try:
         response, exit_status = client.status(), 0
     except (NoLeader, NotLeader, Expired, Overloaded, IndefiniteError) as error:

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 import click
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.client import ClusterClient
 from coordinator.common.console.errors import explain
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.model.errors import CoordinatorError
@@ -30,7 +31,7 @@ def wait(session: Session, wait_timeout: float) -> None:
       clusterctl wait
       clusterctl wait --wait-timeout 60
     """
-    client, deadline_s, reported = session.client(), time.monotonic() + wait_timeout, ""
+    client, deadline_s, reported = session.client(ClusterClient), time.monotonic() + wait_timeout, ""
     while True:
         try:
             # Workers first: the shard counts must be from after a restarted worker has registered.

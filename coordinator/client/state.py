@@ -1,7 +1,7 @@
 """The client namespace for user state.
 
 `timeout_s` bounds a call including its retries. Writes carry a request ID, so a retry applies at most once, even across
-a failover. Pass your own ID to retry safely yourself. Methods raise the exceptions in `coordinator.common.model.errors`:
+a failover. Pass your own ID to retry safely yourself. Methods raise the exceptions in `coordinator.client`:
 
     VersionConflict            A key's version differs from the expected one. Nothing changed.
     Refused                    The write would exceed the user's limits. Nothing changed.
@@ -16,12 +16,12 @@ from typing import Any
 
 from coordinator.api.v1 import state_pb2, types_pb2
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, TimedOut
-from coordinator.common.rpc.blocking import Blocking, blocking, blocking_iterator
+from coordinator.common.rpc.blocking import blocking, blocking_iterator
+from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
 from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.state.batch import Batch
-from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.state.types import (
     Delete,
     Entries,
@@ -48,12 +48,13 @@ from coordinator.common.rpc.state.types import (
 from coordinator.common.rpc.workers import WorkerLink
 
 
-class AsyncStateClient:
+class AsyncStateClient(Namespace):
     """`cluster.state`: an ordered key-value map for each user."""
 
-    def __init__(self, calls: StateCalls, timeout_s: float) -> None:
-        self._calls = calls
-        self.timeout_s = timeout_s
+    def __init__(self, connection: Connection) -> None:
+        super().__init__(connection)
+        self._calls = connection.state_calls
+        self.timeout_s = connection.masters.timeout_s
 
     # Reading
 
@@ -281,8 +282,10 @@ class AsyncStateClient:
         return self.timeout_s if timeout_s is None else timeout_s
 
 
-class StateClient(Blocking[AsyncStateClient]):
+class StateClient(BlockingNamespace[AsyncStateClient]):
     """The blocking form of `AsyncStateClient`."""
+
+    _ASYNC = AsyncStateClient
 
     get = blocking(AsyncStateClient.get)
     get_many = blocking(AsyncStateClient.get_many)

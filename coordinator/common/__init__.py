@@ -1,0 +1,1 @@
+"""Code that masters, workers and clients share."""

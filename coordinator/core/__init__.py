@@ -1,0 +1,1 @@
+"""The masters' core: consensus, the replicated state machine, placement and the leader's controllers."""

@@ -1,6 +1,6 @@
 """Promote masters that were present at bootstrap but just missed becoming voters.
 
-A new disk promotes itself only while no master has any history (coordinator/core/raft/protocol/voters.py, rule 2). A master
+A new disk promotes itself only while no master has any history (core/raft/protocol/voters.py, rule 2). A master
 that connects to its last peer a few milliseconds late would stay a learner, leaving a three-master cluster unable to
 tolerate a failure. So a leader that bootstrapped in its current process admits the empty disks that it saw then.
 Admitting any disk is safe (rule 3). No operator approval is needed, because these disks replace nothing.

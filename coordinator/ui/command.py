@@ -11,7 +11,7 @@ from contextlib import ExitStack, suppress
 import click
 import psutil
 
-from coordinator.client import AsyncClusterClient
+from coordinator.client import AsyncClusterClient, ClusterClient
 from coordinator.common.config.addresses import is_loopback
 from coordinator.common.console.session import Session, pass_session
 from coordinator.features.auth.tokens.sign_in import sign_in_link
@@ -35,7 +35,7 @@ def ui(session: Session, listen: str, allow_host: tuple[str, ...], supervised: b
       clusterctl ui --allow-host fleet.example.com
     """
     parent = psutil.Process().parent() if supervised else None
-    session.client().tokens.sync()  # Fail now if this certificate cannot verify tokens.
+    session.client(ClusterClient).tokens.sync()  # Fail now if this certificate cannot verify tokens.
     signal.signal(signal.SIGTERM, lambda number, frame: signal.raise_signal(signal.SIGINT))
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with suppress(KeyboardInterrupt):
@@ -49,7 +49,9 @@ async def _run(session: Session, listen: str, hosts: Sequence[str], parent: psut
             click.echo("warning: the dashboard uses plain HTTP; put it behind a proxy that terminates TLS", err=True)
         with ExitStack() as stack:
             if sys.stdout.isatty():  # Anything else may be a log.
-                click.echo(f"Dashboard: {stack.enter_context(sign_in_link(session.client().tokens, address))}")
+                click.echo(
+                    f"Dashboard: {stack.enter_context(sign_in_link(session.client(ClusterClient).tokens, address))}"
+                )
             else:
                 click.echo(f"Dashboard: http://{address}/ (sign in with a token from `clusterctl tokens create`)")
             while parent is None or parent.is_running():  # noqa: ASYNC110  # There is no portable event for this.

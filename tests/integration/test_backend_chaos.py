@@ -24,6 +24,7 @@ from coordinator.features.tasks.client import TaskHandle
 from coordinator.features.tasks.model import DEFAULT_SLOTS
 from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from tests.support.brokers import START_TIMEOUT_S, Broker
+from tools.dev.environment import ROOT
 
 TIMEOUT_S = 45.0
 OUTAGE_TIMEOUT_S = START_TIMEOUT_S + TIMEOUT_S
@@ -139,7 +140,7 @@ def test_accepted_tasks_finish_exactly_once(
     profile: str, tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every accepted task reaches one final state, no completed step runs again, and histories are exact."""
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
     brokers: dict[str, Broker] = {}
     if profile == "production":
         brokers = {"P0": request.getfixturevalue("redis"), "P2": request.getfixturevalue("rabbitmq")}

@@ -22,6 +22,7 @@ from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
 from coordinator.features.tasks.balancing.settings import HealthSettings
 from coordinator.features.tasks.settings import PoolSettings
 from tests.support import routing_app
+from tools.dev.environment import ROOT
 
 WORKERS = {"w1", "w2", "w3"}
 DEADLINE_S = 30.0
@@ -102,7 +103,7 @@ def start_fleet(directory: Path, workers: int, discovery: DiscoverySettings | No
         LocalCluster(directory, masters=1, workers=workers, discovery=discovery, change=configure) as cluster,
     ):
         patch.setenv(routing_app.FAULTS_VARIABLE, str(directory))
-        patch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
+        patch.setenv("PYTHONPATH", str(ROOT))
         cluster.start()
         yield Fleet(cluster)
 

@@ -34,8 +34,8 @@ from coordinator.dev.quickstart import (
 )
 from tests.support.dashboard import Visitor
 from tools.dev.bootstrap import clusterctl_arguments
+from tools.dev.environment import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 
 

@@ -15,8 +15,7 @@ import pytest
 
 from coordinator.dev.ports import free_ports
 from tests.support.raft_cluster import IDS, until
-
-ROOT = Path(__file__).resolve().parents[2]
+from tools.dev.environment import ROOT
 
 
 @dataclass

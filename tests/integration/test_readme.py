@@ -14,8 +14,8 @@ from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.rpc.locator import CERTIFICATES_VARIABLE, quickstart_config
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.quickstart import wait_serving
+from tools.dev.environment import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 GUIDE = ROOT / "coordinator" / "client" / "README.md"
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 

@@ -9,6 +9,7 @@ from coordinator.common.model.errors import Refused
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from tests.support.release_master import JOB, NEW_VERSION
+from tools.dev.environment import ROOT
 
 WAIT_S = 30.0
 
@@ -24,7 +25,7 @@ def test_a_new_command_is_enabled_only_after_the_last_master_is_upgraded(
         return [sys.executable, "-m", "tests.support.release_master", *arguments]
 
     monkeypatch.setattr(Daemon, "command", property(command))
-    monkeypatch.chdir(Path(__file__).parents[2])
+    monkeypatch.chdir(ROOT)
     with LocalCluster(tmp_path, masters=3, workers=0) as cluster:
         cluster.start()
         cluster.wait_leader()

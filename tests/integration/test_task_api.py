@@ -25,7 +25,7 @@ from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.tasks.client import TaskHandle
 from tests.integration.test_readme import ROOT, blocks, run
 
-GUIDE = ROOT / "coordinator" / "tasks" / "README.md"
+GUIDE = ROOT / "coordinator" / "features" / "tasks" / "README.md"
 WAIT_S = 20.0
 
 

@@ -11,9 +11,10 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from pathlib import Path
 
 import pytest
+
+from tools.dev.environment import ROOT
 
 SEEDS = 200
 """Seeds per simulation in the suite."""
@@ -21,7 +22,6 @@ PROGRESS_EVERY = 100
 FAILURES_SHOWN = 20
 RUN_TIMEOUT_S = 600
 """Generous for a few seconds of work, because tools/test runs seeds on the CPU time that other tests leave."""
-ROOT = Path(__file__).parents[2]
 
 
 class SeedFailed(AssertionError):

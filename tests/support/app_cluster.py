@@ -19,6 +19,7 @@ import pytest
 
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import READY_TIMEOUT_S, LocalCluster, wait_until
+from tools.dev.environment import ROOT
 
 EXAMPLE_APP = "worker_agent.examples.agent:app"
 
@@ -53,7 +54,7 @@ def app_cluster(
         pytest.MonkeyPatch.context() as patch,
         LocalCluster(directory, masters=masters, workers=workers, change=configure) as cluster,
     ):
-        patch.setenv("PYTHONPATH", f"{directory}{os.pathsep}{Path(__file__).parents[2]}", prepend=os.pathsep)
+        patch.setenv("PYTHONPATH", f"{directory}{os.pathsep}{ROOT}", prepend=os.pathsep)
         cluster.start()
         cluster.wait_ready()
         wait_for_instances(cluster)

@@ -10,6 +10,7 @@ import click
 from coordinator.cli.backup.create import back_up_cluster, back_up_directory
 from coordinator.cli.backup.file import BackupFile, read_backup
 from coordinator.cli.backup.load import load_user_state
+from coordinator.client import ClusterClient
 from coordinator.common.config.loader import master_settings
 from coordinator.common.console.formatting import local_time, size
 from coordinator.common.console.progress import Progress
@@ -80,7 +81,9 @@ def backup(session: Session, file: Path, masters_only: bool, verify: bool, direc
         elif directory is not None:
             result = back_up_directory(directory, file)
         else:
-            result = back_up_cluster(session.client(), file, masters_only=masters_only, report=progress.update)
+            result = back_up_cluster(
+                session.client(ClusterClient), file, masters_only=masters_only, report=progress.update
+            )
     plain: dict[str, Plain] = {
         "backup_id": result.id,
         "file": str(file),
@@ -182,7 +185,9 @@ def restore(
 
 def _load(session: Session, file: Path) -> None:
     with Progress() as progress:
-        shards, keys = load_user_state(session.client(), read_backup(file, progress.update), progress.update)
+        shards, keys = load_user_state(
+            session.client(ClusterClient), read_backup(file, progress.update), progress.update
+        )
     session.show({"shards": shards, "keys": keys}, lambda: f"loaded {keys} keys into {shards} shards")
 
 

@@ -1,7 +1,7 @@
 """Read and write backup files with bounded memory.
 
-A masters-only file is the output of `coordinator.core.machine.backup.encode_backup`. A full file wraps that and adds the
-user state (all numbers are big-endian):
+A masters-only file is the output of `coordinator.core.machine.backup.encode_backup`. A full file wraps that and adds
+the user state (all numbers are big-endian):
 
     file  = "FCFULL" | version u16 | frame with the masters' state | one frame per ExportUsersResponse
     frame = length u32 | inverted length u32 | checksum u64 | payload

@@ -90,10 +90,10 @@ def take_survey(session: Session) -> Survey:
     if credentials:
         ca_expires_ms = round(describe(credentials.files.ca).valid_until.timestamp() * 1_000)
         survey.local_certificates = {"the CA": ca_expires_ms, "this client": credentials.expires_ms}
-    _ask_masters(session.client(), survey)
+    _ask_masters(session.client(ClusterClient), survey)
     if survey.daemons:
         with suppress(CoordinatorError):  # The probes report daemons that do not answer.
-            statuses = session.client().access.statuses()
+            statuses = session.client(ClusterClient).access.statuses()
             for daemon in survey.daemons:
                 status = statuses.get(f"{daemon.role.value}/{daemon.id}")
                 if status is not None and not isinstance(status, CoordinatorError):

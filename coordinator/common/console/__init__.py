@@ -1,0 +1,1 @@
+"""Tables, options, errors and the session for `clusterctl` commands."""

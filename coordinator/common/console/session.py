@@ -6,16 +6,19 @@ import json
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 import click
 import yaml
 from google.protobuf.message import Message
 
-from coordinator.client import ClusterClient
 from coordinator.common.console.options import output_option
 from coordinator.common.console.structure import Plain, to_plain
+from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.locator import ClusterLocator
 from coordinator.common.tls.credentials import Credentials
+
+Client = TypeVar("Client")
 
 
 @dataclass(slots=True)
@@ -24,25 +27,25 @@ class Session(ClusterLocator):
 
     output: str = "table"
     timeout_s: float = 10.0
-    _client: ClusterClient | None = field(default=None, repr=False)
+    _connection: Connection | None = field(default=None, repr=False)
 
-    def client(self) -> ClusterClient:
-        """Return the client, creating it on first use."""
-        if self._client is None:
+    def client(self, namespace: Callable[[Connection], Client]) -> Client:
+        """Return a blocking client, such as `CronClient`, on the session's connection."""
+        if self._connection is None:
             addresses = self.masters()[0]
-            self._client = ClusterClient(addresses, timeout_s=self.timeout_s, credentials=self.credentials())
-        return self._client
+            self._connection = Connection(addresses, timeout_s=self.timeout_s, credentials=self.credentials())
+        return self._connection.shared(namespace)
 
     def connect(self, addresses: list[str], credentials: Credentials | None) -> None:
         """Use these masters and credentials instead of looking for them."""
         self.close()
-        self._client = ClusterClient(addresses, timeout_s=self.timeout_s, credentials=credentials)
+        self._connection = Connection(addresses, timeout_s=self.timeout_s, credentials=credentials)
 
     def close(self) -> None:
-        """Close the client."""
-        if self._client is not None:
-            self._client.close()
-            self._client = None
+        """Close the connection."""
+        if self._connection is not None:
+            self._connection.thread.close()
+            self._connection = None
 
     def show(self, response: Message | Plain, text: Callable[[], str]) -> None:
         """Print a response as JSON or YAML, or print `text()` for table output."""

@@ -1,24 +1,24 @@
-"""Client namespaces for cluster administration: masters, nodes, shards and moves."""
+"""Client namespaces for cluster administration: masters, nodes, shards, moves and the cluster as a whole."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import asyncio
+from collections.abc import AsyncGenerator, Iterable
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.common.model.errors import RefusalReason, Refused
-from coordinator.common.rpc.blocking import Blocking, blocking
+from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused, TimedOut
+from coordinator.common.rpc.blocking import blocking, blocking_iterator
+from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
 from coordinator.common.rpc.errors import translate_rpc_errors
-from coordinator.common.rpc.masters import LINEARIZABLE, Consistency, Masters, new_request_id
+from coordinator.common.rpc.masters import LINEARIZABLE, Consistency, Link, new_request_id
+from coordinator.common.rpc.retry import may_retry
 
 RECOVER_RETRIES = 3
 """A repair attempt can change a shard's epoch while the leader plans its recovery."""
 
 
-class AsyncMastersClient:
+class AsyncMastersClient(Namespace):
     """`cluster.masters`: the members of the Raft group."""
-
-    def __init__(self, masters: Masters) -> None:
-        self._masters = masters
 
     async def list(self) -> cluster_pb2.ListMastersResponse:
         """List the masters with their Raft stats. Masters that do not respond are marked unreachable."""
@@ -54,8 +54,10 @@ class AsyncMastersClient:
         return await self._masters.call(lambda link: link.cluster.ReplaceMaster, request)
 
 
-class MastersClient(Blocking[AsyncMastersClient]):
+class MastersClient(BlockingNamespace[AsyncMastersClient]):
     """The blocking form of `AsyncMastersClient`."""
+
+    _ASYNC = AsyncMastersClient
 
     list = blocking(AsyncMastersClient.list)
     get = blocking(AsyncMastersClient.get)
@@ -63,11 +65,8 @@ class MastersClient(Blocking[AsyncMastersClient]):
     replace = blocking(AsyncMastersClient.replace)
 
 
-class AsyncNodesClient:
+class AsyncNodesClient(Namespace):
     """`cluster.nodes`: the workers."""
-
-    def __init__(self, masters: Masters) -> None:
-        self._masters = masters
 
     async def list(
         self, *, node_id: str = "", consistency: Consistency = LINEARIZABLE
@@ -105,8 +104,10 @@ class AsyncNodesClient:
         return await self._masters.call(lambda link: link.cluster.SetNodeWeight, request)
 
 
-class NodesClient(Blocking[AsyncNodesClient]):
+class NodesClient(BlockingNamespace[AsyncNodesClient]):
     """The blocking form of `AsyncNodesClient`."""
+
+    _ASYNC = AsyncNodesClient
 
     list = blocking(AsyncNodesClient.list)
     drain = blocking(AsyncNodesClient.drain)
@@ -115,11 +116,8 @@ class NodesClient(Blocking[AsyncNodesClient]):
     set_weight = blocking(AsyncNodesClient.set_weight)
 
 
-class AsyncShardsClient:
+class AsyncShardsClient(Namespace):
     """`cluster.shards`: key ranges and their placement."""
-
-    def __init__(self, masters: Masters) -> None:
-        self._masters = masters
 
     async def list(
         self,
@@ -216,8 +214,10 @@ class AsyncShardsClient:
         return await self._masters.call(lambda link: link.cluster.PlanRebalance, request)
 
 
-class ShardsClient(Blocking[AsyncShardsClient]):
+class ShardsClient(BlockingNamespace[AsyncShardsClient]):
     """The blocking form of `AsyncShardsClient`."""
+
+    _ASYNC = AsyncShardsClient
 
     list = blocking(AsyncShardsClient.list)
     locate = blocking(AsyncShardsClient.locate)
@@ -230,11 +230,8 @@ class ShardsClient(Blocking[AsyncShardsClient]):
     plan_rebalance = blocking(AsyncShardsClient.plan_rebalance)
 
 
-class AsyncMovesClient:
+class AsyncMovesClient(Namespace):
     """`cluster.moves`: shard migrations."""
-
-    def __init__(self, masters: Masters) -> None:
-        self._masters = masters
 
     async def list(
         self,
@@ -258,8 +255,133 @@ class AsyncMovesClient:
         return await self._masters.call(lambda link: link.cluster.AbortMove, request)
 
 
-class MovesClient(Blocking[AsyncMovesClient]):
+class MovesClient(BlockingNamespace[AsyncMovesClient]):
     """The blocking form of `AsyncMovesClient`."""
+
+    _ASYNC = AsyncMovesClient
 
     list = blocking(AsyncMovesClient.list)
     abort = blocking(AsyncMovesClient.abort)
+
+
+class AsyncAdminClient(Namespace):
+    """The part of the cluster client that involves no feature."""
+
+    def __init__(self, connection: Connection) -> None:
+        super().__init__(connection)
+        self.masters = connection.shared(AsyncMastersClient)
+        self.nodes = connection.shared(AsyncNodesClient)
+        self.shards = connection.shared(AsyncShardsClient)
+        self.moves = connection.shared(AsyncMovesClient)
+
+    async def status(self, *, consistency: Consistency = LINEARIZABLE) -> cluster_pb2.GetStatusResponse:
+        """Return the leader, resource counts and current problems."""
+        request = cluster_pb2.GetStatusRequest(consistency=consistency)
+        return await self._masters.call(lambda link: link.cluster.GetStatus, request)
+
+    async def change_settings(
+        self,
+        *,
+        rebalance_paused: bool | None = None,
+        cron_paused: bool | None = None,
+        replicas: int | None = None,
+        copy_bytes_per_s: int | None = None,
+        launches_kept: int | None = None,
+        launches_kept_s: float | None = None,
+        request_id: str = "",
+    ) -> cluster_pb2.ChangeSettingsResponse:
+        """Change the given cluster settings and return all of them."""
+        request = cluster_pb2.ChangeSettingsRequest(
+            rebalance_paused=rebalance_paused,
+            cron_paused=cron_paused,
+            replicas=replicas,
+            copy_bytes_per_s=copy_bytes_per_s,
+            launches_kept=launches_kept,
+            launches_kept_s=launches_kept_s,
+            request_id=request_id or new_request_id(),
+        )
+        return await self._masters.call(lambda link: link.cluster.ChangeSettings, request)
+
+    async def events(
+        self, *, from_sequence: int = 0, latest: int = 0, follow: bool = False, kind: str = ""
+    ) -> AsyncGenerator[types_pb2.Event, None]:
+        """Yield the `latest` events (0 means 100), or all events starting at `from_sequence`.
+
+        With `follow`, wait for new events indefinitely and resume on another master after a failure.
+
+        Raises:
+            Overloaded: Unread events have already been dropped from the event log.
+        """
+        request = cluster_pb2.StreamEventsRequest(from_sequence=from_sequence, latest=latest, follow=follow, kind=kind)
+        failing_since_s: float | None = None
+        """When the stream started failing, or None while it is healthy."""
+        loop = asyncio.get_running_loop()
+        while True:
+            link = await self._masters.any()
+            try:
+                async for response in self._read_events(link, request):
+                    failing_since_s = None
+                    for event in response.events:
+                        request.from_sequence, request.continues = event.sequence + 1, True
+                        yield event
+                if not follow:
+                    return
+            except CoordinatorError as error:
+                failing_since_s = loop.time() if failing_since_s is None else failing_since_s
+                if not may_retry(error) or loop.time() - failing_since_s > self._masters.timeout_s:
+                    raise
+            await asyncio.sleep(0.1)
+
+    async def _read_events(
+        self, link: Link, request: cluster_pb2.StreamEventsRequest
+    ) -> AsyncGenerator[cluster_pb2.StreamEventsResponse, None]:
+        timeout_s = None if request.follow else self._masters.timeout_s
+        stream = link.cluster.StreamEvents(request, timeout=timeout_s)
+        try:
+            with translate_rpc_errors(link.address):
+                async for response in stream:
+                    yield response
+        finally:
+            stream.cancel()
+
+    async def backup(self) -> AsyncGenerator[cluster_pb2.BackupResponse, None]:
+        """Yield the masters' state as the parts of a backup file. The first part holds the metadata.
+
+        A backup cannot be resumed: start again after any exception.
+
+        Raises:
+            TimedOut: The next part did not arrive within the client's timeout.
+        """
+        link = await self._masters.any()
+        stream = link.cluster.Backup(cluster_pb2.BackupRequest())
+        parts = aiter(stream)
+        try:
+            with translate_rpc_errors(link.address):
+                while True:
+                    async with asyncio.timeout(self._masters.timeout_s):
+                        part = await anext(parts, None)
+                    if part is None:
+                        return
+                    yield part
+        except TimeoutError:
+            raise TimedOut(f"master {link.address} sent nothing for {self._masters.timeout_s:g} s") from None
+        finally:
+            stream.cancel()
+
+
+class AdminClient(BlockingNamespace[AsyncAdminClient]):
+    """The blocking form of `AsyncAdminClient`."""
+
+    _ASYNC = AsyncAdminClient
+
+    def __init__(self, connection: Connection) -> None:
+        super().__init__(connection)
+        self.masters = MastersClient(connection)
+        self.nodes = NodesClient(connection)
+        self.shards = ShardsClient(connection)
+        self.moves = MovesClient(connection)
+
+    status = blocking(AsyncAdminClient.status)
+    change_settings = blocking(AsyncAdminClient.change_settings)
+    events = blocking_iterator(AsyncAdminClient.events)
+    backup = blocking_iterator(AsyncAdminClient.backup)

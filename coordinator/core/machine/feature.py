@@ -29,6 +29,8 @@ class MachinePart:
     """Runs in the command that sets `draft.settings`. May raise Refused."""
     on_node_removed: Callable[[Draft, str], None] = lambda draft, node_id: None
     """Runs in the command that deletes a worker."""
+    manages_node: Callable[[Draft, str], bool] = lambda draft, node_id: False
+    """Returns whether the feature starts and stops this worker, as opposed to an operator."""
     pause_after_restore: Callable[[Draft], None] = lambda draft: None
     """Stops work that a backup shows as pending, when the operator asks for a paused restore."""
     forget_workers: Callable[[Draft], None] = lambda draft: None

@@ -9,18 +9,14 @@ from coordinator.api.v1 import cron_pb2, launch_pb2, types_pb2
 from coordinator.api.v1.cron_pb2_grpc import CronServiceStub
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.rpc.admin import AsyncNodesClient
-from coordinator.common.rpc.blocking import Blocking, blocking, blocking_iterator
-from coordinator.common.rpc.masters import LINEARIZABLE, Consistency, Masters, new_request_id
-from coordinator.common.rpc.workers import WorkerLinks
+from coordinator.common.rpc.blocking import blocking, blocking_iterator
+from coordinator.common.rpc.connection import BlockingNamespace, Namespace
+from coordinator.common.rpc.masters import LINEARIZABLE, Consistency, new_request_id
 from coordinator.features.cron import output_reader
 
 
-class AsyncCronClient:
+class AsyncCronClient(Namespace):
     """`cluster.cron`: jobs and their launches."""
-
-    def __init__(self, masters: Masters, workers: WorkerLinks) -> None:
-        self._masters = masters
-        self._workers = workers
 
     async def list(
         self, *, job_id: str = "", next: int = 0, consistency: Consistency = LINEARIZABLE
@@ -120,7 +116,7 @@ class AsyncCronClient:
             raise Refused(RefusalReason.NOT_FOUND, f"{job_id} has no launch scheduled at {scheduled_at_unix_ms} ms")
 
         async def find_address(worker_id: str) -> str:
-            nodes = (await AsyncNodesClient(self._masters).list(node_id=worker_id)).nodes
+            nodes = (await AsyncNodesClient(self._connection).list(node_id=worker_id)).nodes
             return nodes[0].node.grpc_address
 
         reader = output_reader.RunOutputReader(self._workers, find_launch, find_address, self._masters.timeout_s)
@@ -129,8 +125,10 @@ class AsyncCronClient:
                 yield chunk
 
 
-class CronClient(Blocking[AsyncCronClient]):
+class CronClient(BlockingNamespace[AsyncCronClient]):
     """The blocking form of `AsyncCronClient`."""
+
+    _ASYNC = AsyncCronClient
 
     list = blocking(AsyncCronClient.list)
     apply = blocking(AsyncCronClient.apply)

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from coordinator.api.v1 import metrics_pb2
 from coordinator.api.v1.metrics_pb2_grpc import MetricsServiceStub
-from coordinator.common.rpc.blocking import Blocking, blocking
-from coordinator.common.rpc.masters import Masters
+from coordinator.common.rpc.blocking import blocking
+from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 
 
-class AsyncMetricsClient:
+class AsyncMetricsClient(Namespace):
     """`cluster.metrics`. A scope is "cluster", "pool", "node", "class" or "stage". The cluster's name is empty."""
-
-    def __init__(self, masters: Masters) -> None:
-        self._masters = masters
 
     async def current(self, scope: str = "cluster") -> dict[str, dict[str, float]]:
         """Return the current values by subject name and metric. A metric without data is absent."""
@@ -48,8 +45,10 @@ class AsyncMetricsClient:
         return await self._masters.call(lambda link: link.stub(MetricsServiceStub).PlanCapacity, request)
 
 
-class MetricsClient(Blocking[AsyncMetricsClient]):
+class MetricsClient(BlockingNamespace[AsyncMetricsClient]):
     """The blocking form of `AsyncMetricsClient`."""
+
+    _ASYNC = AsyncMetricsClient
 
     current = blocking(AsyncMetricsClient.current)
     query = blocking(AsyncMetricsClient.query)

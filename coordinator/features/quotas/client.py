@@ -11,9 +11,9 @@ from coordinator.api.v1.quota_pb2_grpc import QuotaPolicyServiceStub
 from coordinator.api.v1.quota_types_pb2 import QuotaRule, SetQuota
 from coordinator.common.model import SystemClock
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
-from coordinator.common.rpc.blocking import Blocking, blocking
-from coordinator.common.rpc.masters import LINEARIZABLE, Masters, new_request_id
-from coordinator.common.rpc.state.calls import StateCalls
+from coordinator.common.rpc.blocking import blocking
+from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
+from coordinator.common.rpc.masters import LINEARIZABLE, new_request_id
 from coordinator.features.quotas import router
 from coordinator.features.quotas.leases import ALLOWED, Leases
 from coordinator.features.quotas.model import CONSUMABLES, DEFAULT_TTL_S, TOP_USERS_MAX, check_amount, check_choice
@@ -22,16 +22,18 @@ from coordinator.features.quotas.policy_cache import PolicyCache
 REFRESH_TIMEOUT_S = 2.0
 
 
-class AsyncQuotasClient:
+class AsyncQuotasClient(Namespace):
     """`cluster.quotas`: limits, usage and reservations."""
 
-    def __init__(self, masters: Masters, calls: StateCalls) -> None:
-        self._masters = masters
-        self.router = router.LedgerRouter(calls, masters.timeout_s)
+    def __init__(self, connection: Connection) -> None:
+        super().__init__(connection)
+        masters = connection.masters
+        self.router = router.LedgerRouter(connection.state_calls, masters.timeout_s)
         self.policy_cache = PolicyCache(lambda request: self._get_policy(request, REFRESH_TIMEOUT_S), masters.digests)
         self._leases = Leases(self.router, SystemClock())
         self.cleanup = AsyncExitStack()
         """Returns the leased slices and stops the background work when the cluster client closes."""
+        connection.on_close(self.cleanup.aclose)
         self.cleanup.push_async_callback(self.policy_cache.close)
         self.cleanup.push_async_callback(self.router.close)
         self.cleanup.callback(self._leases.close)
@@ -132,8 +134,10 @@ class AsyncQuotasClient:
         )
 
 
-class QuotasClient(Blocking[AsyncQuotasClient]):
+class QuotasClient(BlockingNamespace[AsyncQuotasClient]):
     """The blocking form of `AsyncQuotasClient`."""
+
+    _ASYNC = AsyncQuotasClient
 
     set = blocking(AsyncQuotasClient.set)
     policy = blocking(AsyncQuotasClient.policy)

@@ -1,0 +1,1 @@
+"""How many instances a pool has: autoscaling, provisioning and bottleneck remediation."""

@@ -13,8 +13,9 @@ from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceStub
 from coordinator.common.model.errors import CoordinatorError, InvalidArguments, InvalidRequest, TimedOut
 from coordinator.common.rpc.blocking import Blocking, blocking, blocking_handle, blocking_iterator
+from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
 from coordinator.common.rpc.loop_thread import LoopThread
-from coordinator.common.rpc.masters import Masters, new_request_id
+from coordinator.common.rpc.masters import new_request_id
 from coordinator.features.tasks import model, router
 from coordinator.features.tasks.summary import PoolSummary, QueueSummary, summarize_pools, summarize_queues
 
@@ -43,6 +44,13 @@ class TaskRequest(TaskOptions, total=False):
 
     name: Required[str]
     arguments: Mapping[str, Any]
+
+
+def open_router(connection: Connection) -> router.TaskRouter:
+    """Create a router that closes with the connection. Pass this function to `Connection.shared`."""
+    task_router = router.TaskRouter(connection.masters, connection.state_calls)
+    connection.on_close(task_router.close)
+    return task_router
 
 
 class AsyncTaskHandle:
@@ -136,11 +144,12 @@ class TaskHandle(Blocking[AsyncTaskHandle]):
     cancel = blocking(AsyncTaskHandle.cancel)
 
 
-class AsyncTasksClient:
+class AsyncTasksClient(Namespace):
     """`cluster.tasks`: submit and inspect tasks."""
 
-    def __init__(self, task_router: router.TaskRouter) -> None:
-        self._router = task_router
+    def __init__(self, connection: Connection) -> None:
+        super().__init__(connection)
+        self._router = connection.shared(open_router)
 
     async def submit(
         self, name: str, arguments: Mapping[str, Any] | None = None, **options: Unpack[TaskOptions]
@@ -197,8 +206,10 @@ def _blocking_outcomes(
     return [each if isinstance(each, CoordinatorError) else TaskHandle(each, loop) for each in outcomes]
 
 
-class TasksClient(Blocking[AsyncTasksClient]):
+class TasksClient(BlockingNamespace[AsyncTasksClient]):
     """The blocking form of `AsyncTasksClient`."""
+
+    _ASYNC = AsyncTasksClient
 
     submit = blocking_handle(AsyncTasksClient.submit, TaskHandle)
     submit_many = blocking_handle(AsyncTasksClient.submit_many, _blocking_outcomes)
@@ -210,11 +221,12 @@ class TasksClient(Blocking[AsyncTasksClient]):
         return TaskHandle(self._wrapped.handle(task_id), self._loop)
 
 
-class AsyncQueuesClient:
+class AsyncQueuesClient(Namespace):
     """`cluster.queues`: the four queues of each pool, and their dead letters."""
 
-    def __init__(self, task_router: router.TaskRouter) -> None:
-        self._router = task_router
+    def __init__(self, connection: Connection) -> None:
+        super().__init__(connection)
+        self._router = connection.shared(open_router)
 
     async def list(self, *, pool: str = "") -> builtins.list[QueueSummary]:
         """Return the depth and backend of each queue."""
@@ -224,7 +236,7 @@ class AsyncQueuesClient:
         self, *, pool: str = "", queue: str = "", limit: int = model.LIST_TASKS_DEFAULT
     ) -> task_pb2.ListTasksResponse:
         """List the newest dead letters. Use `tasks.handle(id).get()` for their errors and logs."""
-        return await AsyncTasksClient(self._router).list(pool=pool, queue=queue, states=["failed"], limit=limit)
+        return await AsyncTasksClient(self._connection).list(pool=pool, queue=queue, states=["failed"], limit=limit)
 
     async def replay(self, ids: Sequence[str] = (), *, all: bool = False, pool: str = "", queue: str = "") -> int:
         """Queue the given dead letters again, or `all` that match, and return how many. Finished steps are kept."""
@@ -237,8 +249,10 @@ class AsyncQueuesClient:
         return await self._router.resolve_dead_letters(request)
 
 
-class QueuesClient(Blocking[AsyncQueuesClient]):
+class QueuesClient(BlockingNamespace[AsyncQueuesClient]):
     """The blocking form of `AsyncQueuesClient`."""
+
+    _ASYNC = AsyncQueuesClient
 
     list = blocking(AsyncQueuesClient.list)
     dead = blocking(AsyncQueuesClient.dead)
@@ -246,12 +260,12 @@ class QueuesClient(Blocking[AsyncQueuesClient]):
     drop = blocking(AsyncQueuesClient.drop)
 
 
-class AsyncPoolsClient:
+class AsyncPoolsClient(Namespace):
     """`cluster.pools`: pools and their instances."""
 
-    def __init__(self, masters: Masters, task_router: router.TaskRouter) -> None:
-        self._masters = masters
-        self._router = task_router
+    def __init__(self, connection: Connection) -> None:
+        super().__init__(connection)
+        self._router = connection.shared(open_router)
 
     async def list(self, *, pool: str = "") -> builtins.list[PoolSummary]:
         """Return the instances, load and problems of each pool."""
@@ -264,8 +278,10 @@ class AsyncPoolsClient:
         await self._masters.call(lambda link: link.stub(CatalogServiceStub).RegisterApp, unique)
 
 
-class PoolsClient(Blocking[AsyncPoolsClient]):
+class PoolsClient(BlockingNamespace[AsyncPoolsClient]):
     """The blocking form of `AsyncPoolsClient`."""
+
+    _ASYNC = AsyncPoolsClient
 
     list = blocking(AsyncPoolsClient.list)
     register = blocking(AsyncPoolsClient.register)

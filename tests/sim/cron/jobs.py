@@ -5,13 +5,13 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from pathlib import Path
 
 from coordinator.common.config import loader
 from coordinator.common.config.settings import ClusterConfig, SessionSettings
 from coordinator.features.cron.codec import job_spec_from_proto, job_spec_to_proto
 from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.features.cron.settings import CronSettings
+from tools.dev.environment import ROOT
 
 YEAR_FROM_MS = 1_772_323_200_000
 """2026-03-01T00:00:00Z. The daylight saving time changes lie well within the year that starts here."""
@@ -44,14 +44,14 @@ CHOICE = Choice(tuple(OverlapPolicy), tuple(RetryPolicy), has_jitter=True)
 @lru_cache(maxsize=1)
 def load_config() -> ClusterConfig:
     """Load the repository's configuration, with heartbeats every 3 s instead of 0.5 s to save CPU time."""
-    config = loader.load(Path(__file__).parents[3] / "cluster.toml")
+    config = loader.load(ROOT / "cluster.toml")
     return replace(config, session=SessionSettings(heartbeat_s=3.0, suspect_s=6.0), cron=replace(config.cron, jobs=()))
 
 
 @lru_cache(maxsize=1)
 def load_loops() -> tuple[CronJobSpec, ...]:
     """Load the loops from cluster.toml, round-tripped through protobuf."""
-    config = loader.load(Path(__file__).parents[3] / "cluster.toml")
+    config = loader.load(ROOT / "cluster.toml")
     return tuple(job_spec_from_proto(job_spec_to_proto(spec)) for spec in config.cron.jobs)
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 SLEPT_S = 1_000
 CODE = """
 import sys, time
+from tools.dev.environment import ROOT
 from coordinator.common.model import SystemClock
 from coordinator.core.raft.protocol.engine import now_s
 sys.stdout.write(f"{now_s() - time.monotonic()} {SystemClock().monotonic() - time.monotonic()}")
@@ -27,7 +27,7 @@ def test_leases_count_the_time_that_the_machine_slept() -> None:
         pytest.skip("may not make a time namespace")
     ran = subprocess.run(
         [*asleep, sys.executable, "-c", CODE],
-        cwd=Path(__file__).parents[3],
+        cwd=ROOT,
         capture_output=True,
         text=True,
         check=True,

@@ -31,9 +31,10 @@ from coordinator.common.model.options import Range
 from coordinator.dev.local_cluster import make_config
 from coordinator.features.cron.job_specs import check_job_spec
 from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
+from tools.dev.environment import ROOT
 from tools.dev.reference_config import update_reference
 
-REFERENCE = Path(__file__).resolve().parents[3] / "cluster.toml"
+REFERENCE = ROOT / "cluster.toml"
 
 MASTER = """\
 [masters.m1]

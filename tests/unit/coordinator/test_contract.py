@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
-PROTO = Path(__file__).resolve().parents[3] / "proto" / "coordinator" / "api" / "v1"
+from tools.dev.environment import ROOT
+
+PROTO = ROOT / "proto" / "coordinator" / "api" / "v1"
 NEEDS_A_COMMENT = re.compile(r"(message|enum|service|rpc|oneof) |[A-Z][A-Z0-9_]* = \d+;|(\w|[.<>, ])+ \w+ = \d+;")
 
 

@@ -31,9 +31,10 @@ UNKNOWN_COMMAND = b"\xc2\x3e\x00"
 
 def test_the_list_imports_no_feature() -> None:
     """`clusterctl --help` can read the list without loading anything else."""
-    code = "import sys, coordinator.common.feature_list; print(*sorted(m for m in sys.modules if m.startswith('coordinator.')))"
+    code = "import sys, coordinator.common.feature_list; print(*sorted(m for m in sys.modules if 'coordinator.' in m))"
     assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == [
-        "coordinator.common.feature_list"
+        "coordinator.common",
+        "coordinator.common.feature_list",
     ]
 
 

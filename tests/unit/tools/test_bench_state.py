@@ -8,7 +8,6 @@ import re
 import time
 from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
@@ -33,6 +32,7 @@ from tools.benchmarks.state.load import (
     value_of,
 )
 from tools.benchmarks.state.systems import KEYS_PER_USER, NotAcknowledged, key_of, user_of
+from tools.dev.environment import ROOT
 
 NODES = """\
 a1 127.0.0.1:7000@17000,host myself,master - 0 0 1 connected 0-5460 9000 [93->-b2]
@@ -221,7 +221,7 @@ def test_ports_leave_room_for_the_cluster_bus() -> None:
 
 def test_the_fast_setting_is_the_documented_one() -> None:
     """The fast settings match those recommended in cluster.toml and leave the other sections unchanged."""
-    root = Path(__file__).resolve().parents[3]
+    root = ROOT
     text = (root / "cluster.toml").read_text(encoding="utf-8")
     documented = re.findall(r"\w+\.\w+ = \d+\.\d+", text)
     default = load(root / "cluster.toml")

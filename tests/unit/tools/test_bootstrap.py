@@ -14,8 +14,7 @@ from pathlib import Path
 import pytest
 
 from tools.dev import environment as environments
-
-ROOT = Path(__file__).resolve().parents[3]
+from tools.dev.environment import ROOT
 
 
 @pytest.fixture

@@ -1,0 +1,1 @@
+"""Routing, batching and back pressure for calls to the shards."""

@@ -4,7 +4,7 @@
 provides an accessor for each private field that the protocol needs. pyproject.toml pins the exact version. Reread
 `syncobj.py` before upgrading; tests/unit/coordinator/raft/test_engine.py detects names that have changed.
 
-Elections and leases read `pysyncobj.syncobj.monotonicTime`. It is set to the clock in coordinator/common/model/clock.py,
+Elections and leases read `pysyncobj.syncobj.monotonicTime`. It is set to the clock in common/model/clock.py,
 because PySyncObj's own clock stops during system suspend. The simulator patches the same name.
 """
 

@@ -10,20 +10,16 @@ from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.api.v1.access_pb2_grpc import AccessServiceStub, DaemonAccessServiceStub
 from coordinator.api.v1.access_types_pb2 import SetTrustBundle
 from coordinator.common.model.errors import CoordinatorError, Unreachable
-from coordinator.common.rpc.blocking import Blocking, blocking
+from coordinator.common.rpc.blocking import blocking
+from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.masters import STALE, Masters, new_request_id
-from coordinator.common.rpc.workers import WorkerLinks
 
 DAEMON_TIMEOUT_S = 3.0
 
 
-class AsyncAccessClient:
+class AsyncAccessClient(Namespace):
     """`cluster.access`. Methods that ask every daemon return its response or error, by "ROLE/ID"."""
-
-    def __init__(self, masters: Masters, workers: WorkerLinks) -> None:
-        self._masters = masters
-        self._workers = workers
 
     async def policy(self) -> api.AccessPolicy:
         """Return the revocations, members and trusted CAs."""
@@ -89,8 +85,10 @@ class AsyncAccessClient:
         return dict(zip(addresses, await asyncio.gather(*(ask(*each) for each in addresses.items())), strict=True))
 
 
-class AccessClient(Blocking[AsyncAccessClient]):
+class AccessClient(BlockingNamespace[AsyncAccessClient]):
     """The blocking form of `AsyncAccessClient`."""
+
+    _ASYNC = AsyncAccessClient
 
     policy = blocking(AsyncAccessClient.policy)
     revoke = blocking(AsyncAccessClient.revoke)

@@ -11,12 +11,11 @@ from coordinator.common.model import NodeState
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.tls.certificates import Role
 from coordinator.core.machine.draft import Draft
-from coordinator.core.machine.feature import MachinePart
+from coordinator.core.machine.feature import MachinePart, machine_parts
 from coordinator.core.machine.nodes import check_name
 from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Table
 from coordinator.features.auth.enrolment.machine import ENROLMENTS, delete_all_tokens, revoke_enrolment
-from coordinator.features.scaling.provisioning.machine import MANAGED_INSTANCES
 
 
 class AccessChanged(RowChanged[Revocation | TrustBundle]):
@@ -67,7 +66,7 @@ def _revoke(draft: Draft, command: Revocation) -> None:
 
 def _revoke_removed(draft: Draft, node_id: str) -> None:
     # An autoscaled instance loses access with its enrolment. A row for each would grow the table without limit.
-    if draft.cluster_version >= 2 and node_id not in MANAGED_INSTANCES.of(draft):
+    if draft.cluster_version >= 2 and not any(part.manages_node(draft, node_id) for part in machine_parts()):
         REVOCATIONS.put(draft, Revocation(role=Role.WORKER.value, id=node_id, revoked_unix_ms=draft.time_ms))
 
 

@@ -17,17 +17,17 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from coordinator.api.v1.access_pb2 import GetAccessStatusResponse
-from coordinator.client import ClusterClient
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, TimedOut
 from coordinator.common.tls import certificates
 from coordinator.common.tls.credentials import Credentials
 from coordinator.common.tls.policy import is_trusted, parse_peer
+from coordinator.features.auth.access.client import AccessClient
 
 POLL_S = 0.2
 
 
 def wait_for_daemons(
-    client: ClusterClient,
+    client: AccessClient,
     is_done: Callable[[GetAccessStatusResponse], bool],
     timeout_s: float,
     skipped: tuple[str, ...],
@@ -37,7 +37,7 @@ def wait_for_daemons(
     while True:
         pending = [
             f"{name} ({status if isinstance(status, CoordinatorError) else status.problem or 'not updated yet'})"
-            for name, status in client.access.statuses().items()
+            for name, status in client.statuses().items()
             if name.partition("/")[2] not in skipped and (isinstance(status, CoordinatorError) or not is_done(status))
         ]
         if not pending or time.monotonic() >= deadline_s:
@@ -49,7 +49,7 @@ def wait_for_daemons(
 class Rotation:
     """A rotation, run by an operator whose certificate directory receives the new CA's key."""
 
-    client: ClusterClient
+    client: AccessClient
     credentials: Credentials
     timeout_s: float
     skipped: tuple[str, ...] = ()
@@ -94,20 +94,20 @@ class Rotation:
 
     def _read(self) -> tuple[bytes, list[bytes]]:
         """Return the replicated bundle and the CAs in use. They differ before the first rotation or after a restore."""
-        replicated, loaded = self.client.access.policy().trust_bundle, self.credentials.loaded
+        replicated, loaded = self.client.policy().trust_bundle, self.credentials.loaded
         is_in_use = replicated and is_trusted(loaded.leaf, replicated)
         return replicated, certificates.split_bundle(replicated if is_in_use else loaded.bundle)
 
     def _publish(self, cas: list[bytes], replicated: bytes) -> None:
         if (bundle := b"".join(cas)) != replicated:
-            self.client.access.set_trust_bundle(bundle, replicated)
+            self.client.set_trust_bundle(bundle, replicated)
         certificates.install_bundle(self._directory, bundle)
         self._wait(cas)
 
     def _send_key(self) -> None:
         if not (path := self._directory / certificates.NEXT_CA_KEY).exists():
             raise InvalidRequest(f"{path} does not exist; continue the rotation on the machine that started it")
-        for name, result in self.client.access.install_ca_key(path.read_bytes()).items():
+        for name, result in self.client.install_ca_key(path.read_bytes()).items():
             if isinstance(result, CoordinatorError) and name.partition("/")[2] not in self.skipped:
                 raise result
 

@@ -7,16 +7,14 @@ from dataclasses import replace
 from coordinator.api.v1 import enrolment_pb2
 from coordinator.api.v1.enrolment_pb2_grpc import EnrolmentServiceStub
 from coordinator.api.v1.enrolment_types_pb2 import CreateJoinToken
-from coordinator.common.rpc.blocking import Blocking, blocking
-from coordinator.common.rpc.masters import Masters, new_request_id
+from coordinator.common.rpc.blocking import blocking
+from coordinator.common.rpc.connection import BlockingNamespace, Namespace
+from coordinator.common.rpc.masters import new_request_id
 from coordinator.features.auth.enrolment.token import DEFAULT_TTL_S, PREFIX, JoinToken
 
 
-class AsyncJoinTokensClient:
+class AsyncJoinTokensClient(Namespace):
     """`cluster.join_tokens`: tokens that admit new workers."""
-
-    def __init__(self, masters: Masters) -> None:
-        self._masters = masters
 
     async def create(self, *, node_id: str = "", uses: int = 1, ttl_s: float = DEFAULT_TTL_S) -> tuple[JoinToken, str]:
         """Create a token, and return it with the comma-separated addresses to join. Its secret is never sent."""
@@ -38,8 +36,10 @@ class AsyncJoinTokensClient:
         return await self._masters.call(lambda link: link.stub(EnrolmentServiceStub).RevokeJoinToken, request)
 
 
-class JoinTokensClient(Blocking[AsyncJoinTokensClient]):
+class JoinTokensClient(BlockingNamespace[AsyncJoinTokensClient]):
     """The blocking form of `AsyncJoinTokensClient`."""
+
+    _ASYNC = AsyncJoinTokensClient
 
     create = blocking(AsyncJoinTokensClient.create)
     list = blocking(AsyncJoinTokensClient.list)

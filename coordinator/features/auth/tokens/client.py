@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from coordinator.api.v1 import token_pb2, token_types_pb2
 from coordinator.api.v1.token_pb2_grpc import TokenServiceStub
-from coordinator.common.rpc.blocking import Blocking, blocking
-from coordinator.common.rpc.masters import Masters, new_request_id
+from coordinator.common.rpc.blocking import blocking
+from coordinator.common.rpc.connection import BlockingNamespace, Namespace
+from coordinator.common.rpc.masters import new_request_id
 from coordinator.features.auth.tokens.model import DEFAULT_TTL_S, hash_secret, new_secret
 
 
-class AsyncTokensClient:
+class AsyncTokensClient(Namespace):
     """`cluster.tokens`: bearer tokens for HTTP callers."""
-
-    def __init__(self, masters: Masters) -> None:
-        self._masters = masters
 
     async def create(self, name: str, *, role: str = "service", ttl_s: float = DEFAULT_TTL_S) -> str:
         """Create a token and return its secret. Only the hash is sent, so the secret cannot be retrieved later."""
@@ -39,8 +37,10 @@ class AsyncTokensClient:
         return await self._masters.call(lambda link: link.stub(TokenServiceStub).SyncTokens, request)
 
 
-class TokensClient(Blocking[AsyncTokensClient]):
+class TokensClient(BlockingNamespace[AsyncTokensClient]):
     """The blocking form of `AsyncTokensClient`."""
+
+    _ASYNC = AsyncTokensClient
 
     create = blocking(AsyncTokensClient.create)
     list = blocking(AsyncTokensClient.list)

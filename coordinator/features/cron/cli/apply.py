@@ -11,6 +11,7 @@ from coordinator.common.console.formatting import names
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.table import paragraph
 from coordinator.features.cron.cli.job_file import load_jobs
+from coordinator.features.cron.client import CronClient
 from coordinator.features.cron.codec import job_spec_to_proto
 
 INDENT = "    "
@@ -77,5 +78,5 @@ def apply(session: Session, file: Path, dry_run: bool, prune: bool) -> None:
       clusterctl cron apply jobs.toml --prune --dry-run
     """
     jobs = [job_spec_to_proto(job) for job in load_jobs(file)]
-    response = session.client().cron.apply(jobs, dry_run=dry_run, prune=prune)
+    response = session.client(CronClient).apply(jobs, dry_run=dry_run, prune=prune)
     session.show(response, lambda: applied_text(response, dry_run))

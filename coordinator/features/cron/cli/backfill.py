@@ -7,12 +7,12 @@ import time
 import click
 
 from coordinator.api.v1 import cron_pb2, types_pb2
-from coordinator.cli.completion import JOB
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.session import Command, Session, now_unix_ms, pass_session
 from coordinator.common.console.times import MOMENT
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
+from coordinator.features.cron.cli.completion import JOB
 from coordinator.features.cron.cli.formatting import OPEN
 from coordinator.features.cron.client import CronClient
 from coordinator.features.cron.model import LaunchState
@@ -44,7 +44,7 @@ def backfill(session: Session, job: str, from_ms: int, to_ms: int, rerun: bool, 
     """
     if not 0 < from_ms <= to_ms <= now_unix_ms():
         raise click.UsageError("--from must not be after --to, and both must be between 1970 and now")
-    cron = session.client().cron
+    cron = session.client(CronClient)
     spec = cron.list(job_id=job).jobs[0].job.spec
     schedule = compile_schedule(spec.schedule, spec.time_zone)
     times_ms = schedule.between(WallMs(from_ms - 1), WallMs(to_ms), TIMES_MAX + 1)

@@ -5,18 +5,19 @@ from __future__ import annotations
 import click
 
 from coordinator.api.v1 import cluster_pb2, cron_pb2
-from coordinator.cli.completion import JOB
-from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import NOTHING, duration, local_time
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import paragraph
 from coordinator.common.console.times import MOMENT
 from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.rpc.admin import AdminClient
 from coordinator.features.cron.cli.apply import apply
 from coordinator.features.cron.cli.backfill import backfill
+from coordinator.features.cron.cli.completion import JOB
 from coordinator.features.cron.cli.formatting import OPEN, job_text, jobs_text, launches_table
 from coordinator.features.cron.cli.importing import import_jobs
 from coordinator.features.cron.cli.logs import logs
+from coordinator.features.cron.client import CronClient
 
 STALE = cluster_pb2.CONSISTENCY_STALE
 DAY_S = 86_400.0
@@ -42,7 +43,7 @@ def list_jobs(session: Session) -> None:
       clusterctl cron list
       clusterctl cron list -o json | jq -r '.jobs[] | select(.job.owner == "") | .job.spec.id'
     """
-    response = session.client().cron.list()
+    response = session.client(CronClient).list()
     session.show(response, lambda: jobs_text(response))
 
 
@@ -67,7 +68,7 @@ def show_job(session: Session, job: str, next_count: int) -> None:
       clusterctl cron show loop_01
       clusterctl cron show loop_01 -o yaml > loop_01.yaml    export for `cron apply`
     """
-    response = session.client().cron.list(job_id=job, next=next_count)
+    response = session.client(CronClient).list(job_id=job, next=next_count)
     view = next((item for item in response.jobs if item.job.spec.id == job), None)
     if view is None:
         raise Refused(RefusalReason.NOT_FOUND, f"cron job {job!r} not found; see `clusterctl cron list`")
@@ -92,7 +93,7 @@ def delete(session: Session, job: str) -> None:
     Example:
       clusterctl cron delete nightly_report
     """
-    response = session.client().cron.delete(job)
+    response = session.client(CronClient).delete(job)
     session.show(response, lambda: f"{job} deleted")
 
 
@@ -101,11 +102,11 @@ def _set_paused(session: Session, job: str, all_jobs: bool, paused: bool) -> Non
     if bool(job) == all_jobs:
         raise click.UsageError("specify either a job or --all")
     if all_jobs:
-        response = session.client().change_settings(cron_paused=paused)
+        response = session.client(AdminClient).change_settings(cron_paused=paused)
         message = "all schedules are paused" if paused else "schedules resumed; individually paused jobs stay paused"
         session.show(response, lambda: message)
         return
-    changed = session.client().cron.set_paused(job, paused)
+    changed = session.client(CronClient).set_paused(job, paused)
     session.show(changed, lambda: f"{job} is paused" if paused else f"{job} resumed")
 
 
@@ -160,12 +161,12 @@ def cancel(session: Session, job: str, at: int | None, reason: str) -> None:
       clusterctl cron cancel nightly_report
       clusterctl cron cancel loop_01 --at "2026-11-23 19:55:00+00:00" --reason "bad input"
     """
-    client = session.client()
+    client = session.client(CronClient)
     if at is None:
-        response = client.cron.cancel(job, reason=reason)
+        response = client.cancel(job, reason=reason)
     else:
         # Match by second: the history does not display the milliseconds of a manual launch.
-        kept = client.cron.history(job_id=job, latest=LAUNCHES_MAX, since_unix_ms=at // 1_000 * 1_000).launches
+        kept = client.history(job_id=job, latest=LAUNCHES_MAX, since_unix_ms=at // 1_000 * 1_000).launches
         exact = [launch for launch in kept if launch.scheduled_at_unix_ms // 1_000 == at // 1_000]
         if not exact:
             raise Refused(
@@ -174,7 +175,7 @@ def cancel(session: Session, job: str, at: int | None, reason: str) -> None:
             )
         response = cron_pb2.CancelLaunchesResponse()
         for launch in [launch for launch in exact if launch.state in OPEN] or exact[:1]:
-            cancelled = client.cron.cancel(job, scheduled_at_unix_ms=launch.scheduled_at_unix_ms, reason=reason)
+            cancelled = client.cancel(job, scheduled_at_unix_ms=launch.scheduled_at_unix_ms, reason=reason)
             response.launches.extend(cancelled.launches)
     session.show(response, lambda: f"cancellation requested:\n{launches_table(response.launches)}")
 
@@ -193,7 +194,7 @@ def trigger(session: Session, job: str, force: bool) -> None:
     Example:
       clusterctl cron trigger loop_01 && clusterctl cron history loop_01
     """
-    response = session.client().cron.trigger(job, force=force)
+    response = session.client(CronClient).trigger(job, force=force)
     at = response.scheduled_at_unix_ms
     session.show(response, lambda: f"{job} triggered at {local_time(at)}; see `clusterctl cron history {job}`")
 
@@ -217,7 +218,7 @@ def keep(session: Session, launches: int | None, days: float | None) -> None:
       clusterctl cron keep                    show the current limits
       clusterctl cron keep --launches 2000    about 33 hours of a job that runs every minute
     """
-    client = session.client()
+    client = session.client(AdminClient)
     if launches is None and days is None:
         settings = client.status().settings
     else:
@@ -227,13 +228,13 @@ def keep(session: Session, launches: int | None, days: float | None) -> None:
     session.show(settings, lambda: kept)
 
 
-def retention_notice(client: ClusterClient, job: str, since_unix_ms: int) -> str:
+def retention_notice(session: Session, job: str, since_unix_ms: int) -> str:
     """Return a notice if retention may have pruned launches after `since_unix_ms`, otherwise an empty string."""
-    settings = client.status().settings
+    client, settings = session.client(CronClient), session.client(AdminClient).status().settings
     kept = settings.launches_kept
     oldest_ms: dict[str, int] = {}
-    for name in [job] if job else [view.job.spec.id for view in client.cron.list().jobs]:
-        launches = client.cron.history(
+    for name in [job] if job else [view.job.spec.id for view in client.list().jobs]:
+        launches = client.history(
             job_id=name, latest=min(kept, LAUNCHES_MAX), since_unix_ms=since_unix_ms, consistency=STALE
         ).launches
         if len(launches) == kept:  # The history is full and starts after the requested time.
@@ -278,7 +279,7 @@ def history(
       clusterctl cron history loop_01 -n 1 --output-of-runs
     """
     latest = latest or (LATEST_DEFAULT if since is None else LAUNCHES_MAX)
-    response = session.client().cron.history(job_id=job, latest=latest, missed=missed, since_unix_ms=since or 0)
+    response = session.client(CronClient).history(job_id=job, latest=latest, missed=missed, since_unix_ms=since or 0)
 
     def text() -> str:
         parts = [launches_table(response.launches)]
@@ -292,7 +293,7 @@ def history(
             if response.without_output:
                 notice = f"output of {response.without_output} earlier launches omitted to limit the response size"
                 parts.append("\n" + paragraph(f"{notice}; use `clusterctl cron logs JOB --at TIME`"))
-        if since is not None and (pruned := retention_notice(session.client(), job, since)):
+        if since is not None and (pruned := retention_notice(session, job, since)):
             parts.append(f"\n{pruned}")
         return "\n".join(parts)
 

@@ -9,11 +9,12 @@ import click
 import yaml
 
 from coordinator.api.v1 import launch_pb2, types_pb2
-from coordinator.cli.completion import JOB
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.times import MOMENT
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused, TimedOut, Unreachable
+from coordinator.features.cron.cli.completion import JOB
+from coordinator.features.cron.client import CronClient
 
 LAUNCHES_MAX = 10_000
 """The most launches that a master returns per request."""
@@ -21,16 +22,16 @@ LAUNCHES_MAX = 10_000
 
 def find_launch(session: Session, job: str, at: int | None) -> types_pb2.Launch:
     """Find the launch scheduled in the same second as `at`. Default to the latest started, then dispatched, launch."""
-    client = session.client()
+    client = session.client(CronClient)
     if at is None:
-        launches = client.cron.history(job_id=job, latest=LAUNCHES_MAX).launches
+        launches = client.history(job_id=job, latest=LAUNCHES_MAX).launches
         dispatched = [launch for launch in launches if launch.worker or launch.earlier_attempts]
         # The newest launch may have been dispatched early and not be due yet.
         found = [it for it in dispatched if it.started_unix_ms or it.output or it.earlier_attempts] or dispatched
         missing = f"{job} has no launch that ran; see `clusterctl cron history {job}`"
     else:
         since = at // 1_000 * 1_000
-        launches = client.cron.history(job_id=job, latest=LAUNCHES_MAX, since_unix_ms=since).launches
+        launches = client.history(job_id=job, latest=LAUNCHES_MAX, since_unix_ms=since).launches
         found = [launch for launch in launches if launch.scheduled_at_unix_ms // 1_000 == at // 1_000]
         missing = f"{job} has no launch scheduled at {local_time(at)}; see `clusterctl cron history {job}`"
     if not found:
@@ -89,7 +90,7 @@ def logs(session: Session, job: str, at: int | None, attempt: int | None, follow
       clusterctl cron logs loop_01 --at "2026-11-23 19:55:00+00:00" --attempt 1
     """
     launch, printer = find_launch(session, job, at), Printer(session.output)
-    chunks = session.client().cron.logs(job, launch.scheduled_at_unix_ms, attempt=attempt or 0, follow=follow)
+    chunks = session.client(CronClient).logs(job, launch.scheduled_at_unix_ms, attempt=attempt or 0, follow=follow)
     try:
         for chunk in chunks:
             printer.show(chunk)

@@ -8,17 +8,15 @@ from collections.abc import Sequence
 from coordinator.api.v1 import alert_pb2
 from coordinator.api.v1.alert_pb2_grpc import AlertServiceStub
 from coordinator.api.v1.alert_types_pb2 import AlertRule, ChangeAlertRules, CreateSilence, Silence
-from coordinator.common.rpc.blocking import Blocking, blocking
-from coordinator.common.rpc.masters import Masters, new_request_id
+from coordinator.common.rpc.blocking import blocking
+from coordinator.common.rpc.connection import BlockingNamespace, Namespace
+from coordinator.common.rpc.masters import new_request_id
 
 _POLL_S = 0.2
 
 
-class AsyncAlertsClient:
+class AsyncAlertsClient(Namespace):
     """`cluster.alerts`: alerts, rules and silences."""
-
-    def __init__(self, masters: Masters) -> None:
-        self._masters = masters
 
     async def list(self) -> alert_pb2.ListAlertsResponse:
         """List pending and firing alerts, silences, and the delivery state of each channel."""
@@ -62,8 +60,10 @@ class AsyncAlertsClient:
             await asyncio.sleep(_POLL_S)
 
 
-class AlertsClient(Blocking[AsyncAlertsClient]):
+class AlertsClient(BlockingNamespace[AsyncAlertsClient]):
     """The blocking form of `AsyncAlertsClient`."""
+
+    _ASYNC = AsyncAlertsClient
 
     list = blocking(AsyncAlertsClient.list)
     rules = blocking(AsyncAlertsClient.rules)

@@ -11,6 +11,7 @@ from coordinator.common.console.table import Column, paragraph, table
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.monitoring import capacity as model
 from coordinator.features.monitoring.cli.formatting import format_value
+from coordinator.features.monitoring.client import MetricsClient
 
 MEASURE_TIMEOUT_S = 3.0
 RESOURCES = ("Instances", "CPU cores", "Memory (GB)", "Disk (GB)", "Network (Mbit/s)")
@@ -33,7 +34,7 @@ def show(session: Session, pool: str) -> None:
       clusterctl capacity show
       clusterctl capacity show --pool gpt
     """
-    response = session.client().metrics.capacity(pool)
+    response = session.client(MetricsClient).capacity(pool)
     columns = [Column("METRIC"), Column("VALUE", right=True), Column("LEVEL")]
     columns += [Column(level.upper(), right=True) for level in model.LEVELS[2:]]
     rows = [
@@ -66,7 +67,7 @@ def plan(session: Session, users: int, peak: float) -> None:
     response = PlanCapacityResponse(model=model.plan(users, peak), growth=model.growth())
     session.timeout_s = min(session.timeout_s, MEASURE_TIMEOUT_S)
     try:
-        response = session.client().metrics.plan(users, peak)
+        response = session.client(MetricsClient).plan(users, peak)
         note = f"No measured use: it needs {model.MEASURED_MINUTES_MIN} minutes with active users in the last day."
     except CoordinatorError as error:
         note = f"No measured use: {error}"

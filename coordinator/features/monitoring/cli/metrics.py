@@ -13,6 +13,7 @@ from coordinator.common.console.table import Column, table
 from coordinator.common.console.times import MOMENT, parse_duration_s
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.features.monitoring.cli.formatting import format_value
+from coordinator.features.monitoring.client import MetricsClient
 from coordinator.features.monitoring.registry import (
     CLUSTER,
     METRICS,
@@ -83,7 +84,7 @@ def show(session: Session, /, names: tuple[str, ...], **selection: str | None) -
     """
     scope, wanted = _select(selection)
     chosen = [find_metric(name, scope) for name in names or NAMES_BY_SCOPE[scope]]
-    found = session.client().metrics.current(scope)
+    found = session.client(MetricsClient).current(scope)
     if wanted and wanted not in found:
         known = ", ".join(list(found)[:20]) or "none"
         raise Refused(RefusalReason.NOT_FOUND, f"no metrics for {scope} {wanted!r}; available: {known}")
@@ -136,7 +137,7 @@ def query(
         raise click.UsageError("--since is later than --until, which defaults to now; give an earlier time")
     if as_csv and not step_s and not selection["by"] and since and (until or now_unix_ms()) - since > _LONG_RANGE_MS:
         step_s = 60  # Longer means would hide the peaks from `scale simulate`.
-    found = session.client().metrics.query(
+    found = session.client(MetricsClient).query(
         metric, scope=scope, name=name, start_ms=since or 0, end_ms=until or 0, step_s=step_s
     )
     series = {subject or scope: dict(points) for subject, points in found.items()}

@@ -8,6 +8,7 @@ from coordinator.api.v1.quota_pb2 import GetQuotaUsageResponse, QuotaAccount, Qu
 from coordinator.api.v1.quota_types_pb2 import QuotaRule
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.table import Column, table
+from coordinator.features.quotas.client import QuotasClient
 from coordinator.features.quotas.model import LIMITS, TOP_USERS_MAX, format_amount
 from coordinator.features.quotas.policy import BASE_ALLOCATION, PROFILES, SCOPES, TIERS
 
@@ -40,11 +41,11 @@ def show(session: Session, user: str, instance: str, rules: bool) -> None:
       clusterctl quota show ann --instance w1
     """
     if rules:
-        policy = session.client().quotas.policy()
+        policy = session.client(QuotasClient).policy()
         rows = [[rule.scope, rule.name or "-", rule_settings(rule)] for rule in policy.rules]
         session.show(policy, lambda: table(RULE_COLUMNS, rows) if rows else "No rules. See `clusterctl quota set`.")
     else:
-        response = session.client().quotas.usage(user, instance)
+        response = session.client(QuotasClient).usage(user, instance)
         session.show(response, lambda: _describe(response, with_allocations=bool(user)))
 
 
@@ -88,7 +89,7 @@ def set_quota(
     limits = dict(map(_parse_limit, arguments))
     if not (limits or tier or profile or reset):
         raise click.UsageError("nothing to change; give LIMIT=VALUE, --tier, --profile or --reset")
-    quotas = session.client().quotas
+    quotas = session.client(QuotasClient)
     response = quotas.set(scope, name, limits=limits, tier=tier or "", profile=profile or "", reset=reset)
     session.show(response, lambda: f"Quota of {scope_label(scope, name)} updated.")
 
@@ -103,7 +104,7 @@ def top(session: Session, limit: int) -> None:
     Examples:
       clusterctl quota top --limit 5
     """
-    response = session.client().quotas.top(limit)
+    response = session.client(QuotasClient).top(limit)
     columns = [Column("USER"), Column("TIER"), *(Column(title, right=True) for title in TOP_COUNTERS)]
     rows = [
         [account.name, account.tier, *(format_amount(account.usage.get(name, 0)) for name in TOP_COUNTERS.values())]

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from coordinator.api.v1 import scaling_pb2
 from coordinator.api.v1.scaling_pb2_grpc import ScalingServiceStub
-from coordinator.common.rpc.blocking import Blocking, blocking
-from coordinator.common.rpc.masters import Masters, new_request_id
+from coordinator.common.rpc.blocking import blocking
+from coordinator.common.rpc.connection import BlockingNamespace, Namespace
+from coordinator.common.rpc.masters import new_request_id
 
 
-class AsyncScalingClient:
+class AsyncScalingClient(Namespace):
     """`cluster.scaling`: the sizes of autoscaled pools. Naming any other pool raises Refused."""
-
-    def __init__(self, masters: Masters) -> None:
-        self._masters = masters
 
     async def status(self, pool: str = "") -> scaling_pb2.GetScalingStatusResponse:
         """Return the size and the latest evaluation of one pool, or of all."""
@@ -41,8 +39,10 @@ class AsyncScalingClient:
         return await self._masters.call(lambda link: link.stub(ScalingServiceStub).SetScalingPaused, request)
 
 
-class ScalingClient(Blocking[AsyncScalingClient]):
+class ScalingClient(BlockingNamespace[AsyncScalingClient]):
     """The blocking form of `AsyncScalingClient`."""
+
+    _ASYNC = AsyncScalingClient
 
     status = blocking(AsyncScalingClient.status)
     history = blocking(AsyncScalingClient.history)

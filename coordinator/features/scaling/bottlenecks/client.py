@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from coordinator.api.v1.bottleneck_pb2 import ListBottlenecksRequest, ListBottlenecksResponse
 from coordinator.api.v1.bottleneck_pb2_grpc import BottleneckServiceStub
-from coordinator.common.rpc.blocking import Blocking, blocking
-from coordinator.common.rpc.masters import Masters
+from coordinator.common.rpc.blocking import blocking
+from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 
 
-class AsyncBottlenecksClient:
+class AsyncBottlenecksClient(Namespace):
     """`cluster.bottlenecks`: what limits the cluster."""
-
-    def __init__(self, masters: Masters) -> None:
-        self._masters = masters
 
     async def list(self) -> ListBottlenecksResponse:
         """Return the bottlenecks with their evidence, each pipeline's limiting stage, and the latest actions."""
@@ -20,7 +17,9 @@ class AsyncBottlenecksClient:
         return await self._masters.call(lambda link: link.stub(BottleneckServiceStub).ListBottlenecks, request)
 
 
-class BottlenecksClient(Blocking[AsyncBottlenecksClient]):
+class BottlenecksClient(BlockingNamespace[AsyncBottlenecksClient]):
     """The blocking form of `AsyncBottlenecksClient`."""
+
+    _ASYNC = AsyncBottlenecksClient
 
     list = blocking(AsyncBottlenecksClient.list)

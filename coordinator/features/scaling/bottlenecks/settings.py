@@ -33,8 +33,8 @@ SIGNATURES = (GPT, MEMORY, CPU, NETWORK, DISK)
 
 @dataclass(frozen=True, slots=True)
 class BottleneckSettings:
-    """Bottleneck detection; see coordinator/features/scaling/bottlenecks/README.md. A signature matches when two of its indicators are
-    true. An empty list disables it. Give every master the same values."""
+    """Bottleneck detection; see coordinator/features/scaling/bottlenecks/README.md. A signature matches when two of
+    its indicators are true. An empty list disables it. Give every master the same values."""
 
     remediation: Literal["on", "dry-run", "off"] = "on"
     """Whether to act on bottlenecks. "dry-run" only records the actions as events."""

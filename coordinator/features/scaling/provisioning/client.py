@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from coordinator.api.v1 import provisioning_pb2
 from coordinator.api.v1.provisioning_pb2_grpc import ProvisioningServiceStub
-from coordinator.common.rpc.blocking import Blocking, blocking
-from coordinator.common.rpc.masters import Masters, new_request_id
+from coordinator.common.rpc.blocking import blocking
+from coordinator.common.rpc.connection import BlockingNamespace, Namespace
+from coordinator.common.rpc.masters import new_request_id
 
 
-class AsyncInstancesClient:
+class AsyncInstancesClient(Namespace):
     """`cluster.instances`: the workers that provisioners run."""
-
-    def __init__(self, masters: Masters) -> None:
-        self._masters = masters
 
     async def list(self) -> provisioning_pb2.ListManagedInstancesResponse:
         """List the managed pools and instances."""
@@ -25,8 +23,10 @@ class AsyncInstancesClient:
         return await self._masters.call(lambda link: link.stub(ProvisioningServiceStub).ReplaceInstance, request)
 
 
-class InstancesClient(Blocking[AsyncInstancesClient]):
+class InstancesClient(BlockingNamespace[AsyncInstancesClient]):
     """The blocking form of `AsyncInstancesClient`."""
+
+    _ASYNC = AsyncInstancesClient
 
     list = blocking(AsyncInstancesClient.list)
     replace = blocking(AsyncInstancesClient.replace)

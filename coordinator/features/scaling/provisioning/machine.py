@@ -106,6 +106,7 @@ def _validate(state: State) -> None:
 PART = MachinePart(
     handlers={2: {"update_instances": _update_instances, "replace_instance": mark_for_replacement}},
     tables=(MANAGED_POOLS, MANAGED_INSTANCES),
+    manages_node=lambda draft, node_id: node_id in MANAGED_INSTANCES.of(draft),
     forget_workers=_forget_workers,
     validate=_validate,
 )

@@ -8,6 +8,7 @@ import click
 
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.features.tasks.cli.formatting import pool_text, pools_table
+from coordinator.features.tasks.client import PoolsClient
 
 
 @click.group(cls=Group)
@@ -26,7 +27,7 @@ def list_pools(session: Session) -> None:
     Example:
       clusterctl pools list
     """
-    summaries = session.client().pools.list()
+    summaries = session.client(PoolsClient).list()
     session.show({"pools": [asdict(pool) for pool in summaries]}, lambda: pools_table(summaries))
 
 
@@ -42,5 +43,5 @@ def show(session: Session, pool: str) -> None:
     """
     if not pool:
         raise click.UsageError("POOL is empty; see `clusterctl pools list`")
-    (summary,) = session.client().pools.list(pool=pool)
+    (summary,) = session.client(PoolsClient).list(pool=pool)
     session.show(asdict(summary), lambda: pool_text(summary))

@@ -12,6 +12,7 @@ from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.model.errors import Forbidden, TaskNotFound
 from coordinator.features.tasks.cli.formatting import dead_letters_table, queues_table
 from coordinator.features.tasks.cli.options import limit_option, pool_option, queue_option
+from coordinator.features.tasks.client import QueuesClient, TasksClient
 
 _all_option = click.option("--all", is_flag=True, help="Select every dead letter that matches --pool and --queue.")
 
@@ -34,7 +35,7 @@ def list_queues(session: Session, pool: str) -> None:
     Example:
       clusterctl queues list --pool gpt
     """
-    summaries = session.client().queues.list(pool=pool)
+    summaries = session.client(QueuesClient).list(pool=pool)
     session.show({"queues": [asdict(queue) for queue in summaries]}, lambda: queues_table(summaries))
 
 
@@ -52,12 +53,11 @@ def dead(session: Session, pool: str, queue: str | None, limit: int) -> None:
     Example:
       clusterctl queues dead --pool gpt
     """
-    client = session.client()
-    response = client.queues.dead(pool=pool, queue=queue or "", limit=limit)
+    response = session.client(QueuesClient).dead(pool=pool, queue=queue or "", limit=limit)
     with suppress(Forbidden):
         for task in response.tasks:
             with suppress(TaskNotFound):
-                task.error = client.tasks.handle(task.id).get().error
+                task.error = session.client(TasksClient).handle(task.id).get().error
     session.show(response, lambda: dead_letters_table(response))
 
 
@@ -77,7 +77,9 @@ def replay(session: Session, ids: tuple[str, ...], all: bool, pool: str, queue: 
       clusterctl queues replay --all --pool gpt
     """
     _check_selection(ids, all)
-    return _report(session, "replayed", ids, session.client().queues.replay(ids, all=all, pool=pool, queue=queue or ""))
+    return _report(
+        session, "replayed", ids, session.client(QueuesClient).replay(ids, all=all, pool=pool, queue=queue or "")
+    )
 
 
 @queues.command()
@@ -94,7 +96,9 @@ def drop(session: Session, ids: tuple[str, ...], all: bool, pool: str, queue: st
       clusterctl queues drop "$id"
     """
     _check_selection(ids, all)
-    return _report(session, "dropped", ids, session.client().queues.drop(ids, all=all, pool=pool, queue=queue or ""))
+    return _report(
+        session, "dropped", ids, session.client(QueuesClient).drop(ids, all=all, pool=pool, queue=queue or "")
+    )
 
 
 def _check_selection(ids: tuple[str, ...], all: bool) -> None:

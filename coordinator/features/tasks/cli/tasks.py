@@ -15,7 +15,7 @@ from coordinator.common.model.errors import CoordinatorError, TaskError
 from coordinator.common.model.options import parse_json_object
 from coordinator.features.tasks.cli import formatting
 from coordinator.features.tasks.cli.options import duration_option, limit_option, pool_option, queue_option
-from coordinator.features.tasks.client import TaskHandle, TaskOptions
+from coordinator.features.tasks.client import TaskHandle, TaskOptions, TasksClient
 from coordinator.features.tasks.model import FINAL_STATES, STATES, state_name
 from coordinator.features.tasks.router import task_result
 
@@ -87,7 +87,7 @@ def submit(
     if wait_timeout_s and not (wait or follow):
         raise click.UsageError("--wait-timeout requires --wait or --follow")
     _check_follow(session, follow)
-    handle = session.client().tasks.submit(name, arguments, **options)
+    handle = session.client(TasksClient).submit(name, arguments, **options)
     if handle.is_duplicate and options["idempotency_key"]:
         click.echo("a task with this idempotency key already exists", err=True)
     if wait or follow:
@@ -111,7 +111,7 @@ def result(session: Session, task_id: str, wait_timeout_s: float, follow: bool) 
       clusterctl tasks result "$id" -o json | jq .result
     """
     _check_follow(session, follow)
-    return _show_result(session, session.client().tasks.handle(task_id), wait_timeout_s, follow)
+    return _show_result(session, session.client(TasksClient).handle(task_id), wait_timeout_s, follow)
 
 
 def _check_follow(session: Session, follow: bool) -> None:
@@ -169,7 +169,7 @@ def list_tasks(session: Session, /, queue: str | None, **filters: Any) -> None:
     Example:
       clusterctl tasks list --user ann --state waiting --state running
     """
-    response = session.client().tasks.list(queue=queue or "", **filters)
+    response = session.client(TasksClient).list(queue=queue or "", **filters)
     session.show(response, lambda: formatting.tasks_table(response))
 
 
@@ -183,7 +183,7 @@ def show(session: Session, task_id: str) -> None:
     Example:
       clusterctl tasks show "$id"
     """
-    task = session.client().tasks.handle(task_id).get()
+    task = session.client(TasksClient).handle(task_id).get()
     session.show(formatting.task_to_plain(task), lambda: formatting.task_text(task))
 
 
@@ -199,7 +199,7 @@ def cancel(session: Session, task_id: str) -> int:
     Example:
       clusterctl tasks cancel "$id"
     """
-    task = session.client().tasks.handle(task_id).cancel()
+    task = session.client(TasksClient).handle(task_id).cancel()
     if task.state == task_pb2.TASK_STATE_CANCELLED:
         text, exit_status = "is cancelled", 0
     elif task.state in FINAL_STATES:
@@ -221,5 +221,5 @@ def catalog(session: Session) -> None:
     Example:
       clusterctl tasks catalog
     """
-    response = session.client().tasks.catalog()
+    response = session.client(TasksClient).catalog()
     session.show(response, lambda: formatting.catalog_table(response))

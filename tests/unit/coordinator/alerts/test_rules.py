@@ -16,9 +16,8 @@ from coordinator.core.machine.state import State
 from coordinator.features.auth.enrolment.server import worker_config
 from coordinator.features.monitoring.alerts.cli.rule_file import load_rules, to_entry
 from coordinator.features.monitoring.alerts.rules import BUILT_IN, validate_change
+from tools.dev.environment import ROOT
 from worker_agent.process.environment import without_secrets
-
-ROOT = Path(__file__).parents[4]
 
 
 def check(directory: Path, text: str) -> ChangeAlertRules:

@@ -33,7 +33,6 @@ from coordinator.common.config.loader import render
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console import formatting
 from coordinator.common.console.progress import Progress, wait_until
-from coordinator.common.console.session import Session
 from coordinator.common.console.structure import to_plain
 from coordinator.common.console.table import WIDTH, Column, facts, table
 from coordinator.common.model.errors import ConfigError
@@ -45,6 +44,8 @@ from coordinator.features.cron.cli.job_file import load_jobs, parse_jobs
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.features.cron.settings import CronSettings
+from tests.support.fake_session import FakeSession
+from tools.dev.environment import ROOT
 
 EVERY_OPTION = CronJobSpec(
     id="a",
@@ -512,7 +513,7 @@ class TestCommands:
 
     def test_every_kind_of_event_can_be_asked_for(self) -> None:
         """The kinds that the machine records are those of `events --kind`."""
-        sources = [path.read_text() for path in Path(machine.__file__).parents[1].rglob("*.py")]
+        sources = [path.read_text() for path in Path(machine.__file__).parents[2].rglob("*.py")]
         recorded = {kind for source in sources for kind in re.findall(r"draft\.record\(\s*\"(\w+)\"", source)}
         assert recorded == set(KINDS)
 
@@ -531,7 +532,7 @@ class TestCommands:
 
     def test_the_reference_configuration_is_good(self, capsys: pytest.CaptureFixture[str]) -> None:
         """The cluster.toml of the checkout passes its own check."""
-        root = Path(__file__).resolve().parents[4]
+        root = ROOT
         assert cli_main.run(["config", "check", str(root / "cluster.toml")]) == 0
         assert "15 cron jobs" in " ".join(capsys.readouterr().out.split())
 
@@ -555,7 +556,7 @@ def test_rebalance_changes_the_number_of_replicas() -> None:
     """Only the given setting is changed, and the output shows the resulting settings."""
     client = mock.Mock()
     client.change_settings.return_value.settings = types_pb2.Settings(replicas=3)
-    result = CliRunner().invoke(cli_main.cli, ["rebalance", "--replicas", "3"], obj=Session(_client=client))
+    result = CliRunner().invoke(cli_main.cli, ["rebalance", "--replicas", "3"], obj=FakeSession(client))
     assert result.output == "rebalancing is on; each shard gets 3 replicas; the copy rate is not limited\n"
     client.change_settings.assert_called_once_with(rebalance_paused=None, copy_bytes_per_s=None, replicas=3)
 

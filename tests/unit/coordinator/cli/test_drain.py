@@ -15,10 +15,10 @@ from coordinator.cli.drain import REFRESH_S, SETTLE_S, DrainMonitor
 from coordinator.cli.join_leave import wait_drained
 from coordinator.cli.nodes import nodes_table
 from coordinator.common.console.formatting import local_time
-from coordinator.common.console.session import Session
 from coordinator.dev.errors import LocalError
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.model import CronJobSpec, RetryPolicy
+from tests.support.fake_session import FakeSession
 
 BEGAN_MS = 1_711_825_200_000
 BEGAN = local_time(BEGAN_MS)
@@ -82,7 +82,7 @@ class FakeCluster:
 
 def drain(cluster: FakeCluster, *options: str) -> Result:
     """Run the drain command."""
-    session = Session(_client=cluster)  # type: ignore[arg-type]
+    session = FakeSession(cluster)
     return CliRunner().invoke(cli_main.cli, ["nodes", "drain", "w1", *options], obj=session, standalone_mode=False)
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from coordinator.client import AsyncClusterClient, ClusterClient
 from coordinator.common.rpc.blocking import Blocking, blocking, blocking_handle, blocking_iterator
+from coordinator.common.rpc.connection import BlockingNamespace
 from coordinator.common.rpc.loop_thread import LoopThread
 
 
@@ -52,12 +53,16 @@ def test_handles_are_blocking_and_typed() -> None:
             handle.result()  # type: ignore[call-arg]
 
 
+VIEWS: list[type] = [*Blocking.__subclasses__(), *BlockingNamespace.__subclasses__()]
+VIEWS.remove(BlockingNamespace)
+
+
 def public(value: object) -> set[str]:
     """Return an object's public attribute names."""
     return {name for name in dir(value) if not name.startswith("_")}
 
 
-@pytest.mark.parametrize("view", Blocking.__subclasses__())
+@pytest.mark.parametrize("view", VIEWS)
 def test_every_method_has_a_blocking_form(view: Any) -> None:
     """Each blocking class has the methods and signatures of its asyncio class."""
     [wrapped] = get_args(view.__orig_bases__[0])

@@ -25,8 +25,6 @@ from coordinator.client import (
     StateClient,
     Write,
     Written,
-    shard_map,
-    state_calls,
 )
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import HASH_SPACE, errors, key_hash
@@ -39,8 +37,10 @@ from coordinator.common.model.errors import (
     Refused,
     VersionConflict,
 )
+from coordinator.common.rpc import shard_map
 from coordinator.common.rpc.retry import RetryBudget
 from coordinator.common.rpc.shard_map import ShardTable
+from coordinator.common.rpc.state import calls as state_calls
 from coordinator.common.rpc.state.calls import Attempts, Deadline
 from coordinator.common.rpc.state.types import Entries, Page
 from tests.support.fake_cluster import cluster, one_shard, promote, two_replicas

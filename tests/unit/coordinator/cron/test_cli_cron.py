@@ -12,7 +12,6 @@ from click.testing import CliRunner
 from coordinator.api.v1 import cluster_pb2, cron_pb2, types_pb2
 from coordinator.cli import main as cli_main
 from coordinator.common.console.formatting import duration, local_time
-from coordinator.common.console.session import Session
 from coordinator.common.console.table import WIDTH
 from coordinator.common.console.times import MOMENT
 from coordinator.common.model.errors import ConfigError
@@ -22,6 +21,8 @@ from coordinator.features.cron.cli.formatting import job_text, jobs_text, launch
 from coordinator.features.cron.cli.job_file import load_jobs
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.model import CronJobSpec
+from tests.support.fake_session import FakeSession
+from tools.dev.environment import ROOT
 
 NOW_MS = 1_711_825_200_000
 """2024-03-30T19:00:00Z: the night before clocks go forward in Europe."""
@@ -296,7 +297,7 @@ class TestCommands:
     def run(self, *arguments: str, launches_kept: int = 200) -> tuple[list[tuple[str, object]], int, str]:
         """Run a command and return its requests, exit status and output."""
         client = FakeClient(launches_kept)
-        session = Session(_client=client)  # type: ignore[arg-type]
+        session = FakeSession(client)
         result = CliRunner().invoke(cli_main.cli, ["cron", *arguments], obj=session)
         return client.asked, result.exit_code, result.output
 
@@ -357,7 +358,7 @@ class TestCommands:
 @pytest.mark.parametrize("table", ["cron.job", "corn.jobs", "job"])
 def test_a_misspelled_job_table_is_refused(tmp_path: Path, table: str) -> None:
     """Ignoring the table would let --prune delete its jobs. The other sections of cluster.toml are accepted."""
-    reference, path = Path(__file__).parents[4] / "cluster.toml", tmp_path / "jobs.toml"
+    reference, path = ROOT / "cluster.toml", tmp_path / "jobs.toml"
     assert load_jobs(reference)
     path.write_text(f'{reference.read_text()}\n[[{table}]]\nid = "hidden"\n')
     with pytest.raises(ConfigError, match="unknown key"):

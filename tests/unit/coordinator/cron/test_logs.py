@@ -18,6 +18,7 @@ from coordinator.common.rpc.workers import WorkerLinks
 from coordinator.features.cron import output_reader
 from coordinator.features.cron.cli.logs import Printer, find_launch
 from coordinator.features.cron.output_reader import RunOutputReader, worker_of
+from tests.support.fake_session import FakeSession
 
 PIECES = (
     launch_pb2.ReadOutputResponse(attempt=2),
@@ -78,7 +79,7 @@ def test_the_latest_is_one_that_has_begun() -> None:
     running = types_pb2.Launch(scheduled_at_unix_ms=2_000, worker="w1", started_unix_ms=2_001)
     ended = types_pb2.Launch(scheduled_at_unix_ms=1_000, worker="w1", started_unix_ms=1_001, output=b"x")
     for kept, latest in (((held, running, ended), running), ((held, ended), ended), ((held,), held)):
-        session = Session(_client=_Kept(*kept))  # type: ignore[arg-type]
+        session = FakeSession(_Kept(*kept))
         assert find_launch(session, "tick", None) == latest
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import fields
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -24,6 +23,7 @@ from coordinator.core.machine.validate import validate
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES, LAUNCHES_PRUNED_AT_ONCE_MAX
 from coordinator.features.cron.model import LaunchState
 from tests.support.machine_driver import START_MS, MachineDriver
+from tools.dev.environment import ROOT
 
 BALANCE = types_pb2.MOVE_KIND_BALANCE
 REPAIR = types_pb2.MOVE_KIND_REPAIR
@@ -130,7 +130,7 @@ def test_remembered_results_are_bounded_by_count_and_age(monkeypatch: pytest.Mon
 
 def test_the_expiry_of_request_ids_is_documented() -> None:
     """The API contract and the client document how long a retry is safe."""
-    root = Path(__file__).parents[4]
+    root = ROOT
     contract = "proto/coordinator/api/v1"
     for name in (f"{contract}/cluster.proto", f"{contract}/command.proto", "coordinator/client/client.py"):
         text = (root / name).read_text()

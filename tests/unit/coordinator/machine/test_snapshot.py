@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from coordinator.api.v1 import command_pb2, snapshot_pb2
@@ -14,6 +12,7 @@ from coordinator.core.machine.validate import validate
 from coordinator.features.cron.machine.tables import LAUNCH_TIMES, LAUNCHES
 from coordinator.features.cron.model import LaunchState
 from tests.unit.coordinator.machine.test_machine import BALANCE, cluster, commit, job
+from tools.dev.environment import ROOT
 
 
 def test_snapshots_round_trip_byte_for_byte() -> None:
@@ -54,7 +53,7 @@ def test_snapshots_are_read_in_small_pieces(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_a_snapshot_of_the_first_format_still_loads() -> None:
     """A snapshot written by the first version of the software is read, and keeps every invariant."""
-    data = (Path(__file__).parents[3] / "data" / "snapshot_v1.bin").read_bytes()
+    data = (ROOT / "tests" / "data" / "snapshot_v1.bin").read_bytes()
     state = decode_snapshot(data)
     validate(state)
     assert sorted(state.nodes) == ["a", "b", "c"]

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from pathlib import Path
 from typing import Any
 
-README = Path(__file__).resolve().parents[4] / "coordinator" / "cron" / "README.md"
+from tools.dev.environment import ROOT
+
+README = ROOT / "coordinator" / "features" / "cron" / "README.md"
 
 
 def test_the_sink_of_the_readme_takes_each_scheduled_time_once() -> None:

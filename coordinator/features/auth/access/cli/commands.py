@@ -19,6 +19,7 @@ from coordinator.common.tls.authorization import allowed_roles
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials
 from coordinator.common.tls.policy import Policy, is_trusted, parse_peer
+from coordinator.features.auth.access.client import AccessClient
 from coordinator.features.auth.access.rotation import Rotation, wait_for_daemons
 
 CONFIRM_TIMEOUT_S = 5.0
@@ -48,12 +49,12 @@ def revoke(session: Session, role: str, identifier: str) -> None:
     Examples:
       clusterctl certs revoke --role operator --id ann
     """
-    client, own = session.client(), _credentials(session).identity
-    client.access.revoke(role, identifier)
+    client, own = session.client(AccessClient), _credentials(session).identity
+    client.revoke(role, identifier)
     if (own.role.value, own.id) == (role, identifier):
         pending = ["any daemon (you revoked your own certificate)"]
     else:
-        revoked_ms = Policy(client.access.policy()).revoked_ms
+        revoked_ms = Policy(client.policy()).revoked_ms
         skipped = (identifier,) if Role(role) in certificates.DAEMON_ROLES else ()
         pending = wait_for_daemons(client, lambda each: each.revoked_unix_ms >= revoked_ms, CONFIRM_TIMEOUT_S, skipped)
     lines = [f"warning: not confirmed by {each}" for each in pending] or ["All daemons refuse them."]
@@ -85,7 +86,7 @@ def rotate(session: Session, step: str, skip: tuple[str, ...]) -> None:
       clusterctl certs rotate switch      renew the daemons' certificates with it
       clusterctl certs rotate finish      stop trusting the old CA
     """
-    getattr(Rotation(session.client(), _credentials(session), 3 * session.timeout_s, skip), step)()
+    getattr(Rotation(session.client(AccessClient), _credentials(session), 3 * session.timeout_s, skip), step)()
     session.show({"completed": step}, lambda: STEP_RESULTS[step])
 
 
@@ -100,7 +101,7 @@ def refresh(session: Session) -> None:
     Examples:
       clusterctl certs refresh
     """
-    files, response = _credentials(session).files, session.client().access.renew()
+    files, response = _credentials(session).files, session.client(AccessClient).renew()
     certificates.install_bundle(files.ca.parent, response.trust_bundle)
     certificates.write_public(files.certificate, response.certificate)
     paths = {"certificate": str(files.certificate), "authority": str(files.ca)}
@@ -117,7 +118,7 @@ def status(session: Session) -> None:
       clusterctl certs status
     """
     _credentials(session)
-    access = session.client().access
+    access = session.client(AccessClient)
     rows = [_status_row(name, each) for name, each in access.statuses().items()]
     revocations = access.policy().revocations
     lines = [f"revoked: {row.role}/{row.id} at {local_time(row.revoked_unix_ms)}" for row in revocations]
@@ -164,7 +165,7 @@ def audit(session: Session, kind: str | None, limit: int) -> None:
       clusterctl audit
       clusterctl audit --kind refusals -o json
     """
-    results = session.client().access.audit(limit, kind or "")
+    results = session.client(AccessClient).audit(limit, kind or "")
     errors = {name: each for name, each in results.items() if isinstance(each, CoordinatorError)}
     if len(errors) == len(results):
         raise next(iter(errors.values()))

@@ -8,6 +8,7 @@ from coordinator.common.console.formatting import ahead, duration
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, table
 from coordinator.common.console.times import parse_duration_s
+from coordinator.features.auth.enrolment.client import JoinTokensClient
 from coordinator.features.auth.enrolment.token import DEFAULT_TTL_S
 
 COLUMNS = (Column("ID"), Column("WORKER"), Column("USES LEFT"), Column("EXPIRES"))
@@ -36,7 +37,7 @@ def create(session: Session, node_id: str, uses: int, ttl: str) -> None:
     ttl_s = parse_duration_s(ttl)
     if ttl_s is None:
         raise click.BadParameter(f'{ttl!r} is not a duration; use "90s", "15m" or "2h"', param_hint="--ttl")
-    token, addresses = session.client().join_tokens.create(node_id=node_id, uses=uses, ttl_s=ttl_s)
+    token, addresses = session.client(JoinTokensClient).create(node_id=node_id, uses=uses, ttl_s=ttl_s)
     session.show({"id": token.id, "token": token.encode(), "join": addresses, "ttl_s": ttl_s}, token.encode)
     if session.output == "table":
         command = f"worker-agent --id {node_id or 'NODE'} --join {addresses} --token TOKEN"
@@ -52,7 +53,7 @@ def list_tokens(session: Session) -> None:
     Examples:
       clusterctl join-tokens list
     """
-    response = session.client().join_tokens.list()
+    response = session.client(JoinTokensClient).list()
     rows = [
         [token.id, token.node_id or "any", str(token.uses_left), ahead(token.expires_unix_ms, now_unix_ms())]
         for token in response.tokens
@@ -72,4 +73,4 @@ def revoke(session: Session, token: str) -> None:
     Examples:
       clusterctl join-tokens revoke 3f9c2a71d04be856
     """
-    session.show(session.client().join_tokens.revoke(token), lambda: "Join token revoked.")
+    session.show(session.client(JoinTokensClient).revoke(token), lambda: "Join token revoked.")

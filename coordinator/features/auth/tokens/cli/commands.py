@@ -9,6 +9,7 @@ from coordinator.common.console.session import Group, Session, now_unix_ms, pass
 from coordinator.common.console.table import Column, table
 from coordinator.common.console.times import parse_duration_s
 from coordinator.common.model.options import DAY_S
+from coordinator.features.auth.tokens.client import TokensClient
 from coordinator.features.auth.tokens.model import DEFAULT_TTL_S, TOKEN_ROLES
 
 COLUMNS = (Column("NAME"), Column("ROLE"), Column("CREATED"), Column("EXPIRES"))
@@ -43,7 +44,7 @@ def create(session: Session, name: str, role: str, ttl: str) -> None:
     ttl_s = parse_duration_s(ttl)
     if ttl_s is None:
         raise click.BadParameter(f'{ttl!r} is not a duration; use "90s", "2h30m" or "30d"', param_hint="--ttl")
-    secret = session.client().tokens.create(name, role=role, ttl_s=ttl_s)
+    secret = session.client(TokensClient).create(name, role=role, ttl_s=ttl_s)
     session.show({"name": name, "role": role, "ttl_s": ttl_s, "secret": secret}, lambda: secret)
     if session.output == "table":
         click.echo(f"Token {name} expires in {duration(ttl_s)}. Save it now; it cannot be shown again.", err=True)
@@ -58,7 +59,7 @@ def list_tokens(session: Session) -> None:
     Examples:
       clusterctl tokens list
     """
-    response, now_ms = session.client().tokens.list(), now_unix_ms()
+    response, now_ms = session.client(TokensClient).list(), now_unix_ms()
     rows = [
         [
             token.name,
@@ -83,4 +84,4 @@ def revoke(session: Session, name: str) -> None:
     Examples:
       clusterctl tokens revoke website
     """
-    session.show(session.client().tokens.revoke(name), lambda: f"Token {name} revoked.")
+    session.show(session.client(TokensClient).revoke(name), lambda: f"Token {name} revoked.")

@@ -14,6 +14,7 @@ from coordinator.common.console.session import Group, Session, now_unix_ms, pass
 from coordinator.common.console.table import Column, table
 from coordinator.common.console.times import parse_duration_s
 from coordinator.features.monitoring.alerts.cli.rule_file import load_rules, to_entry
+from coordinator.features.monitoring.alerts.client import AlertsClient
 from coordinator.features.monitoring.alerts.grafana import dashboard
 from coordinator.features.monitoring.alerts.prometheus import rule_groups
 from coordinator.features.monitoring.alerts.rules import BUILT_IN
@@ -42,7 +43,7 @@ def list_alerts(session: Session) -> None:
     Examples:
       clusterctl alerts list
     """
-    response = session.client().alerts.list()
+    response = session.client(AlertsClient).list()
     session.show(response, lambda: _format_list(response, now_unix_ms()))
 
 
@@ -77,7 +78,7 @@ def rules(session: Session) -> None:
     Examples:
       clusterctl alerts rules -o yaml > alerts.yaml
     """
-    found = session.client().alerts.rules()
+    found = session.client(AlertsClient).rules()
     rows = [
         [
             rule.name,
@@ -105,7 +106,7 @@ def apply(session: Session, file: Path) -> None:
       clusterctl alerts apply alerts.yaml
     """
     loaded = load_rules(file)
-    session.client().alerts.apply(loaded)
+    session.client(AlertsClient).apply(loaded)
     session.show({"applied": [rule.name for rule in loaded]}, lambda: f"Rules applied: {len(loaded)}.")
 
 
@@ -119,7 +120,7 @@ def delete(session: Session, rule: str) -> None:
     Examples:
       clusterctl alerts delete slow_responses
     """
-    session.client().alerts.apply(delete=[rule])
+    session.client(AlertsClient).apply(delete=[rule])
     session.show({"deleted": rule}, lambda: f"Rule {rule} {'reset to its default' if rule in BUILT_IN else 'deleted'}.")
 
 
@@ -140,7 +141,7 @@ def silence(session: Session, rule: str, subject: str, period: str, comment: str
     duration_s = parse_duration_s(period)
     if duration_s is None:
         raise click.BadParameter(f'{period!r} is not a duration; use "90s", "2h30m" or "7d"', param_hint="--for")
-    silence_id = session.client().alerts.silence(rule, duration_s=duration_s, subject=subject, comment=comment)
+    silence_id = session.client(AlertsClient).silence(rule, duration_s=duration_s, subject=subject, comment=comment)
     session.show({"id": silence_id}, lambda: f"Silence {silence_id} expires in {duration(duration_s)}.")
 
 
@@ -154,7 +155,7 @@ def unsilence(session: Session, silence_id: str) -> None:
     Examples:
       clusterctl alerts unsilence 3fa85f6457
     """
-    session.client().alerts.unsilence(silence_id)
+    session.client(AlertsClient).unsilence(silence_id)
     session.show({"deleted": silence_id}, lambda: f"Silence {silence_id} deleted.")
 
 
@@ -170,7 +171,7 @@ def send_test(session: Session, channels: tuple[str, ...]) -> None:
     Examples:
       clusterctl alerts test slack
     """
-    errors = session.client().alerts.test(channels)
+    errors = session.client(AlertsClient).test(channels)
     lines = [f"{name}: {error or 'delivered'}" for name, error in errors.items()]
     session.show([{"channel": name, "error": error} for name, error in errors.items()], lambda: "\n".join(lines))
     if any(errors.values()):
@@ -195,7 +196,7 @@ def prometheus(session: Session, built_in: bool, job: str) -> None:
     Examples:
       clusterctl alerts export prometheus > fleet.rules.yml
     """
-    groups = rule_groups(BUILT_IN.values() if built_in else session.client().alerts.rules(), job)
+    groups = rule_groups(BUILT_IN.values() if built_in else session.client(AlertsClient).rules(), job)
     session.show(groups, lambda: yaml.safe_dump(groups, sort_keys=False, width=1_000).rstrip())
 
 

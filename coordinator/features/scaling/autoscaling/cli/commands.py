@@ -10,6 +10,7 @@ from coordinator.common.console.formatting import NOTHING, age, ahead, local_tim
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import facts, paragraph
 from coordinator.features.scaling.autoscaling.cli.simulate import simulate
+from coordinator.features.scaling.autoscaling.client import ScalingClient
 from coordinator.features.scaling.autoscaling.model import DECISIONS_KEPT, Decision
 
 NO_POOLS = "No pool is autoscaled. Add a [scaling.pools.NAME] table to cluster.toml and restart the masters."
@@ -30,7 +31,7 @@ def status(session: Session, pool: str) -> None:
     Examples:
       clusterctl scale status
     """
-    response = session.client().scaling.status(pool)
+    response = session.client(ScalingClient).status(pool)
     session.show(response, lambda: "\n\n".join(map(_format_status, response.pools)) or NO_POOLS)
 
 
@@ -47,7 +48,7 @@ def history(session: Session, pool: str, limit: int) -> None:
     Examples:
       clusterctl scale history gpt --limit 5
     """
-    response = session.client().scaling.history(pool)
+    response = session.client(ScalingClient).history(pool)
     for each in response.pools:
         del each.decisions[:-limit]
     rows = [(each.pool, decision) for each in response.pools for decision in each.decisions]
@@ -73,7 +74,7 @@ def set_size(session: Session, pool: str, instances: int) -> None:
     Examples:
       clusterctl scale set gpt 8
     """
-    response = session.client().scaling.set_size(pool, instances)
+    response = session.client(ScalingClient).set_size(pool, instances)
     note = "Autoscaling is paused." if response.paused else f"To keep it, run `clusterctl scale pause {pool}`."
     session.show(response, lambda: f"The desired size of pool {pool} is {instances}. {note}")
 
@@ -90,7 +91,7 @@ def pause(session: Session, pool: str) -> None:
     Examples:
       clusterctl scale pause gpt
     """
-    session.show(session.client().scaling.set_paused(pool, True), lambda: f"Autoscaling of pool {pool} paused.")
+    session.show(session.client(ScalingClient).set_paused(pool, True), lambda: f"Autoscaling of pool {pool} paused.")
 
 
 @scale.command()
@@ -103,7 +104,7 @@ def resume(session: Session, pool: str) -> None:
     Examples:
       clusterctl scale resume gpt
     """
-    session.show(session.client().scaling.set_paused(pool, False), lambda: f"Autoscaling of pool {pool} resumed.")
+    session.show(session.client(ScalingClient).set_paused(pool, False), lambda: f"Autoscaling of pool {pool} resumed.")
 
 
 def _format_status(pool: ScalingStatus) -> str:

@@ -11,6 +11,7 @@ from coordinator.common.console.formatting import age
 from coordinator.common.console.session import Command, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, paragraph, table
 from coordinator.features.monitoring.cli.formatting import NO_DATA, format_value
+from coordinator.features.scaling.bottlenecks.client import BottlenecksClient
 
 ACTIONS_SHOWN = 10
 
@@ -26,7 +27,7 @@ def bottlenecks(session: Session) -> None:
     Examples:
       clusterctl bottlenecks
     """
-    response = session.client().bottlenecks.list()
+    response = session.client(BottlenecksClient).list()
     session.show(response, lambda: "\n\n".join(_sections(response)))
 
 

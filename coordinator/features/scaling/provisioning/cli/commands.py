@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import click
 
-from coordinator.cli.completion import NODE
+from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.table import Column, table
+from coordinator.features.scaling.provisioning.client import InstancesClient
 from coordinator.features.scaling.provisioning.model import Phase
 
 COLUMNS = (Column("INSTANCE"), Column("POOL"), Column("PHASE"), Column("SINCE"), Column("REASON"))
@@ -27,7 +28,7 @@ def list_instances(session: Session) -> None:
     Examples:
       clusterctl instances list
     """
-    response = session.client().instances.list()
+    response = session.client(InstancesClient).list()
     rows = [
         [row.id, row.pool, Phase(row.phase).name.lower(), local_time(row.since_unix_ms), row.reason or "-"]
         for row in response.instances
@@ -51,5 +52,5 @@ def replace(session: Session, instance: str) -> None:
     Examples:
       clusterctl instances replace gpt-3f9c2a71d0
     """
-    response = session.client().instances.replace(instance)
+    response = session.client(InstancesClient).replace(instance)
     session.show(response, lambda: f"{instance} will be drained when its replacement is ready.")

@@ -7,11 +7,12 @@ from typing import Any
 import click
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.cli.completion import NODE
-from coordinator.cli.drain import get_node
+from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import NOTHING
+from coordinator.common.console.nodes import get_node
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.table import Column, table
+from coordinator.common.rpc.admin import AdminClient
 from coordinator.features.tasks.balancing.health import layers
 from coordinator.features.tasks.balancing.settings import HealthSettings
 
@@ -48,7 +49,7 @@ def health(session: Session, node: str | None) -> int:
       clusterctl health
       clusterctl -o json health w1 | jq '.workers[0].reasons'
     """
-    client = session.client()
+    client = session.client(AdminClient)
     if node:
         views = [get_node(client, node)]
     else:

@@ -15,6 +15,7 @@ from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.tls.certificates import Role, role_dns_name
+from coordinator.features.tasks.client import TasksClient
 from coordinator.features.tasks.edge.config_file import ConfigFile, ReloadFailed
 from coordinator.features.tasks.edge.model import Edge, select_backends
 from coordinator.features.tasks.edge.render import RENDERERS
@@ -124,7 +125,7 @@ def _proxy_path(path: str | Path) -> str:
 
 
 def _with_backends(session: Session, edge: Edge) -> Edge:
-    return replace(edge, backends=select_backends(session.client().tasks.catalog()))
+    return replace(edge, backends=select_backends(session.client(TasksClient).catalog()))
 
 
 def _report_update(session: Session, file: Path, edge: Edge) -> None:

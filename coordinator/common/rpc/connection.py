@@ -1,0 +1,84 @@
+"""The connections of one client, and the base classes of the namespaces that share them.
+
+A namespace, such as `cluster.cron`, needs nothing but a `Connection`. A feature's commands can therefore use their own
+namespace without importing `coordinator.client`, which imports every feature.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
+from typing import Any, TypeVar
+
+from coordinator.common.rpc.blocking import Blocking, Wrapped
+from coordinator.common.rpc.forks import is_forked
+from coordinator.common.rpc.loop_thread import LoopThread
+from coordinator.common.rpc.masters import Masters
+from coordinator.common.rpc.state.calls import StateCalls
+from coordinator.common.rpc.workers import WorkerLinks
+from coordinator.common.tls.credentials import Credentials
+
+T = TypeVar("T")
+
+
+class Connection:
+    """Links to the masters and workers. They open on first use, and are bound to that event loop."""
+
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        *,
+        timeout_s: float,
+        credentials: Credentials | None,
+        rng: random.Random | None = None,
+    ) -> None:
+        rng = rng or random.Random()
+        self.masters = Masters(addresses, timeout_s=timeout_s, credentials=credentials, rng=rng)
+        self.workers = WorkerLinks(credentials)
+        self.state_calls = StateCalls(self.masters, self.workers, rng)
+        self.thread = LoopThread("cluster-client", self.close)
+        """Runs the calls of blocking namespaces. It starts with the first one."""
+        self._shared: dict[object, Any] = {}
+        self._closers: list[Callable[[], Awaitable[None]]] = [
+            self.masters.close,
+            self.workers.close,
+            self.state_calls.close,
+        ]
+
+    def shared(self, create: Callable[[Connection], T]) -> T:
+        """Return this connection's one result of `create(connection)`."""
+        if create not in self._shared:
+            self._shared[create] = create(self)
+        result: T = self._shared[create]
+        return result
+
+    def on_close(self, close: Callable[[], Awaitable[None]]) -> None:
+        """Have `close` awaited while the links are still open. The last one registered runs first."""
+        self._closers.append(close)
+
+    async def close(self) -> None:
+        """Close all links. Calls in progress fail."""
+        if is_forked():
+            return  # The links belong to the parent.
+        async with AsyncExitStack() as stack:
+            for close in self._closers:
+                stack.push_async_callback(close)
+
+
+class Namespace:
+    """A group of related asyncio calls."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._masters = connection.masters
+        self._workers = connection.workers
+
+
+class BlockingNamespace(Blocking[Wrapped]):
+    """The blocking form of the namespace class in `_ASYNC`."""
+
+    _ASYNC: Callable[[Connection], Wrapped]
+
+    def __init__(self, connection: Connection) -> None:
+        super().__init__(connection.shared(self._ASYNC), connection.thread)
