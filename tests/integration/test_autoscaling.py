@@ -21,8 +21,9 @@ from coordinator.dev.quickstart import save_directory
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule, ScalingSettings
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.features.tasks.client import TaskHandle
-from tests.integration.test_quickstart import ROOT, Running
+from tests.integration.test_quickstart import Running
 from tests.integration.test_task_api import Cli
+from tools.dev.environment import ROOT
 
 WAIT_S = 60.0
 FAST = PoolScalingSettings("gpt", instances_max=8, window_s=1, scale_out_cooldown_s=1, scale_in_cooldown_s=1)

@@ -24,9 +24,9 @@ from coordinator.features.scaling.autoscaling.settings import PoolScalingSetting
 from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.features.tasks.model import DEFAULT_POOL
-from tests.integration.test_quickstart import ROOT
 from tests.integration.test_task_api import Cli
 from tests.support.pressure_app import CPU_CORES_LIMIT, MEMORY_BYTES_LIMIT
+from tools.dev.environment import ROOT
 
 APP = "tests.support.pressure_app:app"
 WAIT_S = 45.0

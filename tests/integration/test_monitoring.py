@@ -21,8 +21,8 @@ from coordinator.features.monitoring.frames import pack
 from coordinator.features.monitoring.history import HOUR_MS, MINUTE_MS, History
 from coordinator.features.monitoring.monitor import HISTORY_FILE
 from coordinator.features.monitoring.settings import MonitoringSettings
-from tests.integration.test_readme import ROOT
 from tests.integration.test_task_api import Cli
+from tools.dev.environment import ROOT
 
 pytestmark = pytest.mark.full
 WAIT_S = 25.0

@@ -23,7 +23,8 @@ from coordinator.dev.local_cluster import LocalCluster, make_config, wait_until
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.tasks.client import TaskHandle
-from tests.integration.test_readme import ROOT, blocks, run
+from tests.integration.test_readme import blocks, run
+from tools.dev.environment import ROOT
 
 GUIDE = ROOT / "coordinator" / "features" / "tasks" / "README.md"
 WAIT_S = 20.0

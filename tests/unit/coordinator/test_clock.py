@@ -8,10 +8,11 @@ import sys
 
 import pytest
 
+from tools.dev.environment import ROOT
+
 SLEPT_S = 1_000
 CODE = """
 import sys, time
-from tools.dev.environment import ROOT
 from coordinator.common.model import SystemClock
 from coordinator.core.raft.protocol.engine import now_s
 sys.stdout.write(f"{now_s() - time.monotonic()} {SystemClock().monotonic() - time.monotonic()}")

@@ -221,10 +221,9 @@ def test_ports_leave_room_for_the_cluster_bus() -> None:
 
 def test_the_fast_setting_is_the_documented_one() -> None:
     """The fast settings match those recommended in cluster.toml and leave the other sections unchanged."""
-    root = ROOT
-    text = (root / "cluster.toml").read_text(encoding="utf-8")
+    text = (ROOT / "cluster.toml").read_text(encoding="utf-8")
     documented = re.findall(r"\w+\.\w+ = \d+\.\d+", text)
-    default = load(root / "cluster.toml")
+    default = load(ROOT / "cluster.toml")
     changed = fast(default)
     for part, names_of in (("session", ("heartbeat_s", "suspect_s")), ("state", ("replica_lease_s", "lag_timeout_s"))):
         for name in names_of:

@@ -532,8 +532,7 @@ class TestCommands:
 
     def test_the_reference_configuration_is_good(self, capsys: pytest.CaptureFixture[str]) -> None:
         """The cluster.toml of the checkout passes its own check."""
-        root = ROOT
-        assert cli_main.run(["config", "check", str(root / "cluster.toml")]) == 0
+        assert cli_main.run(["config", "check", str(ROOT / "cluster.toml")]) == 0
         assert "15 cron jobs" in " ".join(capsys.readouterr().out.split())
 
     @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])

@@ -130,10 +130,9 @@ def test_remembered_results_are_bounded_by_count_and_age(monkeypatch: pytest.Mon
 
 def test_the_expiry_of_request_ids_is_documented() -> None:
     """The API contract and the client document how long a retry is safe."""
-    root = ROOT
     contract = "proto/coordinator/api/v1"
     for name in (f"{contract}/cluster.proto", f"{contract}/command.proto", "coordinator/client/client.py"):
-        text = (root / name).read_text()
+        text = (ROOT / name).read_text()
         assert f"newest {RESULTS_KEPT:,}" in text, name
         assert f"for about {RESULT_AGE_MS_MAX // 60_000} minutes" in text, name
 
