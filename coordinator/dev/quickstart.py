@@ -51,7 +51,7 @@ def default_config() -> ClusterConfig:
 
 
 def with_example_jobs(config: ClusterConfig) -> ClusterConfig:
-    """Set the fifteen loops of the reference cluster.toml, which is not installed, and make them submit tasks."""
+    """Set the fifteen loops of the example cluster.toml, which is not installed, and make them submit tasks."""
     schedules = [(priority, schedule) for priority, group in _EXAMPLE_SCHEDULES.items() for schedule in group]
     jobs = tuple(
         CronJobSpec(

@@ -40,7 +40,7 @@ def run(*command: str) -> str:
 
 
 def test_examples_find_the_running_quickstart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The examples and `clusterctl status` work without arguments next to the checkout's reference cluster.toml."""
+    """The examples and `clusterctl status` work without arguments next to the checkout's example cluster.toml."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     for variable in (CONFIG_VARIABLE, CERTIFICATES_VARIABLE):
         monkeypatch.delenv(variable, raising=False)

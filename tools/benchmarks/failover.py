@@ -1,7 +1,8 @@
 """Write unavailability and lost writes after kill -9 of a worker.
 
-Our cluster has three workers and runs with the default settings and with the fast ones from cluster.toml. Redis Cluster
-has three masters with replicas and `cluster-node-timeout` 5000. Writes to all keys run at a fixed rate throughout.
+Our cluster has three workers and runs with the default settings and with the fast ones from the option reference.
+Redis Cluster has three masters with replicas and `cluster-node-timeout` 5000. Writes to all keys run at a fixed rate
+throughout.
 
 - `worker_failover_s`: time from the kill to the first acknowledged write of a key that the victim held, and until every
   watched key (each in a different partition) has been written. Our writes use the regular client. Redis writes go
@@ -48,7 +49,7 @@ QUICK = Size(numbers=2_000, writes_per_s=50.0, faults=2)
 
 
 def fast(config: ClusterConfig) -> ClusterConfig:
-    """Apply the fast failover settings documented in cluster.toml."""
+    """Apply the fast failover settings documented under [state] in the option reference."""
     return replace(
         config,
         session=replace(config.session, heartbeat_s=0.2, suspect_s=0.6),

@@ -1,4 +1,4 @@
-"""Generate the API code from proto/, and the option reference in cluster.toml from the settings classes."""
+"""Generate the API code from proto/, and the option reference from the settings classes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 
 from tools.dev.environment import ROOT
-from tools.dev.reference_config import update_reference
+from tools.dev.option_reference import OPTION_REFERENCE, render_reference
 
 GENERATED = Path("coordinator/api/v1")
 """The output directory matches the protobuf package, so generated imports need no patching."""
@@ -63,17 +63,17 @@ def main(arguments: list[str]) -> int:
             return 1
         fresh, committed = read_generated(Path(scratch)), read_generated(ROOT)
     found = differences(committed, fresh)
-    reference = ROOT / "cluster.toml"
-    current = reference.read_text(encoding="utf-8")
-    updated = update_reference(current)
+    reference = ROOT / OPTION_REFERENCE
+    current = reference.read_text(encoding="utf-8") if reference.exists() else ""
+    updated = render_reference()
     if options.check:
         if current != updated:
-            print("cluster.toml differs from the settings classes; edit those and run tools/generate", file=sys.stderr)
+            print(f"{OPTION_REFERENCE} differs from the settings classes; run tools/generate", file=sys.stderr)
         for line in found:
             print(f"{GENERATED.as_posix()}/{line}; run tools/generate", file=sys.stderr)
         print(f"{GENERATED.as_posix()}: {len(fresh)} generated files, {len(found)} differ from proto/")
         return 1 if found or current != updated else 0
-    reference.write_text(updated, encoding="utf-8")
+    reference.write_text(updated, encoding="utf-8", newline="\n")
     for name in committed.keys() - fresh.keys():
         (ROOT / GENERATED / name).unlink()
     for name, content in fresh.items():

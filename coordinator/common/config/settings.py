@@ -1,7 +1,7 @@
 """The options of cluster.toml. See `coordinator.common.model.options` for how to declare one.
 
 A feature declares its section in its own `settings.py` and adds one field to `ClusterConfig`. Parsing, validation and
-environment overrides follow from that field. Run `python -m tools.dev.generate` to update cluster.toml.
+environment overrides follow from that field. Run `tools/generate` to update tools/docs/reference/options.md.
 """
 
 import math
@@ -48,17 +48,18 @@ SERVICE_NAME = matches(
 
 @dataclass(frozen=True, slots=True)
 class MasterSettings:
-    """Addresses of one master. Every daemon needs the same list of masters."""
+    """Addresses of one master. Every daemon needs the same list of 1, 3 or 5 masters. Three tolerate one failure; five
+    tolerate two."""
 
     id: Annotated[str, TableName()]
     grpc_address: Annotated[str, ADDRESS]
     """gRPC address for clients and workers."""
     peer_address: Annotated[str, ADDRESS]
-    """Raft address for the other masters."""
+    """Raft address for the other masters. An address set by `clusterctl masters replace --with` takes precedence."""
     http_address: Annotated[str, ADDRESS]
-    """Address of /health and /metrics."""
+    """Address of /health and /metrics. They are read-only but unauthenticated, so use loopback or a trusted network."""
     grpc_bind: Annotated[str, MASTER_BIND] = ""
-    """Address to listen on, if it differs from grpc_address."""
+    """Address to listen on, if it differs from grpc_address, as with NAT or a published container port."""
     peer_bind: Annotated[str, MASTER_BIND] = ""
     """Address to listen on, if it differs from peer_address."""
     http_bind: Annotated[str, MASTER_BIND] = ""

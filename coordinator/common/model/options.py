@@ -1,7 +1,7 @@
 """Annotations that declare configuration options.
 
 A configuration table is a frozen dataclass. Each field states the option's type, constraints and default, and its
-docstring becomes the comment in cluster.toml:
+docstring becomes its description in tools/docs/reference/options.md:
 
     heartbeat_s: Annotated[float, Range(0.01, 60)] = 0.5
 

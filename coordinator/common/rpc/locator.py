@@ -1,7 +1,7 @@
 """Find a cluster and the credentials for it. Shared by `connect()` and clusterctl.
 
 The configuration file is the first of: the argument, $CLUSTER_CONFIG, ./cluster.toml, this machine's quickstart.
-A running quickstart takes precedence over a ./cluster.toml that has no certificates, such as the checkout's reference
+A running quickstart takes precedence over a ./cluster.toml that has no certificates, such as the checkout's example
 file. It never overrides a usable file, which would send an operator's commands to the wrong cluster.
 If CLUSTER__MASTERS__* variables are set, no file is needed and the quickstart is ignored.
 

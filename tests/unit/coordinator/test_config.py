@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 from pathlib import Path
 
 import pytest
@@ -32,9 +33,9 @@ from coordinator.dev.local_cluster import make_config
 from coordinator.features.cron.job_specs import check_job_spec
 from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from tools.dev.environment import ROOT
-from tools.dev.reference_config import update_reference
+from tools.dev.option_reference import OPTION_REFERENCE, render_reference
 
-REFERENCE = ROOT / "cluster.toml"
+EXAMPLE = ROOT / "cluster.toml"
 
 MASTER = """\
 [masters.m1]
@@ -59,19 +60,36 @@ def valid_config() -> ClusterConfig:
 
 
 def test_reference_names_every_option_with_its_default() -> None:
-    """The reference file is up to date, and loading it yields the defaults."""
-    text = REFERENCE.read_text()
-    assert update_reference(text) == text
-    config = parse(text, "cluster.toml")
+    """The option reference is up to date, has a row for every option in its table's section, and its links work."""
+    reference = ROOT / OPTION_REFERENCE
+    text = reference.read_text(encoding="utf-8")
+    assert text == render_reference()
+    without_placeholders = re.sub(r"\.[A-Z]+\b", "", text)
+    sections = dict(re.findall(r"(?ms)^## `\[+([\w.]+)\]+`$(.*?)(?=^## |\Z)", without_placeholders))
+    pending = [("", option) for option in list_options(ClusterConfig)]
+    for table, option in pending:
+        if option.table_class:
+            child = f"{table}.{option.inherits or option.key}".lstrip(".")
+            pending.extend((child, nested) for nested in list_options(option.table_class))
+        else:
+            assert f"\n| `{option.key}` |" in sections[table or "cluster"], (table, option.key)
+    assert "| `heartbeat_s` | number, 0.01 to 60 | `0.5` |" in sections["session"]
+    for target in re.findall(r"\]\(([^#)]+)", text):
+        assert (reference.parent / target).exists(), target
+
+
+def test_example_sets_only_masters_and_jobs() -> None:
+    """Every other option in the example cluster.toml has its default."""
+    config = parse(EXAMPLE.read_text(), "cluster.toml")
     cron = dataclasses.replace(config.cron, jobs=())
     assert dataclasses.replace(config, masters=(), cron=cron) == ClusterConfig()
 
 
 def test_http_listens_on_loopback_unless_told_otherwise() -> None:
     """Health and metrics are unauthenticated plaintext, so they listen only on loopback by default."""
-    reference = parse(REFERENCE.read_text(), "cluster.toml")
+    example = parse(EXAMPLE.read_text(), "cluster.toml")
     made = make_config(5, 3)
-    for config in (reference, made):
+    for config in (example, made):
         workers = (config.worker, *config.workers)
         addresses = [one.http_address for one in config.masters] + [one.http_address for one in workers]
         assert all(map(is_loopback, addresses))
@@ -79,8 +97,8 @@ def test_http_listens_on_loopback_unless_told_otherwise() -> None:
 
 
 def test_reference_is_the_quickstart_table() -> None:
-    """The reference file has three masters on the documented ports and the fifteen loops of the specification."""
-    config = load(REFERENCE)
+    """The example file has three masters on the documented ports and the fifteen loops of the specification."""
+    config = load(EXAMPLE)
     assert [master.grpc_address for master in config.masters] == [f"127.0.0.1:{port}" for port in (7101, 7102, 7103)]
     assert [master.peer_address for master in config.masters] == [f"127.0.0.1:{port}" for port in (7151, 7152, 7153)]
     assert [master.http_address for master in config.masters] == [f"127.0.0.1:{port}" for port in (7201, 7202, 7203)]
@@ -438,7 +456,7 @@ def test_override_errors_name_the_variable(
     """A bad override yields one error that names the variable and reveals no secret."""
     monkeypatch.setenv(name, value)
     with pytest.raises(ConfigError) as raised:
-        load(REFERENCE)
+        load(EXAMPLE)
     (problem,) = raised.value.problems
     assert name in problem
     assert expected in problem
@@ -502,7 +520,7 @@ def test_validate_holds_code_to_the_same_rules() -> None:
 @pytest.mark.parametrize("complete", [False, True])
 def test_rendered_text_reads_back(complete: bool) -> None:
     """What `render` writes is read as the same settings, in short and in full."""
-    config = load(REFERENCE)
+    config = load(EXAMPLE)
     odd = dataclasses.replace(
         config,
         data_directory='C:\\data "1"\t\x7f',
@@ -515,7 +533,7 @@ def test_rendered_text_reads_back(complete: bool) -> None:
 
 def test_the_digest_is_of_what_masters_must_share() -> None:
     """The digest ignores order, directories, logging, workers and addresses, but not jobs, timeouts or masters."""
-    config = load(REFERENCE)
+    config = load(EXAMPLE)
     digest = shared_digest(config)
     cron, moved = config.cron, dataclasses.replace(config.masters[0], peer_address="10.0.0.7:7151")
     for same in (

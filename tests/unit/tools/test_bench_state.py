@@ -33,6 +33,7 @@ from tools.benchmarks.state.load import (
 )
 from tools.benchmarks.state.systems import KEYS_PER_USER, NotAcknowledged, key_of, user_of
 from tools.dev.environment import ROOT
+from tools.dev.option_reference import OPTION_REFERENCE
 
 NODES = """\
 a1 127.0.0.1:7000@17000,host myself,master - 0 0 1 connected 0-5460 9000 [93->-b2]
@@ -220,8 +221,8 @@ def test_ports_leave_room_for_the_cluster_bus() -> None:
 
 
 def test_the_fast_setting_is_the_documented_one() -> None:
-    """The fast settings match those recommended in cluster.toml and leave the other sections unchanged."""
-    text = (ROOT / "cluster.toml").read_text(encoding="utf-8")
+    """The fast settings match those in the option reference and leave the other sections unchanged."""
+    text = (ROOT / OPTION_REFERENCE).read_text(encoding="utf-8")
     documented = re.findall(r"\w+\.\w+ = \d+\.\d+", text)
     default = load(ROOT / "cluster.toml")
     changed = fast(default)

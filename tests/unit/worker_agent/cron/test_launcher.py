@@ -371,7 +371,7 @@ async def test_python_failures_are_told(desk: Desk, target: str, status: int, wo
 
 
 async def test_runs_the_reference_loop(desk: Desk) -> None:
-    """The loop of the reference configuration prints one line about its launch."""
+    """The loop of the example configuration prints one line about its launch."""
     order = order_of(python="worker_agent.examples.loops:run")
     await desk.launcher.launch(order)
     result = await desk.final(order)

@@ -1,0 +1,141 @@
+"""Generate the Markdown reference of all configuration options from the settings classes and their docstrings."""
+
+import ast
+import dataclasses
+import inspect
+import itertools
+import re
+from collections.abc import Iterator
+from fractions import Fraction
+from typing import Any, get_args
+
+from coordinator.common.config.schema import Option, list_options, name_field
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.config.toml import format_value
+from coordinator.common.model.options import Range, StringMap
+
+OPTION_REFERENCE = "tools/docs/reference/options.md"
+
+_ROOT_LINK = "../" * OPTION_REFERENCE.count("/")
+
+_INTRODUCTION = f"""\
+# Configuration options
+
+<!-- Generated from the settings classes by tools/generate. Do not edit. -->
+
+This page lists every option of `cluster.toml`. Only the masters are required. Start from the
+[example file]({_ROOT_LINK}cluster.toml), and validate your changes with `clusterctl config check FILE`.
+
+All daemons use the same file; only `[worker]`, `[workers]` and `[logging]` may differ between machines. The file is
+read at startup. After a change, restart the masters one at a time, then the workers.
+
+An environment variable `CLUSTER__SECTION__KEY` overrides the file, for example `CLUSTER__LOGGING__LEVEL=debug` or
+`CLUSTER__WORKERS__W1__WEIGHT=2`. Write arrays and string tables as JSON. Jobs cannot be overridden. Variables can also
+[replace the file]({_ROOT_LINK}coordinator/common/config/README.md#without-a-file).
+
+Option names include the unit: `_s` is seconds and `_ms` is milliseconds. Ranges include both ends. In a table name,
+replace `ID`, `NAME` or `POOL` with a name of your choice.
+"""
+
+_TYPE_NAMES = {
+    bool: "boolean",
+    int: "integer",
+    float: "number",
+    str: "string",
+    tuple[str, ...]: "array of strings",
+    StringMap: "table of strings",
+}
+
+# Docstrings are plain text. These parts of them become links or code.
+_MARKUP = re.compile(
+    r"""
+    (?P<verbatim>`[^`]+`)
+    | (?P<path>\b(?:coordinator|worker_agent|tools)/[\w/.-]*\w)
+    | '\{.*?\}' | \{.*?\} | "[^"]*"             # values
+    | \[[\w.]+\]                                # tables
+    | [a-z+]+://                                # URL schemes
+    | \b[\w.]+[ ]=[ ][\d.]*\d                   # settings
+    | \bctx(?:\.\w+)+                           # SDK attributes
+    | [$@]?\b\w+(?:\.\w+)*_(?:\.?\w)*\*?        # options and variables
+    """,
+    re.VERBOSE,
+)
+
+
+def render_reference() -> str:
+    """Return the text of the option reference.
+
+    Raises:
+        ValueError: An option has no docstring.
+    """
+    return _INTRODUCTION + "\n".join(_render_table(ClusterConfig, "")) + "\n"
+
+
+def _render_table(cls: Any, path: str, defaults: Any = None, is_array: bool = False) -> Iterator[str]:
+    """Yield the lines that describe a TOML table and its subtables."""
+    yield from ("", f"## `[[{path}]]`" if is_array else f"## `[{path or 'cluster'}]`")
+    if path:
+        yield from ("", _to_markdown(cls.__doc__))
+    if options := [option for option in list_options(cls) if not option.table_class]:
+        yield from ("", "| Option | Values | Default | Description |", "| --- | --- | --- | --- |")
+    descriptions = _field_docstrings(cls)
+    for option in options:
+        if option.name not in descriptions:
+            raise ValueError(f"{cls.__name__}.{option.name} has no docstring; add one for {OPTION_REFERENCE}")
+        value = getattr(defaults, option.name, option.default)
+        default = "required" if value is dataclasses.MISSING else f"`{_format(option.dump(value))}`"
+        yield f"| `{option.key}` | {_describe_values(option)} | {default} | {_to_markdown(descriptions[option.name])} |"
+    for option in list_options(cls):
+        if option.table_class:
+            yield from _render_subtable(option, f"{path}.{option.key}".lstrip("."))
+
+
+def _render_subtable(option: Option, path: str) -> Iterator[str]:
+    if not option.is_array:
+        yield from _render_table(option.table_class, path, option.default)
+    elif not (key := name_field(option.table_class)):
+        yield from _render_table(option.table_class, path, is_array=True)
+    elif option.inherits:
+        parent = f"[`[{option.inherits}]`](#{option.inherits})"
+        yield from ("", f"## `[{path}.{key.upper()}]`", "")
+        yield f"Accepts every option of {parent}. An option that is not set here has the value from that table."
+    else:
+        yield from _render_table(option.table_class, f"{path}.{key.upper()}")
+
+
+def _field_docstrings(cls: type) -> dict[str, str]:
+    (definition,) = ast.parse(inspect.getsource(cls)).body
+    return {
+        ast.unparse(field.target): ast.literal_eval(following.value)
+        for field, following in itertools.pairwise(ast.iter_child_nodes(definition))
+        if isinstance(field, ast.AnnAssign) and isinstance(following, ast.Expr)
+    }
+
+
+def _describe_values(option: Option) -> str:
+    if option.choices:
+        return ", ".join(f"`{format_value(choice)}`" for choice in option.choices)
+    if option.is_array and option.type not in _TYPE_NAMES:
+        element, _ = get_args(option.type)
+        return "array of " + ", ".join(f"`{format_value(choice)}`" for choice in get_args(element))
+    parts = [_TYPE_NAMES[option.type]]
+    parts += [f"{_format(bounds.minimum)} to {_format(bounds.maximum)}" for bounds in option.find(Range)]
+    for rule in option.comparisons:
+        factor = "" if rule.factor == 1 else f"{Fraction(rule.factor).limit_denominator()} * "
+        parts.append(f"{rule.relation} `{factor}{rule.other}`")
+    return ", ".join(parts)
+
+
+def _format(value: object) -> str:
+    return f"{value:_}" if isinstance(value, int | float) and value >= 10_000 else format_value(value)
+
+
+def _to_markdown(docstring: str) -> str:
+    """Convert a docstring to one line of Markdown that fits in a table cell."""
+
+    def mark_up(match: re.Match[str]) -> str:
+        if match["path"]:
+            return f"[{match[0]}]({_ROOT_LINK}{match[0]})"
+        return match["verbatim"] or f"`{match[0]}`"
+
+    return _MARKUP.sub(mark_up, " ".join(docstring.split())).replace("|", r"\|")
