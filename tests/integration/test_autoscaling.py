@@ -16,16 +16,17 @@ from coordinator.api.v1.scaling_pb2 import ScalingStatus
 from coordinator.api.v1.scaling_types_pb2 import ScalingDecision
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, make_config, wait_until
+from coordinator.dev.local_cluster import LocalCluster, make_config
 from coordinator.dev.quickstart import save_directory
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule, ScalingSettings
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.features.tasks.client import TaskHandle
 from tests.integration.test_quickstart import Running
 from tests.integration.test_task_api import Cli
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
-WAIT_S = 60.0
 FAST = PoolScalingSettings("gpt", instances_max=8, window_s=1, scale_out_cooldown_s=1, scale_in_cooldown_s=1)
 
 
@@ -38,7 +39,7 @@ class Pool:
         self._tasks: list[TaskHandle] = []
 
     def wait(self, what: str, condition: Callable[[ScalingStatus], object]) -> ScalingStatus:
-        return wait_until(lambda: next(filter(condition, self.client.scaling.status().pools), None), WAIT_S, what)
+        return wait_until(lambda: next(filter(condition, self.client.scaling.status().pools), None), what)
 
     def wait_size(self, size: int) -> None:
         self.wait(f"{size} instances", lambda now: (now.desired, now.ready, now.draining) == (size, size, 0))
@@ -81,7 +82,7 @@ def start_pool(directory: Path, settings: PoolScalingSettings, masters: int = 1)
 
     with (
         pytest.MonkeyPatch.context() as patch,
-        LocalCluster(directory, masters=masters, workers=1, change=change) as cluster,
+        Cluster(directory, masters=masters, workers=1, change=change) as cluster,
     ):
         patch.setenv("PYTHONPATH", str(ROOT))
         patch.setenv("SCALING_APP_CRASH", str(directory / "crash"))
@@ -135,7 +136,7 @@ def test_idle_instances_leave_and_missing_metrics_hold(tmp_path: Path) -> None:
         pool.cluster.kill("w1")
         pool.wait("the metrics expire", lambda now: now.decision.rule == "no_data")
         scaling.set_paused("gpt", False)
-        wait_until(lambda: pool.history()[-1].rule == "no_data", WAIT_S, "the hold is recorded")
+        wait_until(lambda: pool.history()[-1].rule == "no_data", "the hold is recorded")
         pool.wait_size(3)
         pool.cluster.start(["w1"])
         pool.wait("the pool shrinks", lambda now: now.desired == 1)
@@ -153,7 +154,7 @@ def test_crashing_instances_cause_an_alert_and_no_climb(tmp_path: Path) -> None:
         def firing() -> list[str]:
             return [view.alert.rule for view in pool.client.alerts.list().alerts if view.alert.fired_unix_ms]
 
-        wait_until(lambda: "instance_starts_failing" in firing(), WAIT_S, "an alert fires")
+        wait_until(lambda: "instance_starts_failing" in firing(), "an alert fires")
         assert max(each.after for each in pool.history()) == 2
         pool.release()
 
@@ -170,17 +171,17 @@ def test_slow_starts_are_pending_until_they_fail(tmp_path: Path) -> None:
         (tmp_path / "wait").touch()
         pool.client.scaling.set_paused("gpt", True)
         pool.client.scaling.set_size("gpt", 2)
-        first = wait_until(lambda: (now := counts())[0] == 2 and now, WAIT_S, "the new size is published")
+        first = wait_until(lambda: (now := counts())[0] == 2 and now, "the new size is published")
         assert first == (2, 1)
         (tmp_path / "wait").rename(tmp_path / "crash")
         pool.wait("the start is retried", lambda now: now.start_failures and now.starting)
-        wait_until(lambda: counts() == (2, 0), WAIT_S, "the retry is not pending")
+        wait_until(lambda: counts() == (2, 0), "the retry is not pending")
 
         pool.cluster.kill("w1")
         pool.cluster.kill("m1")
         pool.cluster.start(["m1"])
         pool.cluster.wait_leader()
-        wait_until(lambda: counts() == (2, 0), WAIT_S, "the desired size is published")
+        wait_until(lambda: counts() == (2, 0), "the desired size is published")
         assert not pool.client.scaling.status().pools[0].HasField("decision")
 
 
@@ -196,7 +197,7 @@ def test_the_status_names_a_failing_provisioner(tmp_path: Path, capsys: pytest.C
 
     with (
         pytest.MonkeyPatch.context() as patch,
-        LocalCluster(tmp_path, masters=1, workers=0, change=change) as cluster,
+        Cluster(tmp_path, masters=1, workers=0, change=change) as cluster,
     ):
         patch.setenv(CONFIG_VARIABLE, str(cluster.config_path))
         cluster.start()
@@ -225,7 +226,7 @@ def test_a_pool_without_a_healthy_instance_is_replaced(tmp_path: Path) -> None:
     with start_pool(tmp_path, replace(FAST, instances_max=1)) as pool:
         frozen = pool.client.tasks.submit("hold", {"until": "."}).result(WAIT_S)
         psutil.Process(frozen).suspend()
-        wait_until(lambda: "emergency" in [each.rule for each in pool.history()], WAIT_S, "the emergency is recorded")
+        wait_until(lambda: "emergency" in [each.rule for each in pool.history()], "the emergency is recorded")
         assert pool.client.tasks.submit("hold", {"until": "."}).result(WAIT_S) != frozen
 
 
@@ -240,7 +241,7 @@ def test_the_demo_grows_its_pool_and_leaves_no_process(tmp_path: Path) -> None:
         processes = psutil.Process(demo.process.pid).children(recursive=True)
     finally:
         assert demo.end(signal.SIGTERM) == 0
-    _, alive = psutil.wait_procs(processes, timeout=5)
+    _, alive = psutil.wait_procs(processes, timeout=WAIT_S)
     assert [each for each in alive if each.status() != psutil.STATUS_ZOMBIE] == []
 
 

@@ -19,15 +19,16 @@ import pytest
 from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, Task
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import BackendUnavailable
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.client import TaskHandle
 from coordinator.features.tasks.model import DEFAULT_SLOTS
 from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from tests.support.brokers import START_TIMEOUT_S, Broker
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
-TIMEOUT_S = 45.0
-OUTAGE_TIMEOUT_S = START_TIMEOUT_S + TIMEOUT_S
+OUTAGE_TIMEOUT_S = START_TIMEOUT_S + WAIT_S
 """For waits that can include the restart of a broker."""
 PRIORITIES = ("P0", "P2", "P4", "P6")
 """One class of each queue."""
@@ -54,8 +55,8 @@ class Workload:
             lambda: self.client.tasks.submit(
                 "append", arguments, user=user, priority=priority, idempotency_key=message
             ),
-            OUTAGE_TIMEOUT_S,
             f"{message} is accepted",
+            OUTAGE_TIMEOUT_S,
         )
 
     def collect(self, handles: list[TaskHandle]) -> None:
@@ -73,7 +74,7 @@ class Workload:
         """Hold two tasks per queue after their step, and yield their instances. Finish them on exit."""
         gate = self.journal.with_name(name)
         handles = [self.submit(f"{name}{index}", priority, str(gate)) for index, priority in enumerate(PRIORITIES * 2)]
-        wait_until(lambda: all(handle.get().steps for handle in handles), TIMEOUT_S, f"{name}: steps are stored")
+        wait_until(lambda: all(handle.get().steps for handle in handles), f"{name}: steps are stored")
         yield {handle.get().attempts[-1].instance_id for handle in handles}
         gate.touch()
         self.collect(handles)
@@ -84,7 +85,7 @@ class Workload:
         def host() -> set[str]:
             return {host for pool in self.client.pools.list() for host in pool.dispatchers} - {other_than, ""}
 
-        return wait_until(host, TIMEOUT_S, "a dispatcher answers").pop()
+        return wait_until(host, "a dispatcher answers").pop()
 
     def check(self) -> None:
         completed: dict[str, str] = {}
@@ -109,7 +110,7 @@ class Workload:
 def inject_faults(cluster: LocalCluster, work: Workload, brokers: dict[str, Broker]) -> None:
     def recover() -> None:
         cluster.start()
-        cluster.wait_ready(TIMEOUT_S)
+        cluster.wait_ready()
 
     with work.holding("instance") as instances:
         cluster.kill((instances - {work.dispatcher()}).pop())
@@ -121,7 +122,7 @@ def inject_faults(cluster: LocalCluster, work: Workload, brokers: dict[str, Brok
         with work.holding(f"broker-{priority}-"):
             broker.kill()
             try:
-                wait_until(lambda: any(queue.problem for queue in work.client.queues.list()), TIMEOUT_S, "the outage")
+                wait_until(lambda: any(queue.problem for queue in work.client.queues.list()), "the outage")
                 with pytest.raises(BackendUnavailable):
                     work.client.tasks.submit(
                         "append", {"journal": str(work.journal), "message": "refused"}, user="ann", priority=priority
@@ -156,13 +157,11 @@ def test_accepted_tasks_finish_exactly_once(
             workers=tuple(replace(worker, app="tests.support.journal_agent:app") for worker in config.workers),
         )
 
-    with LocalCluster(tmp_path / "cluster", masters=1, workers=4, change=configure) as cluster:
+    with Cluster(tmp_path / "cluster", masters=1, workers=4, change=configure) as cluster:
         cluster.start()
-        cluster.wait_ready(TIMEOUT_S)
+        cluster.wait_ready()
         work = Workload(cluster)
-        wait_until(
-            lambda: any(pool.slots == 4 * DEFAULT_SLOTS for pool in work.client.pools.list()), TIMEOUT_S, "all slots"
-        )
+        wait_until(lambda: any(pool.slots == 4 * DEFAULT_SLOTS for pool in work.client.pools.list()), "all slots")
         with ThreadPoolExecutor() as threads:
             conversations = [threads.submit(work.converse, user) for user in ("ann", "bob", "eve")]
             try:

@@ -13,8 +13,8 @@ from coordinator.api.v1.dispatch_pb2 import ExecutorFrame, StepCheckpoint
 from coordinator.common.model.errors import BackendUnavailable, NotPrimary, OutcomeUnknown, TaskNotFound
 from coordinator.features.tasks.settings import QueueSettings, TaskSettings
 from tests.support.brokers import ENCODED_PASSWORD, PASSWORD, Broker, RedisServer
-from tests.support.consul import eventually
 from tests.support.dispatcher import CATALOG, LocalPool, ScriptedExecutor, submission
+from tests.support.waiting import eventually
 from worker_agent.tasks.dispatcher.queues import Phase
 
 BROKERS = REDIS, _, RABBITMQ = [

@@ -19,8 +19,10 @@ from coordinator.common.config.settings import ClusterConfig, PlacementSettings
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.core.machine.backup import INDEX_LEAP, Backup
 from coordinator.core.raft.storage.identity import Identity
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.cron.machine.tables import JOBS
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 
 SHARDS = PlacementSettings().shards
 
@@ -32,7 +34,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     def change(config: ClusterConfig) -> ClusterConfig:
         return replace(config, placement=replace(config.placement, replicas=1))
 
-    with LocalCluster(tmp_path / "cluster", masters=3, workers=1, change=change) as running:
+    with Cluster(tmp_path / "cluster", masters=3, workers=1, change=change) as running:
         running.start(running.master_ids)
         running.wait_leader()
         yield running
@@ -90,13 +92,11 @@ def check_old_master_is_refused(cluster: LocalCluster, old: Path, old_id: str) -
     refusals = [cluster.process(master_id).log for master_id in cluster.master_ids]
     wait_until(
         lambda: any(f"disk belongs to cluster id {old_id}" in log.read_text() for log in refusals[:2]),
-        20.0,
         "the old master is named in the log of the one that it dials",
     )
     client = cluster.client(["m1", "m2"])
     stats = wait_until(
         lambda: next((one for one in client.masters.list().masters if one.id == "m3" and one.problem), None),
-        20.0,
         "the list of masters says what is wrong with m3",
     )
     assert list(stats.connected_peers) == []
@@ -121,12 +121,11 @@ def check_disks_have_everything(cluster: LocalCluster, directory: Path, splits: 
 def check_worker_has_to_accept(cluster: LocalCluster, new_id: str, split_later: list[int]) -> None:
     """Check that the worker exits until it is started once with --accept-cluster, and then serves its shards again."""
     cluster.start(["w1"])
-    wait_until(lambda: cluster.process("w1").exit_status == 1, 20.0, "the worker refuses the new cluster")
+    wait_until(lambda: cluster.process("w1").exit_status == 1, "the worker refuses the new cluster")
     assert "--accept-cluster" in cluster.process("w1").last_log_line()
     cluster.restart_with("w1", "--accept-cluster", new_id)
     wait_until(
         lambda: [view.node.state for view in cluster.client().nodes.list().nodes] == [types_pb2.NODE_STATE_ACTIVE],
-        30.0,
         "the worker is active in the new cluster",
     )
     client = cluster.client()
@@ -134,7 +133,6 @@ def check_worker_has_to_accept(cluster: LocalCluster, new_id: str, split_later: 
     for shard_id in split_later:
         wait_until(
             partial(client.shards.recover, shard_id, node_id="w1", accept_data_loss=True),
-            30.0,
             f"shard {shard_id} is recovered",
         )
     cluster.wait_ready()
@@ -154,7 +152,7 @@ def test_backup_while_writes_run_and_restore_into_a_new_cluster(cluster: LocalCl
     cluster.wait_ready()
     splitter = Splitter(cluster.client())
     splitter.start()
-    assert splitter.some_done.wait(30)
+    assert splitter.some_done.wait(WAIT_S)
     before = splitter.acknowledged
     assert cli_main.run(["--config", config, "backup", str(file)]) == 0
     after = splitter.acknowledged + 1
@@ -209,6 +207,6 @@ def test_leadership_is_handed_on_under_load(cluster: LocalCluster) -> None:
     for _ in range(3):
         leader = client.status().leader_id
         assert client.masters.transfer().leader_id != leader
-        wait_until(lambda leader=leader: client.status().leader_id != leader, 10.0, "another one leads")  # type: ignore[misc]
+        wait_until(lambda leader=leader: client.status().leader_id != leader, "another one leads")  # type: ignore[misc]
     splitter.finish()
     assert len(client.shards.list().shards) == SHARDS + splitter.acknowledged

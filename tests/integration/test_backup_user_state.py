@@ -19,7 +19,9 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import key_hash
 from coordinator.common.model.errors import CoordinatorError, Refused
 from coordinator.common.rpc.state.types import Put, Write, Written
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 
 Contents = dict[str, dict[str, bytes]]
 USERS = sorted((f"user{number}" for number in range(40)), key=key_hash)
@@ -32,14 +34,14 @@ def make_cluster(directory: Path, workers: int, replicas: int = 2) -> LocalClust
     def change(config: ClusterConfig) -> ClusterConfig:
         return replace(config, placement=replace(config.placement, shards=4, replicas=replicas))
 
-    return LocalCluster(directory, masters=1, workers=workers, change=change)
+    return Cluster(directory, masters=1, workers=workers, change=change)
 
 
 def start_with_users(cluster: LocalCluster) -> ClusterClient:
     """Start the cluster and write CONTENTS."""
     cluster.start()
     cluster.wait_ready()
-    client = cluster.client(timeout_s=30)
+    client = cluster.client(timeout_s=WAIT_S)
     writes = [Write(user, [Put(*item) for item in items.items()]) for user, items in CONTENTS.items()]
     assert all(isinstance(result, Written) for result in client.state.execute(writes))
     return client
@@ -79,7 +81,7 @@ def test_restore_into_a_cluster_with_more_workers(tmp_path: Path, capsys: pytest
         assert clusterctl(new, "restore", file, "--all", "--user-state") == 0
         new.start()
         new.wait_leader()
-        client, backup = new.client(timeout_s=30), read_backup(file)
+        client, backup = new.client(timeout_s=WAIT_S), read_backup(file)
         with pytest.raises(KeyboardInterrupt):
             load_user_state(client, backup, interrupt)
         last = max(client.shards.list().shards, key=lambda shard: shard.lo)
@@ -161,7 +163,7 @@ def test_restore_keeps_newer_data_on_a_surviving_worker(tmp_path: Path) -> None:
             return cluster_id
 
         restore(commits=50)  # The worker's generation is then ahead of the second restore's log.
-        assert contents(cluster.client(timeout_s=30)) == CONTENTS | {"newer": {"key": b"written after the backup"}}
+        assert contents(cluster.client(timeout_s=WAIT_S)) == CONTENTS | {"newer": {"key": b"written after the backup"}}
         aside = cluster.directory / "data" / "w1" / "shards" / f"before-{restore('--user-state')}"
         assert clusterctl(cluster, "restore", file, "--load") == 0
         assert contents(cluster.client()) == CONTENTS
@@ -186,7 +188,7 @@ def test_recover_lost_shards_from_a_backup(tmp_path: Path) -> None:
             cluster.kill(worker)
             shutil.rmtree(cluster.directory / "data" / worker)
         cluster.start()
-        wait_until(lambda: sum("is lost" in line for line in client.status().problems) == 5, 60, "five lost shards")
+        wait_until(lambda: sum("is lost" in line for line in client.status().problems) == 5, "five lost shards")
         assert recover(2, file) == 1
         assert recover(2, truncated, "--accept-data-loss") == 1
         assert recover(2, file, "--dry-run") == 0

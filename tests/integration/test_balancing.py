@@ -17,15 +17,16 @@ import pytest
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
 from coordinator.dev.consul_agent import ConsulAgent
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
 from coordinator.features.tasks.balancing.settings import HealthSettings
 from coordinator.features.tasks.settings import PoolSettings
 from tests.support import routing_app
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
 WORKERS = {"w1", "w2", "w3"}
-DEADLINE_S = 30.0
 
 
 def configure(config: ClusterConfig) -> ClusterConfig:
@@ -53,7 +54,7 @@ class Fleet:
         """Run tasks one at a time, each for another user, and return the workers that completed them."""
         ids = {self.cluster.process(each).process_id: each for each in self.cluster.worker_ids}
         tasks = (self.client.tasks.submit(pool, {"sleep_s": sleep_s}, user=f"u{n}", **options) for n in range(count))
-        return [ids[task.result(DEADLINE_S)] for task in tasks]
+        return [ids[task.result(WAIT_S)] for task in tasks]
 
     @contextmanager
     def fault(self, name: str, *workers: str) -> Iterator[None]:
@@ -76,7 +77,7 @@ class Fleet:
             reasons = {each.id: each.excluded_reason or "routable" for each in self.instances(pool)}
             return all(reasons.get(each, "").startswith(excluded.get(each, "routable")) for each in WORKERS)
 
-        wait_until(matches, DEADLINE_S, f"{pool} excludes {excluded}")
+        wait_until(matches, f"{pool} excludes {excluded}")
 
     def wait_verdict(self, status: str, *workers: str) -> None:
         def matches() -> bool:
@@ -84,12 +85,12 @@ class Fleet:
                 each.node.id for each in self.client.nodes.list().nodes if each.metrics.health == status
             }
 
-        wait_until(matches, DEADLINE_S, f"{workers} are {status}")
+        wait_until(matches, f"{workers} are {status}")
 
     def health(self, worker: str) -> tuple[int, dict[str, Any]]:
         address = self.client.nodes.list(node_id=worker).nodes[0].node.http_address
         try:
-            response = urllib.request.urlopen(f"http://{address}/health", timeout=DEADLINE_S)
+            response = urllib.request.urlopen(f"http://{address}/health", timeout=WAIT_S)
         except urllib.error.HTTPError as error:
             response = error
         with response:
@@ -100,7 +101,7 @@ class Fleet:
 def start_fleet(directory: Path, workers: int, discovery: DiscoverySettings | None = None) -> Iterator[Fleet]:
     with (
         pytest.MonkeyPatch.context() as patch,
-        LocalCluster(directory, masters=1, workers=workers, discovery=discovery, change=configure) as cluster,
+        Cluster(directory, masters=1, workers=workers, discovery=discovery, change=configure) as cluster,
     ):
         patch.setenv(routing_app.FAULTS_VARIABLE, str(directory))
         patch.setenv("PYTHONPATH", str(ROOT))
@@ -144,7 +145,7 @@ def test_consistent_hash_keeps_each_user_on_one_instance(fleet: Fleet) -> None:
 def test_load_aware_balancers_avoid_a_busy_instance(fleet: Fleet, pool: str) -> None:
     with fleet.fault("hold", *WORKERS):
         fleet.client.tasks.submit(pool, {"hold": True})
-        busy = wait_until(lambda: {each.id for each in fleet.instances(pool) if each.running}, DEADLINE_S, "running")
+        busy = wait_until(lambda: {each.id for each in fleet.instances(pool) if each.running}, "running")
         assert not busy.intersection(fleet.route(pool, 15, priority="P4"))
 
 
@@ -211,12 +212,12 @@ def test_consul_shows_each_layer_and_admits_a_worker_that_is_starting(agent: Con
             checks = {each["Name"]: each for each in cast(Any, agent.get("/v1/health/checks/worker-agent"))}
             return checks if expected.items() <= {name: each["Status"] for name, each in checks.items()}.items() else {}
 
-        return wait_until(matching, DEADLINE_S, f"Consul shows {expected}")
+        return wait_until(matching, f"Consul shows {expected}")
 
     discovery = DiscoverySettings("consul", ConsulSettings(address=agent.address, check_interval_s=1))
     with start_fleet(tmp_path / "cluster", 1, discovery) as fleet:
         with fleet.fault("loading", "w1"):
-            wait_until(lambda: fleet.client.status().nodes_by_state["active"], DEADLINE_S, "w1 is admitted")
+            wait_until(lambda: fleet.client.status().nodes_by_state["active"], "w1 is admitted")
             wait_checks(http="critical", application="critical")
         checks = wait_checks(tcp="passing", http="passing", application="passing", dependencies="passing")
         assert checks["tcp"]["Type"] == "tcp"

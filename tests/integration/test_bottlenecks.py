@@ -18,18 +18,19 @@ from coordinator.client import ClusterClient
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import QueueFull
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.monitoring.settings import MonitoringSettings
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.features.tasks.model import DEFAULT_POOL
 from tests.integration.test_task_api import Cli
+from tests.support.cluster import Cluster
 from tests.support.pressure_app import CPU_CORES_LIMIT, MEMORY_BYTES_LIMIT
+from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
 APP = "tests.support.pressure_app:app"
-WAIT_S = 45.0
 WHILE_BUSY = ("busy_slots >= 2", "cpu_cores > 0")
 WORKERS = (WorkerSettings(id="w1", app=APP),)
 DECLARE_LIMITS = f"""
@@ -49,14 +50,14 @@ def start(directory: Path, masters: int = 1, **sections: Any) -> Iterator[tuple[
 
     with (
         pytest.MonkeyPatch.context() as patch,
-        LocalCluster(directory, masters=masters, workers=1, change=change) as cluster,
+        Cluster(directory, masters=masters, workers=1, change=change) as cluster,
     ):
         patch.setenv("PYTHONPATH", f"{ROOT}{os.pathsep}{directory}")
         patch.setenv(CONFIG_VARIABLE, str(cluster.config_path))
         cluster.start()
         cluster.wait_ready()
         client = cluster.client()
-        wait_until(lambda: handler_process(client), WAIT_S, "the app serves")
+        wait_until(lambda: handler_process(client), "the app serves")
         yield cluster, client
 
 
@@ -76,7 +77,7 @@ def test_cache_switches_and_the_limiting_stage(tmp_path: Path, capsys: pytest.Ca
     with start(tmp_path, workers=WORKERS, bottlenecks=settings) as (_, client):
 
         def wait_tuning(*expected: int) -> None:
-            wait_until(lambda: client.tasks.submit("cache_tuning").result(WAIT_S) == [*expected], WAIT_S, "the tuning")
+            wait_until(lambda: client.tasks.submit("cache_tuning").result(WAIT_S) == [*expected], "the tuning")
 
         for _number in range(2):
             client.tasks.submit("hold", {"until": str(release)})
@@ -94,7 +95,7 @@ def test_cache_switches_and_the_limiting_stage(tmp_path: Path, capsys: pytest.Ca
                     client.tasks.submit("chain", {"item": 1})
             return "chain is limited by slow: its backlog" in cli("bottlenecks")
 
-        wait_until(is_stage_named, WAIT_S, "the stage is named")
+        wait_until(is_stage_named, "the stage is named")
 
 
 @pytest.mark.full
@@ -104,14 +105,14 @@ def test_a_restart_interrupts_nothing_and_a_new_leader_does_not_repeat_it(tmp_pa
     with start(tmp_path, masters=3, workers=WORKERS, bottlenecks=settings) as (cluster, client):
         old = handler_process(client)
         tasks = [client.tasks.submit("hold", {"until": str(release)}) for _ in range(2)]
-        wait_until(lambda: handler_process(client) != old, WAIT_S, "a new handler process serves")
+        wait_until(lambda: handler_process(client) != old, "a new handler process serves")
         new = handler_process(client)
         cluster.kill(cluster.wait_leader())
-        (found,) = wait_until(lambda: active(client, "memory_pressure"), WAIT_S, "the new leader has metrics")
+        (found,) = wait_until(lambda: active(client, "memory_pressure"), "the new leader has metrics")
         assert "restart: cooldown" in found.withheld
         release.touch()
         assert [task.result(WAIT_S) for task in tasks] == [old, old]
-        wait_until(lambda: not psutil.pid_exists(old), WAIT_S, "the old process exits")
+        wait_until(lambda: not psutil.pid_exists(old), "the old process exits")
         assert handler_process(client) == new
 
 
@@ -144,11 +145,11 @@ def test_real_pressure_triggers_its_signature(tmp_path: Path, task: str, signatu
 
         old = handler_process(client)
         running = client.tasks.submit(task, {"until": str(release)})
-        (found,) = wait_until(overloaded, WAIT_S, signature)
-        assert wait_until(increases, WAIT_S, "the pool grows") == [f"{signature} on {found.subject}"]
+        (found,) = wait_until(overloaded, signature)
+        assert wait_until(increases, "the pool grows") == [f"{signature} on {found.subject}"]
         release.touch()
         running.result(WAIT_S)
         assert len(running.wait().attempts) == 1
         if task == "leak":
-            wait_until(lambda: not psutil.pid_exists(old), WAIT_S, "the leaking instance stops")
-        wait_until(has_two_ready, WAIT_S, "two instances are ready")
+            wait_until(lambda: not psutil.pid_exists(old), "the leaking instance stops")
+        wait_until(has_two_ready, "two instances are ready")

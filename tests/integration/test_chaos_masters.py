@@ -22,14 +22,14 @@ import pytest
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.chaos import Clients, shown_by
+from tests.support.cluster import Cluster
 from tests.support.disk_faults import corrupt_a_log, fill_until_it_ends, start_corrupted
 from tests.support.small_disk import small_disk_or_none
+from tests.support.waiting import WAIT_S
 
 SUITE_S = 60.0
 CAMPAIGN_S = float(os.environ.get("CHAOS_SECONDS", "600"))
 SEED = int(os.environ.get("CHAOS_SEED", "1"))
-BACK_S_MAX = 10.0
-"""Time allowed from the end of the last fault to the next acknowledged write. Two processes may have to start."""
 
 DISK_BYTES = 96 << 20
 """Size of each master's disk, if the system can create small disks. It fits two snapshots and their logs."""
@@ -178,7 +178,7 @@ async def wait_progress(clients: Clients, cluster: LocalCluster) -> float:
     fresh = Clients(cluster, 1.0, seed=0)
     fresh.history = clients.history
     try:
-        async with asyncio.timeout(BACK_S_MAX):
+        async with asyncio.timeout(WAIT_S):
             client = next(iter(fresh._clients.values()))
             while not await fresh.write(client, "job-end-0", "last"):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
@@ -193,7 +193,7 @@ async def wait_equal(cluster: LocalCluster) -> None:
         # A master that the last fault restarted may still be catching up.
         await asyncio.to_thread(cluster.wait_rejoined, master_id)
     addresses, credentials = [master.grpc_address for master in cluster.config.masters], cluster.credentials()
-    async with asyncio.timeout(20.0):
+    async with asyncio.timeout(WAIT_S):
         while len(set(await asyncio.gather(*(shown_by(one, credentials) for one in addresses)))) > 1:  # noqa: ASYNC110
             await asyncio.sleep(0.1)  # There is no single event to wait for across three masters.
 
@@ -203,7 +203,7 @@ async def chaos(directory: Path, seconds: float, seed: int) -> str:
     with ExitStack() as disks:
         made = [small_disk_or_none(directory / "data" / id, DISK_BYTES) for id in ("m1", "m2", "m3")]
         problems = [disks.enter_context(disk) for disk in made]
-        cluster = disks.enter_context(LocalCluster(directory, masters=3, workers=0))
+        cluster = disks.enter_context(Cluster(directory, masters=3, workers=0))
         cluster.start()
         await asyncio.to_thread(cluster.wait_leader)
         clients = Clients(cluster, seconds, seed)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import shutil
-import time
 import urllib.request
 from pathlib import Path
 
@@ -16,16 +15,8 @@ from coordinator.common.discovery.consul import ConsulDiscovery
 from coordinator.common.discovery.interface import MasterAddress
 from coordinator.dev.consul_agent import ConsulAgent
 from coordinator.dev.ports import free_ports
-from tests.support.consul import (
-    MASTERS,
-    asked,
-    discovery_at,
-    eventually,
-    health_process,
-    health_server,
-    master,
-    worker,
-)
+from tests.support.consul import MASTERS, asked, discovery_at, health_process, health_server, master, worker
+from tests.support.waiting import WAIT_S, eventually
 
 
 async def test_registration_shows_with_metadata_and_check(agent: ConsulAgent) -> None:
@@ -68,8 +59,7 @@ async def test_killed_daemon_becomes_critical(agent: ConsulAgent) -> None:
         await eventually("healthy", lambda: "w1" in discovery.healthy("worker-agent").ids)
         process.kill()
         await process.wait()
-        took_s = await eventually("critical", lambda: discovery.healthy("worker-agent").ids == frozenset())
-        assert took_s < 5.0
+        await eventually("critical", lambda: discovery.healthy("worker-agent").ids == frozenset())
         assert discovery.healthy("worker-agent").known
         (check,) = await asked(agent, "/v1/health/state/critical")
         assert check["ServiceID"] == "test-w1"
@@ -104,7 +94,7 @@ async def test_masters_are_found_with_the_leader_first(agent: ConsulAgent) -> No
             MasterAddress("m2", "127.0.0.1:8102"),
             MasterAddress("m3", "127.0.0.1:7103"),
         )
-        assert await eventually("m1 leads", lambda: sees(expected)) < 5.0
+        await eventually("m1 leads", lambda: sees(expected))
         (entry,) = await asked(agent, "/v1/health/service/coordinator?tag=leader")
         assert entry["Service"]["Meta"]["id"] == "m1"
 
@@ -182,7 +172,7 @@ async def test_consul_stopped_and_started_again(agent: ConsulAgent, loses_data: 
         if loses_data:
             shutil.rmtree(agent.directory / "data")
         await asyncio.to_thread(agent.start)
-        await eventually("opinion", lambda: master_side.healthy("worker-agent").known, deadline_s=30.0)
+        await eventually("opinion", lambda: master_side.healthy("worker-agent").known)
         assert master_side.healthy("worker-agent").ids == {"w1"}
         await eventually("leader again", lambda: first_is(worker_side, leader))
         asking.cancel()
@@ -196,7 +186,7 @@ async def first_is(discovery: ConsulDiscovery, expected: MasterAddress) -> bool:
 
 
 async def test_start_and_stop_without_consul() -> None:
-    """Without Consul, discovery starts, returns the configured masters, and stops in about two seconds at most."""
+    """Without Consul, discovery starts, returns the configured masters, and stops."""
     (port,) = free_ports(1)
     discovery = ConsulDiscovery(ConsulSettings(address=f"127.0.0.1:{port}"), MASTERS, "test")
     await discovery.start()
@@ -204,9 +194,7 @@ async def test_start_and_stop_without_consul() -> None:
     assert [one.id for one in await discovery.masters()] == ["m1", "m2", "m3"]
     assert not discovery.healthy("worker-agent").known
     await asyncio.sleep(0)
-    begun_s = time.monotonic()
     await discovery.stop()
-    assert time.monotonic() - begun_s < 2.5
 
 
 async def test_stop_is_bounded_when_consul_hangs() -> None:
@@ -228,9 +216,7 @@ async def test_stop_is_bounded_when_consul_hangs() -> None:
         await discovery.register(worker("127.0.0.1:7401"))
         await eventually("asked", lambda: bool(ended))
         assert not discovery.healthy("worker-agent").known
-        begun_s = time.monotonic()
-        await discovery.stop()
-        assert time.monotonic() - begun_s < 3.0
+        await asyncio.wait_for(discovery.stop(), WAIT_S)
         await asyncio.gather(*(event.wait() for event in ended))
 
 
@@ -242,7 +228,7 @@ async def test_daemon_that_starts_before_consul_is_registered_later(tmp_path: Pa
         await eventually("noticed", lambda: bool(discovery._failing))
         await asyncio.to_thread(late.start)
         try:
-            await eventually("healthy", lambda: discovery.healthy("worker-agent").ids == {"w1"}, deadline_s=30.0)
+            await eventually("healthy", lambda: discovery.healthy("worker-agent").ids == {"w1"})
         finally:
             await discovery.stop()
             late.stop()

@@ -18,16 +18,17 @@ from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.provision import ensure
 from coordinator.dev.consul_agent import ConsulAgent
 from coordinator.dev.daemons import Daemon
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.ports import free_ports
 from coordinator.features.cron.model import CronJobSpec, OverlapPolicy
+from tests.support.cluster import Cluster
+from tests.support.waiting import wait_until
 
 AWAY_LAUNCHES = 6
 """Length of the Consul outage, in launches of a job that is due every second. This is four times `suspect_s`."""
 STILL_LAUNCHES = 6
 """Launches to wait for after Consul returns. This outlasts its first responses, which are all critical or empty."""
 MOVEMENTS = {"shard", "move", "node"}
-DEADLINE_S = 30.0
 TICK = CronJobSpec(
     id="tick", schedule="* * * * * *", python="worker_agent.examples.loops:run", overlap=OverlapPolicy.ALLOW
 )
@@ -50,7 +51,7 @@ def started(tmp_path_factory: pytest.TempPathFactory, agent: ConsulAgent) -> Ite
         placement = replace(config.placement, shards=32)  # The default takes half a minute on a busy machine.
         return replace(config, cron=replace(config.cron, jobs=(TICK,)), placement=placement)
 
-    with LocalCluster(
+    with Cluster(
         tmp_path_factory.mktemp("cluster"), discovery=DiscoverySettings("consul", consul), change=with_tick
     ) as running:
         running.start()
@@ -61,10 +62,10 @@ def started(tmp_path_factory: pytest.TempPathFactory, agent: ConsulAgent) -> Ite
 @pytest.fixture
 def cluster(started: LocalCluster, agent: ConsulAgent) -> LocalCluster:
     """Return the cluster once all daemons are healthy in Consul and no move is running or planned."""
-    wait_until(lambda: passing(agent, "worker-agent") == WORKERS, DEADLINE_S, "three healthy workers in Consul")
-    wait_until(lambda: passing(agent, "coordinator") == MASTERS, DEADLINE_S, "three healthy masters in Consul")
+    wait_until(lambda: passing(agent, "worker-agent") == WORKERS, "three healthy workers in Consul")
+    wait_until(lambda: passing(agent, "coordinator") == MASTERS, "three healthy masters in Consul")
     client = started.client()
-    wait_until(lambda: not client.moves.list().moves and not client.shards.plan_rebalance().moves, DEADLINE_S, "rest")
+    wait_until(lambda: not client.moves.list().moves and not client.shards.plan_rebalance().moves, "rest")
     return started
 
 
@@ -109,7 +110,7 @@ def wait_launches(client: ClusterClient, count: int) -> None:
         return {one.scheduled_at_unix_ms for one in launches if one.state == types_pb2.LAUNCH_STATE_SUCCEEDED}
 
     before = succeeded()
-    wait_until(lambda: len(succeeded() - before) >= count, DEADLINE_S, f"{count} launches of a job")
+    wait_until(lambda: len(succeeded() - before) >= count, f"{count} launches of a job")
 
 
 @pytest.mark.parametrize("loses_data", [False, True])
@@ -128,12 +129,12 @@ def test_nothing_moves_while_consul_is_away_and_when_it_is_back(
     if loses_data:
         shutil.rmtree(agent.directory / "data")
     agent.start()
-    wait_until(lambda: passing(agent, "worker-agent") == WORKERS, DEADLINE_S, "the workers are healthy again")
-    wait_until(lambda: passing(agent, "coordinator") == MASTERS, DEADLINE_S, "the masters are healthy again")
+    wait_until(lambda: passing(agent, "worker-agent") == WORKERS, "the workers are healthy again")
+    wait_until(lambda: passing(agent, "coordinator") == MASTERS, "the masters are healthy again")
     wait_launches(client, STILL_LAUNCHES)
     assert [event.message for event in event_log(client, last) if event.kind in MOVEMENTS] == []
     assert shard_map(client) == before
-    wait_until(lambda: not client.status().problems, DEADLINE_S, "nothing is wrong")
+    wait_until(lambda: not client.status().problems, "nothing is wrong")
     cluster.raise_if_dead()
 
 
@@ -153,7 +154,6 @@ def test_a_worker_finds_the_masters_through_consul(cluster: LocalCluster, agent:
         worker.start()
         wait_until(
             lambda: any(view.node.id == "w4" and view.primaries for view in client.nodes.list().nodes),
-            DEADLINE_S,
             "w4 carries a share",
         )
         assert worker.stop()
@@ -172,18 +172,16 @@ def test_consul_shows_who_leads_who_is_lost_and_who_has_left(cluster: LocalClust
     def carried() -> int:
         return sum(int(entry["Service"]["Meta"]["primaries"]) for entry in entries(agent, "worker-agent"))
 
-    wait_until(lambda: carried() == cluster.config.placement.shards, DEADLINE_S, "Consul tells what workers carry")
+    wait_until(lambda: carried() == cluster.config.placement.shards, "Consul tells what workers carry")
     cluster.kill(leader)
     cluster.kill("w3")
     successor = cluster.wait_leader(other_than=leader)
-    wait_until(lambda: passing(agent, "coordinator?tag=leader") == {successor}, DEADLINE_S, f"{successor} has the tag")
-    wait_until(lambda: by_status(agent, "worker-agent").get("w3") == "critical", DEADLINE_S, "w3 is critical")
+    wait_until(lambda: passing(agent, "coordinator?tag=leader") == {successor}, f"{successor} has the tag")
+    wait_until(lambda: by_status(agent, "worker-agent").get("w3") == "critical", "w3 is critical")
     cluster.start([leader, "w3"])
-    wait_until(lambda: passing(agent, "coordinator") == MASTERS, DEADLINE_S, "the old leader is healthy")
-    wait_until(
-        lambda: set(by_status(agent, "coordinator?tag=leader")) == {successor}, DEADLINE_S, "only one is called leader"
-    )
-    wait_until(lambda: "w3" in passing(agent, "worker-agent"), DEADLINE_S, "w3 is healthy again")
+    wait_until(lambda: passing(agent, "coordinator") == MASTERS, "the old leader is healthy")
+    wait_until(lambda: set(by_status(agent, "coordinator?tag=leader")) == {successor}, "only one is called leader")
+    wait_until(lambda: "w3" in passing(agent, "worker-agent"), "w3 is healthy again")
     assert cluster.stop(["w1", leader]) == []
     assert set(by_status(agent, "worker-agent")) == {"w2", "w3"}
     assert leader not in by_status(agent, "coordinator")

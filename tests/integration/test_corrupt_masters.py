@@ -12,10 +12,12 @@ from pathlib import Path
 from coordinator.client import STALE
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.core.raft.storage.files import ADVICE
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from tests.support.chaos import job
+from tests.support.cluster import Cluster
 from tests.support.disk_faults import flip, start, wait_end
 from tests.support.small_disk import fill, small_disk
+from tests.support.waiting import wait_until
 
 SNAPSHOT_ENTRIES = 100
 
@@ -63,7 +65,7 @@ def may_start(cluster: LocalCluster, what: str, made: list[str]) -> bool:
     process = cluster.process("m3")
     return (
         wait_until(
-            lambda: "ended" if process.process_id is None else "whole" if holds(cluster, "m3", made) else "", 20.0, what
+            lambda: "ended" if process.process_id is None else "whole" if holds(cluster, "m3", made) else "", what
         )
         == "whole"
     )
@@ -71,12 +73,12 @@ def may_start(cluster: LocalCluster, what: str, made: list[str]) -> bool:
 
 def test_a_corrupt_master_is_refused_and_the_others_go_on(tmp_path: Path) -> None:
     """Corruption after a clean stop is reported with the file, the offset and advice. A torn write is repaired."""
-    with LocalCluster(tmp_path, masters=3, workers=0, change=with_snapshots) as cluster:
+    with Cluster(tmp_path, masters=3, workers=0, change=with_snapshots) as cluster:
         cluster.start()
         cluster.wait_leader()
         made = write(cluster, SNAPSHOT_ENTRIES + 20)
         directory, sound = tmp_path / "data" / "m3", tmp_path / "sound"
-        wait_until(lambda: holds(cluster, "m3", made) and (directory / "snapshot").exists(), 20.0, "a snapshot")
+        wait_until(lambda: holds(cluster, "m3", made) and (directory / "snapshot").exists(), "a snapshot")
         assert cluster.stop(["m3"]) == []
         shutil.copytree(directory, sound)
         for what, (corruption, words) in DAMAGES.items():
@@ -97,14 +99,14 @@ def test_a_corrupt_master_is_refused_and_the_others_go_on(tmp_path: Path) -> Non
         # The log's only segment still has every entry in the snapshot, so deleting the snapshot loses nothing.
         (directory / "snapshot").unlink()
         start(cluster, "m3")
-        wait_until(lambda: holds(cluster, "m3", made), 20.0, "m3 has caught up")
+        wait_until(lambda: holds(cluster, "m3", made), "m3 has caught up")
         cluster.kill("m3")
         # Simulate a power failure in the middle of an unacknowledged record.
         with log_of(directory).open("ab") as log:
             log.write(b"half a record")
         start(cluster, "m3")
         made += write(cluster)
-        wait_until(lambda: holds(cluster, "m3", made), 20.0, "m3 has caught up")
+        wait_until(lambda: holds(cluster, "m3", made), "m3 has caught up")
         assert "dropped a torn record" in cluster.process("m3").log.read_text()
 
 
@@ -113,7 +115,7 @@ def test_a_full_disk_stops_one_master_and_loses_nothing(tmp_path: Path) -> None:
     with ExitStack() as disks:
         for master_id in ("m1", "m2", "m3"):
             disks.enter_context(small_disk(tmp_path / "data" / master_id))
-        cluster = disks.enter_context(LocalCluster(tmp_path, masters=3, workers=0))
+        cluster = disks.enter_context(Cluster(tmp_path, masters=3, workers=0))
         cluster.start()
         leader = cluster.wait_leader()
         made = write(cluster, 20)
@@ -131,14 +133,13 @@ def test_a_full_disk_stops_one_master_and_loses_nothing(tmp_path: Path) -> None:
             assert "free up space" in said
             with_one_away = [one for one in cluster.master_ids if one != full]
             made += write(cluster, 5)
-            wait_until(lambda: all(holds(cluster, one, made) for one in with_one_away), 20.0, "the others have all")  # noqa: B023
+            wait_until(lambda: all(holds(cluster, one, made) for one in with_one_away), "the others have all")  # noqa: B023
             start(cluster, full)
             wait_until(
                 lambda: cluster.process(full).process_id is None or holds(cluster, full, made[:1]),  # noqa: B023
-                20.0,
                 f"{full} starts or says why not",
             )
             cluster.kill(full)
             ballast.unlink()
             start(cluster, full)
-            wait_until(lambda: holds(cluster, full, made), 20.0, f"{full} has caught up")  # noqa: B023
+            wait_until(lambda: holds(cluster, full, made), f"{full} has caught up")  # noqa: B023

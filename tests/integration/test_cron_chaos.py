@@ -24,15 +24,15 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster
+from tests.support.cluster import Cluster
 from tests.support.cron_chaos import Expected, check, command, read_sink, stats
+from tests.support.waiting import WAIT_S
 
 SUITE_S = 45.0
 ISSUE_S = 120.0
 CAMPAIGN_S = float(os.environ.get("CRON_CHAOS_SECONDS", "600"))
 SEED = int(os.environ.get("CHAOS_SEED", "1"))
 WORKERS = 4
-SETTLED_S_MAX = 60.0
-"""Time allowed from the end of the last fault until all earlier launches have ended."""
 ALLOW, SKIP = types_pb2.OVERLAP_POLICY_ALLOW, types_pb2.OVERLAP_POLICY_SKIP
 QUEUE, CANCEL = types_pb2.OVERLAP_POLICY_QUEUE, types_pb2.OVERLAP_POLICY_CANCEL_PREVIOUS
 NEVER, ON_LOST = types_pb2.RETRY_POLICY_NEVER, types_pb2.RETRY_POLICY_ON_LOST
@@ -233,7 +233,7 @@ async def settle(client: AsyncClusterClient, job_ids: list[str], until_s: int) -
     """Wait until every scheduled time before `until_s` is decided and its launch has ended."""
     open_now: list[str] = []
     try:
-        async with asyncio.timeout(SETTLED_S_MAX):
+        async with asyncio.timeout(WAIT_S):
             while True:
                 try:
                     views = (await client.cron.list()).jobs
@@ -247,7 +247,7 @@ async def settle(client: AsyncClusterClient, job_ids: list[str], until_s: int) -
                     open_now = [str(error)]
                 await asyncio.sleep(0.2)
     except TimeoutError:
-        raise AssertionError(f"not settled within {SETTLED_S_MAX:g} s: {open_now[:5]}") from None
+        raise AssertionError(f"not settled within {WAIT_S:g} s: {open_now[:5]}") from None
 
 
 def _decided_s(job: types_pb2.CronJob) -> float:
@@ -259,11 +259,11 @@ async def chaos(directory: Path, seconds: float, seed: int) -> None:
     sink = directory / "sink"
     specs = jobs(sink)
     job_ids = [spec.id for spec in specs]
-    with LocalCluster(directory, masters=3, workers=WORKERS, change=quick) as cluster:
+    with Cluster(directory, masters=3, workers=WORKERS, change=quick) as cluster:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
         addresses = [master.grpc_address for master in cluster.config.masters]
-        async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=20.0) as client:
+        async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=WAIT_S) as client:
             await client.cron.apply(specs)
             from_s = int(time.time()) + 1
             faults = Faults(cluster, client, seed)

@@ -14,8 +14,9 @@ import pytest
 from coordinator.api.v1 import types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from tests.support.cluster import Cluster
 from tests.support.cron_chaos import command, read_sink
+from tests.support.waiting import WAIT_S, wait_until
 
 JOBS = 40
 LOAD_S = 12.0
@@ -59,11 +60,11 @@ async def test_an_attempt_that_is_followed_never_started(tmp_path: Path) -> None
         )
         for number in range(JOBS)
     ]
-    with LocalCluster(tmp_path / "cluster", masters=3, workers=2, change=one_slot) as cluster:
+    with Cluster(tmp_path / "cluster", masters=3, workers=2, change=one_slot) as cluster:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
         addresses = [master.grpc_address for master in cluster.config.masters]
-        async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=20.0) as client:
+        async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=WAIT_S) as client:
             await client.cron.apply(specs)
             await asyncio.sleep(LOAD_S)
             seen = read_sink(sink.read_text())
@@ -85,20 +86,20 @@ def test_a_burst_runs_once_and_keeps_the_sessions(tmp_path: Path) -> None:
     names = [f"job-{number:04}" for number in range(2_000)]
     # The gate holds the backlog until status has shown it, however fast the machine is.
     script = f"until [ -e '{gate}' ]; do sleep 1; done; echo $LAUNCH_JOB >> '{sink}'"
-    with LocalCluster(tmp_path / "cluster", masters=1, workers=2) as cluster:
+    with Cluster(tmp_path / "cluster", masters=1, workers=2) as cluster:
         cluster.start()
         cluster.wait_ready()
-        client = cluster.client(timeout_s=30.0)
+        client = cluster.client(timeout_s=WAIT_S)
         due = time.gmtime(time.time() + 40)  # A job created after this would not run, and a busy master is slow.
         schedule = f"{due.tm_sec} {due.tm_min} * * * *"
         client.cron.apply(
             types_pb2.CronJobSpec(id=name, schedule=schedule, command=["sh", "-c", script], start_deadline_s=180)
             for name in names
         )
-        wait_until(lambda: any("cron backlog" in line for line in client.status().problems), 70, "the warning")
+        wait_until(lambda: any("cron backlog" in line for line in client.status().problems), "the warning", 2 * WAIT_S)
         gate.touch()
-        wait_until(lambda: len(sink.read_text().split()) >= len(names), 120, "all runs")
-        wait_until(lambda: not client.status().launches_in_progress, 30, "all results")
+        wait_until(lambda: len(sink.read_text().split()) >= len(names), "all runs", 2 * WAIT_S)
+        wait_until(lambda: not client.status().launches_in_progress, "all results")
         assert sorted(sink.read_text().split()) == names
         for worker_id in cluster.worker_ids:
             assert "session lost" not in (cluster.directory / "logs" / f"{worker_id}.log").read_text()

@@ -24,18 +24,19 @@ from coordinator.common.model import ManualClock
 from coordinator.common.model.errors import Expired, InvalidArguments
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import daemon_credentials
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.client import TaskHandle
 from coordinator.features.tasks.model import marker_key
 from coordinator.features.tasks.settings import PoolSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 from tests.unit.worker_agent.sdk.test_sdk import guide_examples
 from worker_agent.process.finder import is_alive
 from worker_agent.tasks.executor.state import TaskState
 
 APP = "tests.support.sdk_app:app"
 MEMORY_BYTES_MAX = 200 << 20
-WAIT_S = 30
 
 
 @pytest.fixture(scope="module")
@@ -67,7 +68,7 @@ def first_output(handle: TaskHandle) -> Any:
 
 
 def wait_gone(*processes: psutil.Process) -> None:
-    wait_until(lambda: not any(map(is_alive, processes)), WAIT_S, "the processes exit")
+    wait_until(lambda: not any(map(is_alive, processes)), "the processes exit")
 
 
 def short_lease(config: ClusterConfig) -> ClusterConfig:
@@ -208,7 +209,7 @@ def test_a_leaking_process_is_replaced(cluster: LocalCluster, client: ClusterCli
 def test_a_worker_with_a_broken_app_names_the_file_and_line(tmp_path: Path) -> None:
     """It exits with one line, and finds the module in its working directory."""
     (tmp_path / "broken.py").write_text("import os\nos.environ['NO_SUCH_KEY']\n")
-    with LocalCluster(tmp_path, masters=1, workers=1) as cluster:
+    with Cluster(tmp_path, masters=1, workers=1) as cluster:
         command = [*cluster.process("w1").command, "--app", "broken:app"]
         ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S)
     reason = f"cannot load app broken:app: {tmp_path / 'broken.py'}:2: KeyError: 'NO_SUCH_KEY'"
@@ -306,7 +307,7 @@ def test_more_partitions_than_slots_are_refused(tmp_path: Path) -> None:
             config, workers=workers, tasks=replace(config.tasks, pools=(PoolSettings("gpt", partitions=64),))
         )
 
-    with LocalCluster(tmp_path, masters=1, workers=1, change=change) as cluster:
+    with Cluster(tmp_path, masters=1, workers=1, change=change) as cluster:
         cluster.start(["w1"])
-        wait_until(lambda: cluster.process("w1").exit_status == 1, WAIT_S, "the worker exits")
+        wait_until(lambda: cluster.process("w1").exit_status == 1, "the worker exits")
         assert "each partition needs a slot" in cluster.process("w1").last_log_line()

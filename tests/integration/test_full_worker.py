@@ -11,8 +11,10 @@ from coordinator.client import AsyncClusterClient
 from coordinator.client.state import AsyncStateClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.cluster import Cluster
 from tests.support.small_disk import fill, small_disk
+from tests.support.waiting import WAIT_S, wait_until
 
 WORKER_DISK_BYTES = 24 << 20
 USERS = [f"user-{number}" for number in range(24)]
@@ -33,7 +35,7 @@ async def written(client: AsyncStateClient, key: str) -> list[CoordinatorError]:
 async def test_a_full_disk_of_a_worker_costs_no_state(tmp_path: Path) -> None:
     """Writes fail until the primaries move, reads never fail, and status warns. With space, the worker serves again."""
     full = tmp_path / "data" / "w1"
-    with small_disk(full, WORKER_DISK_BYTES), LocalCluster(tmp_path, workers=2, change=eight_shards) as cluster:
+    with small_disk(full, WORKER_DISK_BYTES), Cluster(tmp_path, workers=2, change=eight_shards) as cluster:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
         addresses = [master.grpc_address for master in cluster.config.masters]
@@ -41,17 +43,17 @@ async def test_a_full_disk_of_a_worker_costs_no_state(tmp_path: Path) -> None:
             client = connection.state
             assert await written(client, "before") == []
             ballast = fill(full)
-            give_up_at_s = time.monotonic() + 60.0
+            give_up_at_s = time.monotonic() + WAIT_S
             rounds = 0
             while failed := await written(client, f"full-{rounds}"):
                 assert all(await asyncio.gather(*(client.get(user, "before") for user in USERS)))
                 assert time.monotonic() < give_up_at_s, failed[0]
                 rounds += 1
-            await asyncio.to_thread(wait_until, lambda: "w1 cannot write to" in problems_of(cluster), 30.0, "told")
+            await asyncio.to_thread(wait_until, lambda: "w1 cannot write to" in problems_of(cluster), "told")
             primaries = {shard.primary for shard in cluster.client().shards.list().shards}
             assert primaries == {"w2"}
             ballast.unlink()
-            await asyncio.to_thread(wait_until, lambda: serves_again(cluster), 60.0, "w1 is primary of some again")
+            await asyncio.to_thread(wait_until, lambda: serves_again(cluster), "w1 is primary of some again")
             assert await written(client, "after") == []
             for user in USERS:
                 assert set(await client.get_many(user, ["before", "after"])) == {"before", "after"}

@@ -21,8 +21,8 @@ from coordinator.cli.main import cli
 from coordinator.common.tls.certificates import Role, ca_files, role_dns_name
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
-from tests.support.consul import eventually
 from tests.support.gateway import gateway_address, gateway_cluster
+from tests.support.waiting import eventually
 from worker_agent.tasks import gateway
 
 Http = aiohttp.ClientSession

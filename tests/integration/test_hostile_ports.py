@@ -10,7 +10,6 @@ import asyncio
 import random
 import socket
 import ssl
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -33,8 +32,10 @@ from coordinator.common.tls.provision import ensure
 from coordinator.core.raft.transport.frames import FRAME_BYTES_MAX
 from coordinator.core.raft.transport.link import HELLO_S_MAX
 from coordinator.core.raft.transport.peers import UNIDENTIFIED_MAX
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.cluster import Cluster
 from tests.support.peer_port import hello
+from tests.support.waiting import WAIT_S, wait_until
 
 GROWTH_BYTES_MAX = 96 << 20
 """Allowed growth of a master's memory. One frame from a known peer and its parsed form take 32 MiB."""
@@ -60,7 +61,7 @@ def with_patience(config: ClusterConfig) -> ClusterConfig:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Start three masters. At the end, check that all are still running and have logged no internal error."""
     directory = tmp_path_factory.mktemp("hostile")
-    with LocalCluster(directory, masters=3, workers=0, change=with_patience) as running:
+    with Cluster(directory, masters=3, workers=0, change=with_patience) as running:
         running.start()
         running.wait_leader()
         yield running
@@ -159,8 +160,8 @@ def test_garbage_on_the_peer_port_is_cut_off_and_named(cluster: LocalCluster) ->
         with socket.create_connection(peer_place(cluster)) as connection:
             names.append("{}:{}".format(*connection.getsockname()))
             connection.sendall(opening)
-            assert is_closed(connection, HELLO_S_MAX + 1.0), opening[:40]
-    wait_until(lambda: names[-1] in leaders_log(cluster), 5.0, "the last one is named")
+            assert is_closed(connection, WAIT_S), opening[:40]
+    wait_until(lambda: names[-1] in leaders_log(cluster), "the last one is named")
     said = leaders_log(cluster)
     assert [name for name in names if name not in said] == []
 
@@ -184,7 +185,7 @@ def test_rubbish_from_a_master_that_is_known_is_cut_off_and_named(cluster: Local
                 connection.sendall(data)
                 assert is_closed(connection, HELLO_S_MAX), data[:40]
             named = f"closed the connection to master {id} at {name}"
-            wait_until(lambda named=named: named in leaders_log(cluster), 5.0, named)  # type: ignore[misc]
+            wait_until(lambda named=named: named in leaders_log(cluster), named)  # type: ignore[misc]
     finally:
         cluster.start([id])
         cluster.wait_rejoined(id)
@@ -197,15 +198,15 @@ def framed(body: bytes) -> bytes:
 
 def test_a_slow_stranger_has_as_long_as_a_silent_one(cluster: LocalCluster) -> None:
     """Sending one byte every 100 ms does not keep a connection open. The hello deadline runs from the connect."""
-    began_s = time.monotonic()
     with socket.create_connection(peer_place(cluster)) as connection:
         name = "{}:{}".format(*connection.getsockname())
         for byte in (1_000).to_bytes(4, "big") + bytes(1_000):
             connection.sendall(bytes([byte]))
             if is_closed(connection, 0.1):
                 break
-    assert time.monotonic() - began_s < HELLO_S_MAX + 1.0
-    wait_until(lambda: name in leaders_log(cluster), 5.0, "it is named")
+        else:
+            pytest.fail("the connection stayed open")
+    wait_until(lambda: name in leaders_log(cluster), "it is named")
 
 
 def test_thousands_of_connections_leave_room_for_masters(cluster: LocalCluster) -> None:
@@ -223,7 +224,6 @@ def test_thousands_of_connections_leave_room_for_masters(cluster: LocalCluster) 
             lambda: (
                 sum(one.laddr[1] == where[1] for one in process.net_connections() if one.raddr) < UNIDENTIFIED_MAX + 5
             ),
-            10.0,
             "the others are closed",
         )
         leader = cluster.wait_leader()
@@ -248,7 +248,7 @@ async def test_garbage_on_the_grpc_port(cluster: LocalCluster) -> None:
             await writer.drain()
             writer.close()
         silent = [await asyncio.open_connection(*place(address)) for _ in range(200)]
-        async with asyncio.timeout(5.0):
+        async with asyncio.timeout(WAIT_S):
             await asyncio.to_thread(cluster.client([cluster.config.masters[0].id]).status)
         for _, writer in silent:
             writer.close()

@@ -11,13 +11,13 @@ import psutil
 import pytest
 
 from coordinator.common.runtime.priority import BACKGROUND_NICE
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from tests.support.gateway import gateway_address, gateway_cluster
+from tests.support.waiting import WAIT_S, wait_until
 
 POLLS = "GetAccessPolicy|GetCatalog|GetQuotaPolicy|SyncTokens"
 QUIET_S = 2.5
 """Longer than the interval of each poll."""
-WAIT_S = 40.0
 
 
 def count_polls(cluster: LocalCluster, methods: str = POLLS) -> float:
@@ -36,7 +36,7 @@ def wait_until_polls_stop(cluster: LocalCluster) -> None:
         now_s, count = time.monotonic(), count_polls(cluster)
         return count > 0 and now_s - first_seen_s.setdefault(count, time.monotonic()) >= QUIET_S
 
-    wait_until(is_quiet, WAIT_S, "the workers stop polling")
+    wait_until(is_quiet, "the workers stop polling")
 
 
 def is_accepted(cluster: LocalCluster, worker_id: str, token: str) -> bool:
@@ -57,7 +57,7 @@ def test_idle_workers_stop_polling_and_still_learn_of_changes(tmp_path: Path) ->
         assert all(is_accepted(cluster, name, token) for name in cluster.worker_ids)
         wait_until_polls_stop(cluster)
         tokens.revoke("website")
-        wait_until(lambda: not any(is_accepted(cluster, name, token) for name in cluster.worker_ids), WAIT_S, "refusal")
+        wait_until(lambda: not any(is_accepted(cluster, name, token) for name in cluster.worker_ids), "refusal")
 
 
 def test_workers_do_not_fetch_the_changes_of_other_instances(tmp_path: Path) -> None:
@@ -75,6 +75,6 @@ def test_only_stateless_workers_yield_the_cpu(tmp_path: Path) -> None:
     with gateway_cluster(tmp_path, {}, {"stateless": True}) as cluster:
         stateful, stateless = (psutil.Process(cluster.process(name).process_id) for name in cluster.worker_ids)
         normal = psutil.Process().nice()
-        wait_until(lambda: stateless.nice() >= BACKGROUND_NICE, WAIT_S, "a lower priority")
+        wait_until(lambda: stateless.nice() >= BACKGROUND_NICE, "a lower priority")
         assert all(child.nice() >= BACKGROUND_NICE for child in stateless.children())
         assert stateful.nice() == normal

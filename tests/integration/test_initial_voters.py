@@ -13,8 +13,7 @@ from coordinator.core.raft.protocol.consensus import Consensus
 from coordinator.core.raft.protocol.voter_identity import VoterIdentity
 from coordinator.dev.local_cluster import make_config
 from coordinator.server.daemon import Master
-
-DEADLINE_S = 20.0
+from tests.support.waiting import WAIT_S
 
 
 def late(monkeypatch: pytest.MonkeyPatch, *late_ids: str) -> None:
@@ -29,7 +28,7 @@ def late(monkeypatch: pytest.MonkeyPatch, *late_ids: str) -> None:
 
 async def role_becomes(master: Master, *roles: str) -> None:
     """Wait until the master has one of the roles."""
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(WAIT_S):
         while master._raft.status().role not in roles:  # noqa: ASYNC110 - no event says it
             await asyncio.sleep(0.02)
 
@@ -50,7 +49,7 @@ async def test_the_leader_admits_a_late_initial_member(tmp_path: Path, monkeypat
         assert [event.subject for event in state.events.values() if event.kind == "master"] == ["m3"]
         leader = next(id for id, master in masters.items() if master._raft.is_leader)
         await masters.pop(leader).stop()
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(WAIT_S):
             while not any(master._raft.is_leader for master in masters.values()):  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
     finally:
@@ -67,7 +66,7 @@ async def test_a_new_cluster_reports_missing_masters(tmp_path: Path) -> None:
     try:
         for master in masters:
             await master.start()
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(WAIT_S):
             while masters[0]._raft.missing_initial_peers != ["m3"]:  # noqa: ASYNC110 - no event says it
                 await asyncio.sleep(0.02)
         with pytest.raises(NoLeader, match="bootstrap requires all masters, and m3 cannot be reached"):

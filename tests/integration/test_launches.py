@@ -15,9 +15,11 @@ from coordinator.api.v1 import types_pb2
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.formatting import local_time
 from coordinator.common.model.errors import Refused
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.model import CronJobSpec, OverlapPolicy, RetryPolicy
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 RUN = """
@@ -65,19 +67,19 @@ def test_the_newest_launch_wins_and_its_output_is_followed(tmp_path: Path) -> No
         command=(sys.executable, "-S", "-c", RUN, str(sink)),
         overlap=OverlapPolicy.CANCEL_PREVIOUS,
     )
-    with LocalCluster(tmp_path / "cluster", workers=2, change=few_shards) as cluster:
+    with Cluster(tmp_path / "cluster", workers=2, change=few_shards) as cluster:
         cluster.start()
         cluster.wait_ready()
         client = cluster.client()
         client.cron.apply([job_spec_to_proto(spec)])
-        wait_until(lambda: sink.exists() and sink.read_text(), 60, "the first run")
+        wait_until(lambda: sink.exists() and sink.read_text(), "the first run")
         with follow(cluster, "--follow") as following:
             assert following.stdout is not None
             word, token = following.stdout.readline().split()
             assert word == "begin"
-            rest, errors = following.communicate(timeout=60)
+            rest, errors = following.communicate(timeout=WAIT_S)
         assert (rest, errors, following.returncode) == (f"end {token}\n", "", 0)
-        wait_until(lambda: sink.read_text().count("end") >= 3, 60, "three runs that were stopped")
+        wait_until(lambda: sink.read_text().count("end") >= 3, "three runs that were stopped")
         client.cron.set_paused("tick", True)
         with contextlib.suppress(Refused):  # The pause may come between two runs.
             client.cron.cancel("tick", reason="the test is over")
@@ -86,7 +88,7 @@ def test_the_newest_launch_wins_and_its_output_is_followed(tmp_path: Path) -> No
             launches = list(client.cron.history(job_id="tick").launches)
             return launches if all(launch.finished_unix_ms for launch in launches) else []
 
-        launches = wait_until(ended, 30, "the end of all launches")[::-1]
+        launches = wait_until(ended, "the end of all launches")[::-1]
         lines = [line.split() for line in sink.read_text().splitlines()]
         assert [word for word, _ in lines] == ["begin", "end"] * (len(lines) // 2)  # Runs never overlap.
         assert [begin for begin, _ in zip(lines[::2], lines[1::2], strict=True)] == [
@@ -100,12 +102,12 @@ def test_the_newest_launch_wins_and_its_output_is_followed(tmp_path: Path) -> No
         assert tokens == [token for word, token in lines if word == "begin"]
         at_ms = heard[0].scheduled_at_unix_ms
         with follow(cluster, "--at", local_time(at_ms)) as reading:
-            printed, errors = reading.communicate(timeout=30)
+            printed, errors = reading.communicate(timeout=WAIT_S)
         assert (printed, errors) == (f"begin {tokens[0]}\nend {tokens[0]}\n", "")
         # If the worker is down, clusterctl shows the output tail that the masters keep, with a notice.
         cluster.stop([heard[0].worker])
         with follow(cluster, "--at", local_time(at_ms)) as reading:
-            printed, errors = reading.communicate(timeout=30)
+            printed, errors = reading.communicate(timeout=WAIT_S)
         assert printed == f"begin {tokens[0]}\nend {tokens[0]}\n"
         assert "showing the last" in errors
 
@@ -129,7 +131,7 @@ def test_a_killed_worker_leaves_no_run_beside_the_next_attempt(tmp_path: Path) -
         retry=RetryPolicy.ON_LOST,
         retry_backoff_s=0.1,
     )
-    with LocalCluster(tmp_path / "cluster", workers=2, change=short_lease) as cluster:
+    with Cluster(tmp_path / "cluster", workers=2, change=short_lease) as cluster:
         cluster.start()
         cluster.wait_ready()
         cluster.client().cron.apply([job_spec_to_proto(spec)])
@@ -138,15 +140,15 @@ def test_a_killed_worker_leaves_no_run_beside_the_next_attempt(tmp_path: Path) -
             found = cluster.client().cron.history(job_id="tick").launches
             return [launch for launch in found if launch.state == types_pb2.LAUNCH_STATE_RUNNING]
 
-        first = wait_until(running, 60, "the first attempt")[0]
-        wait_until(sink.exists, 30, "what it does")
+        first = wait_until(running, "the first attempt")[0]
+        wait_until(sink.exists, "what it does")
         cluster.kill(first.worker)
         lines_then = len(sink.read_text().splitlines())
-        wait_until(lambda: any(line[0] == "2" for line in sink.read_text().splitlines()), 60, "the second attempt")
+        wait_until(lambda: any(line[0] == "2" for line in sink.read_text().splitlines()), "the second attempt")
         cluster.client().cron.set_paused("tick", True)
         # Wait long enough for a leftover run to show up. A run writes twenty lines per second.
         seen = len(sink.read_text().splitlines())
-        wait_until(lambda: len(sink.read_text().splitlines()) > seen + 40, 30, "more of it")
+        wait_until(lambda: len(sink.read_text().splitlines()) > seen + 40, "more of it")
         lines = sink.read_text().splitlines()
     before = [line for line in lines if line == f"1 {first.worker}"]
     assert lines[: len(before)] == before, "the first attempt wrote beside the second"

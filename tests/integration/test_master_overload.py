@@ -17,6 +17,8 @@ from coordinator.common.rpc.masters import Masters
 from coordinator.common.tls.certificates import Identity, Role, issue
 from coordinator.common.tls.credentials import load_credentials
 from coordinator.dev.local_cluster import LocalCluster
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S
 from tools.benchmarks.raft.ours import job_id, job_spec
 
 JOBS = 100
@@ -30,7 +32,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         raft = replace(config.raft, election_timeout_s_min=1.0, election_timeout_s_max=2.0)
         return replace(config, raft=raft, placement=replace(config.placement, shards=1_024))
 
-    with LocalCluster(tmp_path_factory.mktemp("cluster"), workers=0, change=change) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster"), workers=0, change=change) as running:
         running.start()
         running.wait_leader()
         yield running
@@ -41,7 +43,7 @@ async def masters(cluster: LocalCluster) -> AsyncIterator[Masters]:
     """Yield a client connected to the leader."""
     leader = await asyncio.to_thread(cluster.wait_leader)
     addresses = [master.grpc_address for master in cluster.config.masters if master.id == leader]
-    client = Masters(addresses, timeout_s=30, credentials=cluster.credentials())
+    client = Masters(addresses, timeout_s=WAIT_S, credentials=cluster.credentials())
     yield client
     await client.close()
 
@@ -66,7 +68,7 @@ async def test_concurrent_changes_share_log_entries_but_not_results(masters: Mas
 async def test_a_batch_grants_no_rights(cluster: LocalCluster, masters: Masters) -> None:
     """A service may send batches, but not pause a job, read a backup or nest batches through one."""
     issue(cluster.certificates, Identity(cluster.config.name, Role.SERVICE, "web"), datetime.datetime.now(datetime.UTC))
-    service = Masters(masters.addresses, timeout_s=10, credentials=load_credentials(cluster.certificates, "web"))
+    service = Masters(masters.addresses, timeout_s=WAIT_S, credentials=load_credentials(cluster.certificates, "web"))
 
     async def error_codes(method: str) -> list[str]:
         request = cluster_pb2.CallBatchRequest(method=method, requests=[b"", b"\xff"])
@@ -93,7 +95,7 @@ async def test_a_flood_is_rejected_and_reported_without_an_election(masters: Mas
         while not rejections:
             try:
                 with translate_rpc_errors(link.address):
-                    await link.cluster.LocateKeys(request, timeout=30)
+                    await link.cluster.LocateKeys(request, timeout=WAIT_S)
             except Overloaded as error:
                 rejections.append(error)
 
@@ -102,5 +104,5 @@ async def test_a_flood_is_rejected_and_reported_without_an_election(masters: Mas
     assert rejections[0].retry_after_s > 0
     assert any(f"master {before.leader_id} is overloaded" in problem for problem in after.problems)
     assert after.term == before.term
-    await link.cluster.LocateKeys(request, timeout=30)
-    await link.cluster.PlanRebalance(cluster_pb2.PlanRebalanceRequest(), timeout=30)
+    await link.cluster.LocateKeys(request, timeout=WAIT_S)
+    await link.cluster.PlanRebalance(cluster_pb2.PlanRebalanceRequest(), timeout=WAIT_S)

@@ -11,7 +11,8 @@ import pytest
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, TooFewReplicas
-from coordinator.dev.local_cluster import LocalCluster
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S
 
 USERS = [f"user-{number}" for number in range(40)]
 
@@ -25,11 +26,11 @@ def two_copies(config: ClusterConfig) -> ClusterConfig:
 @pytest.mark.timeout(120)
 async def test_two_workers_may_die_at_once_after_an_acknowledgement(tmp_path: Path) -> None:
     """Writes continue after one of three workers dies, and survive if a second dies right after acknowledging them."""
-    with LocalCluster(tmp_path, workers=3, change=two_copies) as cluster:
+    with Cluster(tmp_path, workers=3, change=two_copies) as cluster:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
         addresses = [master.grpc_address for master in cluster.config.masters]
-        async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=30.0) as connection:
+        async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=WAIT_S) as connection:
             client = connection.state
             is_over = asyncio.Event()
             acknowledged: dict[str, bytes] = {}

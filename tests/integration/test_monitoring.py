@@ -15,17 +15,18 @@ from coordinator.client import ClusterClient
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.monitoring.expression import parse
 from coordinator.features.monitoring.frames import pack
 from coordinator.features.monitoring.history import HOUR_MS, MINUTE_MS, History
 from coordinator.features.monitoring.monitor import HISTORY_FILE
 from coordinator.features.monitoring.settings import MonitoringSettings
 from tests.integration.test_task_api import Cli
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
 pytestmark = pytest.mark.full
-WAIT_S = 25.0
 
 
 @pytest.fixture(scope="module")
@@ -35,7 +36,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         return replace(config, placement=placement, monitoring=MonitoringSettings(interval_s=0.5))
 
     directory = tmp_path_factory.mktemp("monitoring")
-    with LocalCluster(directory, change=change) as cluster, pytest.MonkeyPatch.context() as patch:
+    with Cluster(directory, change=change) as cluster, pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(ROOT))
         patch.setenv(CONFIG_VARIABLE, str(cluster.config_path))
         cluster.restart_with("w3", "--app", "tests.support.metrics_app:app", "--stateless")
@@ -56,7 +57,7 @@ def wait_for(client: ClusterClient, condition: str, scope: str = "cluster", name
         values = client.metrics.current(scope).get(name, {})
         return values if parse(condition).evaluate(values) else None
 
-    return wait_until(probe, WAIT_S, f"{condition} for {scope} {name}")
+    return wait_until(probe, f"{condition} for {scope} {name}")
 
 
 def test_a_task_shows_up_everywhere(
@@ -77,7 +78,7 @@ def test_a_task_shows_up_everywhere(
         assert found == ([({"pool": "gpt"}, 6_000)] if master.id == leader else [])
         with cluster.client([master.id]) as local:
             assert local.metrics.capacity("gpt").indicators[-1].level == "critical"
-            wait_until(lambda: local.metrics.query("gpt_response_time"), WAIT_S, "the history has it")
+            wait_until(lambda: local.metrics.query("gpt_response_time"), "the history has it")
 
     cli = Cli(capsys)
     assert "Model latency 6.0s critical" in " ".join(cli("capacity show").split())
@@ -105,7 +106,7 @@ def test_resources_include_the_children_of_handlers(client: ClusterClient) -> No
         nodes = client.metrics.current("node")
         return nodes["w3"]["cpu_percent"] > 3 * nodes["w1"]["cpu_percent"] > 0
 
-    wait_until(is_busiest, WAIT_S, "w3 uses far more CPU than w1")
+    wait_until(is_busiest, "w3 uses far more CPU than w1")
     task.cancel()
 
 
@@ -144,6 +145,6 @@ def test_demand_without_instances_and_history_survive_a_failover(
         path.write_bytes(b"garbage" * 1_000)
     cluster.start([old, "w3"])
     with cluster.client([old]) as local:
-        wait_until(lambda: local.metrics.plan(100).HasField("measured"), WAIT_S, "it has copied the history")
+        wait_until(lambda: local.metrics.plan(100).HasField("measured"), "it has copied the history")
     address = next(master.grpc_address for master in cluster.config.masters if master.id == old)
     assert "MODEL  MEASURED" in Cli(capsys)(f"--address {address} capacity plan --users 100")

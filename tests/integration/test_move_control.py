@@ -16,7 +16,8 @@ from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.state.types import Put, Read, Write
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.migration.pauses import unserved_ms
 
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
@@ -33,14 +34,14 @@ def one_copy(config: ClusterConfig) -> ClusterConfig:
 @pytest.mark.timeout(180)
 def test_a_move_is_seen_slowed_down_and_rolled_back(tmp_path: Path) -> None:
     """`moves list` and `moves show` report progress. A new rate limit applies to a running copy and is not a stall."""
-    with LocalCluster(tmp_path, workers=2, change=one_copy) as cluster:
+    with Cluster(tmp_path, workers=2, change=one_copy) as cluster:
         cluster.start()
         cluster.wait_ready()
         client = cluster.client()
 
         def ctl(*words: str) -> str:
             line = [CLUSTERCTL, "--config", str(cluster.config_path), *words]
-            return subprocess.run(line, capture_output=True, text=True, timeout=60, check=True).stdout
+            return subprocess.run(line, capture_output=True, text=True, timeout=WAIT_S, check=True).stdout
 
         def running() -> types_pb2.Move | None:
             return next(iter(client.moves.list().moves), None)
@@ -49,17 +50,17 @@ def test_a_move_is_seen_slowed_down_and_rolled_back(tmp_path: Path) -> None:
             return sum(item.copied_bytes for item in client.moves.list(with_progress=True).progress)
 
         addresses = [master.grpc_address for master in cluster.config.masters]
-        with ClusterClient(addresses, credentials=cluster.credentials(), timeout_s=20) as connection:
+        with ClusterClient(addresses, credentials=cluster.credentials(), timeout_s=WAIT_S) as connection:
             state = connection.state
             for outcome in state.execute([Write(user, [Put("value", VALUE)]) for user in USERS]):
                 assert not isinstance(outcome, CoordinatorError), outcome
             [shard] = client.shards.list().shards
             ctl("rebalance", "--copy-rate", "300000")
             ctl("nodes", "drain", shard.primary)
-            move = wait_until(running, 20, "the move begins")
+            move = wait_until(running, "the move begins")
             told = r"copied +[1-9]\d* of about \d+ rows \([\d.]+%\), .*/s, .* left"
             show = ("moves", "show", str(move.id))
-            wait_until(lambda: re.search(told, ctl(*show)), 30, "how far it is, the rate and the estimate are known")
+            wait_until(lambda: re.search(told, ctl(*show)), "how far it is, the rate and the estimate are known")
             row = ctl("moves", "list").splitlines()[1]
             assert row.split()[:3] == [str(move.id), str(shard.id), "drain"]
             assert re.search(r" [\d.]+% +[\d.]+ (KiB|MiB|B)/s +\d+\S*s ", row), f"copied, rate and what is left: {row}"
@@ -78,8 +79,8 @@ def test_a_move_is_seen_slowed_down_and_rolled_back(tmp_path: Path) -> None:
             assert re.search(r"phase +aborted", ended)
             assert "too slow for me" in ended
             ctl("rebalance", "--copy-rate", "0")
-            wait_until(lambda: client.shards.list().shards[0].primary != shard.primary, 30, "the drain has gone on")
-            wait_until(lambda: running() is None, 30, "it is done")
+            wait_until(lambda: client.shards.list().shards[0].primary != shard.primary, "the drain has gone on")
+            wait_until(lambda: running() is None, "it is done")
             workers = [view.node.http_address for view in client.nodes.list().nodes]
             assert len(unserved_ms(workers)) == 1, "the old primary tells how long nobody served"
             found = state.execute([Read(user, ["value"]) for user in USERS])

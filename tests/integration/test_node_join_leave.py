@@ -19,6 +19,8 @@ from coordinator.dev.consul_agent import ConsulAgent
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.local_worker import LocalWorker
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S
 from tools.dev.bootstrap import clusterctl_arguments
 
 
@@ -29,7 +31,7 @@ def command_of(name: str, *arguments: str) -> list[str]:
 
 def tool(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run node-join or node-leave."""
-    return subprocess.run(command_of(name, *arguments), capture_output=True, text=True, timeout=100, check=False)
+    return subprocess.run(command_of(name, *arguments), capture_output=True, text=True, timeout=2 * WAIT_S, check=False)
 
 
 def swift(config: ClusterConfig) -> ClusterConfig:
@@ -50,7 +52,7 @@ def swift(config: ClusterConfig) -> ClusterConfig:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Start three masters and two workers, shared by the tests. Each keeps both workers; the last stops the masters."""
-    with LocalCluster(tmp_path_factory.mktemp("cluster"), workers=2, change=swift) as local:
+    with Cluster(tmp_path_factory.mktemp("cluster"), workers=2, change=swift) as local:
         local.start()
         local.wait_ready()
         yield local
@@ -65,7 +67,7 @@ def worker(tmp_path: Path) -> Iterator[LocalWorker]:
     finally:
         if process := made.process():
             process.kill()
-            process.wait(10)
+            process.wait(WAIT_S)
 
 
 def arguments(cluster: LocalCluster, worker: LocalWorker) -> list[str]:
@@ -202,7 +204,7 @@ def test_join_goes_on_after_a_kill_and_takes_a_drain_back(cluster: LocalCluster,
     process = worker.process()
     assert process is not None
     process.kill()
-    process.wait(10)
+    process.wait(WAIT_S)
     cluster.client().nodes.drain("w9")
     joined = tool("node-join", *options)
     assert joined.returncode == 0, joined.stderr
@@ -235,9 +237,9 @@ def test_consul_agrees(tmp_path: Path, consul_binary: Path, worker: LocalWorker)
     """With Consul, a joined worker is registered there, and leaving waits until it is deregistered."""
     with ConsulAgent(tmp_path / "consul", binary=consul_binary) as consul:
         discovery = DiscoverySettings("consul", ConsulSettings(address=consul.address, check_interval_s=1.0))
-        with LocalCluster(tmp_path / "cluster", workers=2, discovery=discovery, change=swift) as cluster:
+        with Cluster(tmp_path / "cluster", workers=2, discovery=discovery, change=swift) as cluster:
             cluster.start()
-            cluster.wait_ready(60)
+            cluster.wait_ready()
             options = arguments(cluster, worker)
             joined = tool("node-join", *options)
             assert joined.returncode == 0, joined.stderr

@@ -13,17 +13,15 @@ import pytest
 
 from coordinator.cli.drain import DrainMonitor
 from coordinator.common.tls.certificates import Role, leaf_files
-from coordinator.dev.local_cluster import READY_TIMEOUT_S, LocalCluster, wait_until
-from tests.support.consul import eventually
+from coordinator.dev.local_cluster import LocalCluster
 from tests.support.gateway import gateway_address, gateway_cluster
 from tests.support.programs import require_program
 from tests.support.proxies import HAPROXY, NGINX, TRAEFIK, Proxy
+from tests.support.waiting import eventually, wait_until
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(400)]  # The first run downloads the proxies.
 
 USERS_PER_PROXY = 3
-REACH_TIMEOUT_S = READY_TIMEOUT_S + 20
-"""The wait can include the start of a worker."""
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +70,7 @@ class Traffic:
     async def reaches(self, proxies: list[Proxy], *worker_ids: str) -> None:
         """Wait until each proxy has sent several more requests to each of the workers."""
         wanted = self.served + Counter({(proxy.name, worker): 3 for proxy in proxies for worker in worker_ids})
-        await eventually(f"traffic reaches {worker_ids}", lambda: self.served >= wanted, REACH_TIMEOUT_S)
+        await eventually(f"traffic reaches {worker_ids}", lambda: self.served >= wanted)
 
     async def _chat(self, proxy: Proxy, stop: asyncio.Event) -> None:
         url, sent = f"{self._scheme}://{proxy.address}/v1/tasks/chat?wait_s=45&user={uuid4()}", 0
@@ -113,7 +111,7 @@ async def test_no_request_fails_while_instances_leave(tmp_path: Path, executable
                 await asyncio.to_thread(client.nodes.drain, "w2")
                 await wait_removed(cluster, proxies, address)
                 drain = DrainMonitor(client, "w2")
-                await asyncio.to_thread(wait_until, lambda: drain.left() is None, 20, "w2 is drained")
+                await asyncio.to_thread(wait_until, lambda: drain.left() is None, "w2 is drained")
                 assert await asyncio.to_thread(cluster.stop, ["w2"]) == []
                 await asyncio.to_thread(cluster.restart, "w3")
                 await traffic.reaches(proxies, "w1", "w3")

@@ -12,7 +12,8 @@ import pytest
 from coordinator.api.v1 import types_pb2
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 
@@ -26,7 +27,7 @@ def one_shard(config: ClusterConfig) -> ClusterConfig:
 @pytest.mark.timeout(180)
 def test_a_shard_that_takes_workers_down_stops_moving(tmp_path: Path) -> None:
     """The third worker is spared, and `status` and `shards show` say why. Once released, the shard has all its data."""
-    with LocalCluster(tmp_path, workers=3, change=one_shard) as cluster:
+    with Cluster(tmp_path, workers=3, change=one_shard) as cluster:
         cluster.start()
         cluster.wait_ready()
         client = cluster.client()
@@ -40,16 +41,16 @@ def test_a_shard_that_takes_workers_down_stops_moving(tmp_path: Path) -> None:
             return len(now.in_sync) == 2 and not now.joining
 
         addresses = [master.grpc_address for master in cluster.config.masters]
-        with ClusterClient(addresses, credentials=cluster.credentials(), timeout_s=20) as connection:
+        with ClusterClient(addresses, credentials=cluster.credentials(), timeout_s=WAIT_S) as connection:
             state = connection.state
             state.put("ann", "name", b"Ann")
             first = shard().primary
             cluster.kill(first)
-            wait_until(lambda: shard().primary != first and is_whole(), 60, "another one serves, with a copy")
+            wait_until(lambda: shard().primary != first and is_whole(), "another one serves, with a copy")
             state.put("ann", "name", b"Anna")
             second = shard().primary
             cluster.kill(second)
-            wait_until(lambda: shard().quarantine, 30, "it is in quarantine")
+            wait_until(lambda: shard().quarantine, "it is in quarantine")
             [third] = set(cluster.worker_ids) - {first, second}
             quarantined = shard()
             assert quarantined.primary == second, "nobody is given it"
@@ -58,15 +59,15 @@ def test_a_shard_that_takes_workers_down_stops_moving(tmp_path: Path) -> None:
             assert any(words in problem for problem in client.status().problems)
             line = [CLUSTERCTL, "--config", str(cluster.config_path), "shards"]
             number = str(quarantined.id)
-            shown = subprocess.run([*line, "show", number], capture_output=True, text=True, timeout=60, check=True)
+            shown = subprocess.run([*line, "show", number], capture_output=True, text=True, timeout=WAIT_S, check=True)
             assert words in shown.stdout
             assert not client.moves.list().moves
 
-            subprocess.run([*line, "release", number], capture_output=True, text=True, timeout=60, check=True)
-            wait_until(lambda: shard().primary == third, 30, "the third one serves")
+            subprocess.run([*line, "release", number], capture_output=True, text=True, timeout=WAIT_S, check=True)
+            wait_until(lambda: shard().primary == third, "the third one serves")
             entry = state.get("ann", "name")
             assert entry is not None
             assert entry.value == b"Anna"
             cluster.start([first, second])
-            wait_until(lambda: is_whole() and not shard().quarantine, 60, "it has its copies again")
+            wait_until(lambda: is_whole() and not shard().quarantine, "it has its copies again")
         assert cluster.stop() == []

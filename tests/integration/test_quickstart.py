@@ -22,7 +22,7 @@ from coordinator.dev.check import STEPS
 from coordinator.dev.conversations import verify_history
 from coordinator.dev.daemons import running_with
 from coordinator.dev.errors import LocalError
-from coordinator.dev.local_cluster import make_config, wait_until
+from coordinator.dev.local_cluster import make_config
 from coordinator.dev.quickstart import (
     MARKER_NAME,
     default_config,
@@ -33,13 +33,14 @@ from coordinator.dev.quickstart import (
     with_workers,
 )
 from tests.support.dashboard import Visitor
+from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.bootstrap import clusterctl_arguments
 from tools.dev.environment import ROOT
 
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 
 
-def run_quickstart(*arguments: str, timeout_s: float = 30) -> subprocess.CompletedProcess[str]:
+def run_quickstart(*arguments: str, timeout_s: float = WAIT_S) -> subprocess.CompletedProcess[str]:
     """Run quickstart until it exits."""
     command = [CLUSTERCTL, *clusterctl_arguments("quickstart", list(arguments))]
     return subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, check=False)
@@ -55,7 +56,7 @@ class Running:
             command = [CLUSTERCTL, "dev", "--dir", str(directory), *arguments]
             self.process = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, cwd=log.parent)
 
-    def wait_for(self, text: str, timeout_s: float = 60) -> str:
+    def wait_for(self, text: str, timeout_s: float = WAIT_S) -> str:
         """Wait until the output contains `text`, and return the output."""
         give_up_at_s = time.monotonic() + timeout_s
         while True:
@@ -69,7 +70,7 @@ class Running:
     def ctl(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run clusterctl against this cluster."""
         command = [CLUSTERCTL, "--config", str(self.directory / "cluster.toml"), *arguments]
-        return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        return subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
 
     def json(self, *arguments: str) -> object:
         """Run clusterctl and return its parsed JSON output."""
@@ -87,13 +88,13 @@ class Running:
     def run_loop(self, job: str) -> None:
         """Trigger a job and wait until it succeeds."""
         self.json("cron", "trigger", job)
-        wait_until(lambda: "succeeded" in str(self.json("cron", "history", job)), 20, f"{job} succeeds")
+        wait_until(lambda: "succeeded" in str(self.json("cron", "history", job)), f"{job} succeeds")
 
     def end(self, number: signal.Signals = signal.SIGTERM) -> int:
         """Send a stop signal, wait, and return the exit status."""
         if self.process.poll() is None:
             self.process.send_signal(number)
-        return self.process.wait(60)
+        return self.process.wait(WAIT_S)
 
 
 @pytest.fixture
@@ -122,7 +123,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 def test_check_proves_every_point(tmp_path: Path) -> None:
     """--check passes every step on real processes, exits with status 0, and leaves nothing running."""
     directory = tmp_path / "check"
-    done = run_quickstart("--check", "--dir", str(directory), timeout_s=280)
+    done = run_quickstart("--check", "--dir", str(directory), timeout_s=5 * WAIT_S)
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.findall(r"^passed +(.*?) +[\d.]+ s$", done.stdout, re.MULTILINE) == list(STEPS)
     assert "exactly once and in order" in done.stdout
@@ -293,7 +294,7 @@ def test_clusterctl_against_a_running_cluster(running: Running, tmp_path: Path) 
     status = running.json("status")
     assert isinstance(status, dict)
     assert (status["shards"], status["nodes_by_state"], len(status["masters"])) == (64, {"active": 2}, 3)
-    give_up_at_s = time.monotonic() + 20
+    give_up_at_s = time.monotonic() + WAIT_S
     while True:
         history = running.json("cron", "history", "hello")
         assert isinstance(history, dict)
@@ -324,7 +325,9 @@ def test_completion_asks_the_cluster(running: Running) -> None:
             "COMP_WORDS": line,
             "COMP_CWORD": str(len(line.split(" ")) - 1),
         }
-        done = subprocess.run([CLUSTERCTL], env=environment, capture_output=True, text=True, timeout=30, check=False)
+        done = subprocess.run(
+            [CLUSTERCTL], env=environment, capture_output=True, text=True, timeout=WAIT_S, check=False
+        )
         assert {answer.split(",")[1] for answer in done.stdout.splitlines()} == wanted
 
 

@@ -20,13 +20,13 @@ from coordinator.client import AsyncClusterClient, ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import QuotaTooSmall, Refused, TaskFailed
 from coordinator.common.rpc.workers import WorkerLinks
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import LEDGER_KEY
 from coordinator.features.tasks.settings import PoolSettings
+from tests.support.cluster import Cluster
 from tests.support.gateway import gateway_address
-
-TIMEOUT_S = 40
+from tests.support.waiting import WAIT_S, wait_until
 
 
 @contextmanager
@@ -41,11 +41,11 @@ def running(directory: Path, size: int) -> Iterator[LocalCluster]:
             workers=(replace(config.workers[0], app="tests.support.quota_app:app"), *config.workers[1:]),
         )
 
-    with LocalCluster(directory, masters=size, workers=size, change=configure) as cluster:
+    with Cluster(directory, masters=size, workers=size, change=configure) as cluster:
         cluster.start()
-        cluster.wait_ready(TIMEOUT_S)
+        cluster.wait_ready()
         client = cluster.client()
-        wait_until(lambda: client.tasks.catalog().instances and client.quotas.set("user"), TIMEOUT_S, "all is ready")
+        wait_until(lambda: client.tasks.catalog().instances and client.quotas.set("user"), "all is ready")
         yield cluster
         for log in (directory / "logs").iterdir():
             assert "Traceback" not in log.read_text(), log
@@ -70,7 +70,7 @@ def client(cluster: LocalCluster) -> ClusterClient:
 
 def connect(cluster: LocalCluster, master_id: str = "") -> AsyncClusterClient:
     addresses = [each.grpc_address for each in cluster.config.masters if master_id in ("", each.id)]
-    return AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=TIMEOUT_S)
+    return AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=WAIT_S)
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ async def quotas(cluster: LocalCluster) -> AsyncIterator[AsyncQuotasClient]:
 
 def settled_tokens(client: ClusterClient, user: str) -> float:
     """Wait until a user has no open calls, and return its tokens of this month."""
-    wait_until(lambda: "concurrency" not in client.quotas.usage(user).accounts[0].usage, TIMEOUT_S, "all is settled")
+    wait_until(lambda: "concurrency" not in client.quotas.usage(user).accounts[0].usage, "all is settled")
     return client.quotas.usage(user).accounts[0].usage["tokens_per_month"]
 
 
@@ -121,20 +121,18 @@ def test_a_throttled_task_resumes_when_there_is_room(client: ClusterClient) -> N
     client.quotas.set("user", "bob", limits={"tokens_per_month": 100})
     blocker = client.quotas.reserve("bob", 100)
     task = client.tasks.submit("ask", user="bob")
-    wait_until(
-        lambda: any("Throttled: tokens_per_month" in each.error for each in task.get().attempts), TIMEOUT_S, "throttled"
-    )
+    wait_until(lambda: any("Throttled: tokens_per_month" in each.error for each in task.get().attempts), "throttled")
     client.quotas.settle(blocker.reservation_id, 0)
-    task.result(TIMEOUT_S)
+    task.result(WAIT_S)
     with pytest.raises(TaskFailed, match="QuotaTooSmall: tokens_per_month"):
-        client.tasks.submit("ask", {"tokens": 101}, user="bob", attempts_max=1000).result(TIMEOUT_S)
+        client.tasks.submit("ask", {"tokens": 101}, user="bob", attempts_max=1000).result(WAIT_S)
     assert settled_tokens(client, "bob") == 5
 
 
 def test_a_task_can_fan_out_beyond_its_concurrency(client: ClusterClient) -> None:
     """Its calls take turns, and none is abandoned or charged twice."""
     client.quotas.set("user", "wide", limits={"concurrency": 2})
-    client.tasks.submit("ask", {"calls": 8, "sleep_s": 0.02}, user="wide").result(TIMEOUT_S)
+    client.tasks.submit("ask", {"calls": 8, "sleep_s": 0.02}, user="wide").result(WAIT_S)
     assert settled_tokens(client, "wide") == 40
 
 
@@ -144,7 +142,7 @@ def test_allocations_govern_admission(client: ClusterClient, scope: str, limit: 
     client.quotas.set(scope, limits={limit: 1})
     try:
         tasks = [client.tasks.submit("work", {"children": children}, user=scope) for children in (2, 0, 0, 0)]
-        spans = sorted(task.result(TIMEOUT_S) for task in tasks)
+        spans = sorted(task.result(WAIT_S) for task in tasks)
         assert all(earlier[1] <= later[0] for earlier, later in pairwise(spans))
     finally:
         client.quotas.set(scope, reset=True)
@@ -153,8 +151,8 @@ def test_allocations_govern_admission(client: ClusterClient, scope: str, limit: 
 def test_a_provider_throttle_reaches_every_partition(client: ClusterClient) -> None:
     """After one 429, no user's task in that pool starts."""
     first = client.tasks.submit("rate_limited")
-    wait_until(lambda: any(each.error for each in first.get().attempts), TIMEOUT_S, "throttled")
-    client.tasks.submit("work").result(TIMEOUT_S)
+    wait_until(lambda: any(each.error for each in first.get().attempts), "throttled")
+    client.tasks.submit("work").result(WAIT_S)
     tasks = [client.tasks.submit("rate_limited", user=f"user{n}").get() for n in range(8)]
     assert {task.id.split(".")[1] for task in tasks} == {"0", "1"}
     assert {task.waiting_reason for task in tasks} == {"pool provider is throttled by a provider"}
@@ -202,7 +200,7 @@ def test_an_instances_limits_confine_its_handlers(client: ClusterClient) -> None
     """The operating system enforces them until they are removed."""
 
     def expect(*limits: int) -> None:
-        wait_until(lambda: tuple(client.tasks.submit("probe_limits").result()) == limits, TIMEOUT_S, f"{limits}")
+        wait_until(lambda: tuple(client.tasks.submit("probe_limits").result()) == limits, f"{limits}")
 
     client.quotas.set("instance", "w1", limits={"cpu_cores": 0.5, "memory_gb": 1.5})
     expect(1, False)
@@ -213,7 +211,7 @@ def test_an_instances_limits_confine_its_handlers(client: ClusterClient) -> None
 def test_a_crashed_handler_leaves_no_reservation(client: ClusterClient) -> None:
     """The executor settles it at its estimate."""
     with pytest.raises(TaskFailed):
-        client.tasks.submit("crash", user="unlucky").result(TIMEOUT_S)
+        client.tasks.submit("crash", user="unlucky").result(WAIT_S)
     assert settled_tokens(client, "unlucky") == 70
 
 
@@ -229,7 +227,7 @@ async def test_concurrency_is_shared_by_all_masters_and_workers(replicated: Loca
         stack.push_async_callback((links := WorkerLinks(replicated.credentials())).close)
         operation = QuotaOperation(reservation_id="r", reserve=ReserveQuota(user="ann", hold={"concurrency": 1}))
         for view in admin.nodes.list().nodes:
-            link = await links.connect(view.node.grpc_address, TIMEOUT_S)
+            link = await links.connect(view.node.grpc_address, WAIT_S)
             (decision,) = (await link.quotas.ApplyQuota(ApplyQuotaRequest(operations=[operation]))).decisions
             assert (decision.allowed, decision.current_usage) == (False, 4)
         await asyncio.gather(*(clients[0].quotas.settle(each.reservation_id, 0) for each in decisions if each.allowed))
@@ -238,7 +236,7 @@ async def test_concurrency_is_shared_by_all_masters_and_workers(replicated: Loca
 @pytest.mark.full
 async def test_64_clients_share_one_budget_through_a_failover(replicated: LocalCluster) -> None:
     """The ledger's worker and the leader are killed under load. Every token is counted once, and nothing stays open."""
-    admin, budget, spent, rng = replicated.client(timeout_s=TIMEOUT_S), 100_000, 0, Random(1)
+    admin, budget, spent, rng = replicated.client(timeout_s=WAIT_S), 100_000, 0, Random(1)
     admin.quotas.set("cluster", limits={"tokens_per_month": budget})
     victims = [admin.shards.locate([LEDGER_KEY]).locations[0].primary, admin.status().leader_id]
 

@@ -15,6 +15,7 @@ import pytest
 
 from coordinator.dev.ports import free_ports
 from tests.support.raft_cluster import IDS, until
+from tests.support.waiting import WAIT_S
 from tools.dev.environment import ROOT
 
 
@@ -86,7 +87,7 @@ class Processes:
 
         for master in self.masters.values():
             master.status = ("None", 0)
-        await until(agree, 20.0)
+        await until(agree)
         return next(iter(self.masters.values())).status[0]
 
     async def write(self, prefix: str, count: int) -> None:
@@ -94,12 +95,12 @@ class Processes:
         causes = [f"{prefix}-{number}" for number in range(count)]
         for number, cause in enumerate(causes):
             list(self.masters.values())[number % len(self.masters)].send(f"propose {cause}")
-        await until(lambda: sum(self.outcomes.get(cause) == "ok" for cause in causes) >= count // 3, 20.0)
+        await until(lambda: sum(self.outcomes.get(cause) == "ok" for cause in causes) >= count // 3)
 
     async def check(self) -> None:
         """Check that all masters applied the same commands: all acknowledged ones, no rejected ones, no duplicates."""
         await self.agreed_leader()
-        async with asyncio.timeout(20.0):
+        async with asyncio.timeout(WAIT_S):
             while True:
                 for master in self.masters.values():
                     master.applied = None

@@ -12,8 +12,9 @@ import pytest
 
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.rpc.locator import CERTIFICATES_VARIABLE, quickstart_config
-from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.quickstart import wait_serving
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S
 from tools.dev.environment import ROOT
 
 GUIDE = ROOT / "coordinator" / "client" / "README.md"
@@ -34,7 +35,7 @@ def mask_numbers(text: str) -> list[str]:
 
 def run(*command: str) -> str:
     """Run a command that must succeed and return its output."""
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S)
     assert (done.returncode, done.stderr) == (0, ""), command
     return done.stdout
 
@@ -49,7 +50,7 @@ def test_examples_find_the_running_quickstart(tmp_path: Path, monkeypatch: pytes
     agent, *callers = blocks(ROOT / "README.md", "python")
     (tmp_path / "my_agent.py").write_text(agent)
     monkeypatch.chdir(tmp_path)
-    with LocalCluster(quickstart_config().parent, workers=2) as cluster:
+    with Cluster(quickstart_config().parent, workers=2) as cluster:
         for worker_id in cluster.worker_ids:
             cluster.process(worker_id).arguments = ("--app", "my_agent:app")
         cluster.start()

@@ -15,14 +15,16 @@ from coordinator.cli import main as cli_main
 from coordinator.client import STALE
 from coordinator.common.config.loader import render
 from coordinator.common.model.errors import IndefiniteError, NoLeader, Refused
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.ports import free_ports
+from tests.support.cluster import Cluster
+from tests.support.waiting import wait_until
 
 
 @contextmanager
 def running(directory: Path, masters: int = 3) -> Iterator[LocalCluster]:
     """Start the masters and wait for a leader."""
-    with LocalCluster(directory, masters=masters, workers=0) as cluster:
+    with Cluster(directory, masters=masters, workers=0) as cluster:
         cluster.start()
         cluster.wait_leader()
         yield cluster
@@ -60,7 +62,7 @@ def test_a_lost_disk_is_replaced(tmp_path: Path, capsys: pytest.CaptureFixture[s
         assert cli_main.run(["--config", config, "--timeout", "3", "masters", "replace", lost]) == 1
         assert "is not connected to the leader" in " ".join(capsys.readouterr().err.split())
         cluster.start([lost])
-        wait_until(lambda: master(cluster, lost).role == "learner", 20.0, "it is a learner")
+        wait_until(lambda: master(cluster, lost).role == "learner", "it is a learner")
 
         leader = cluster.wait_leader()
         other = next(one for one in cluster.master_ids if one not in (leader, lost))
@@ -78,7 +80,7 @@ def test_a_lost_disk_is_replaced(tmp_path: Path, capsys: pytest.CaptureFixture[s
         cluster.wait_leader()
         assert cluster.client().change_settings(replicas=1).settings.replicas == 1
         cluster.start([other])
-        wait_until(lambda: not any(one.problem for one in client.masters.list().masters), 20.0, "all answer")
+        wait_until(lambda: not any(one.problem for one in client.masters.list().masters), "all answer")
 
         cluster.kill(lost)
         shutil.rmtree(cluster.directory / "data" / lost)
@@ -87,7 +89,6 @@ def test_a_lost_disk_is_replaced(tmp_path: Path, capsys: pytest.CaptureFixture[s
         logs = [cluster.process(one).log for one in cluster.master_ids if one != lost]
         wait_until(
             lambda: any("was replaced by" in log.read_text() for log in logs) or cluster.process(lost).exit_status == 1,
-            20.0,
             "the replaced disk is refused",
         )
         assert cluster.client().status().settings.replicas == 1
@@ -116,7 +117,7 @@ def test_a_master_moves_to_another_address(tmp_path: Path, capsys: pytest.Captur
         cluster.start([lost, max(others)])
         cluster.wait_leader()
         cluster.start([min(others)])
-        wait_until(lambda: set(master(cluster, lost).connected_peers) == set(others), 20.0, "all are connected")
+        wait_until(lambda: set(master(cluster, lost).connected_peers) == set(others), "all are connected")
 
 
 def test_a_majority_of_lost_disks_elects_nobody(tmp_path: Path) -> None:
@@ -131,7 +132,6 @@ def test_a_majority_of_lost_disks_elects_nobody(tmp_path: Path) -> None:
         roles = {"learner"}
         wait_until(
             lambda: {one.role for one in cluster.client().masters.list().masters if one.id in lost} == roles,
-            20.0,
             "both are learners",
         )
         with pytest.raises((NoLeader, IndefiniteError)):
@@ -152,12 +152,10 @@ def test_five_masters_work_as_three_do(tmp_path: Path) -> None:
         cluster.wait_leader(other_than=leader)
         assert cluster.client().change_settings(cron_paused=True).settings.replicas == 3
         cluster.start([first])
-        wait_until(lambda: cluster.client().masters.replace(first).disk_id, 20.0, "it is replaced")
+        wait_until(lambda: cluster.client().masters.replace(first).disk_id, "it is replaced")
         cluster.kill(second)
         cluster.wait_leader()
         assert cluster.client().masters.transfer(third).leader_id == third
         assert cluster.client().change_settings(cron_paused=False).settings.replicas == 3
         cluster.start([leader, second])
-        wait_until(
-            lambda: not any(one.problem for one in cluster.client().masters.list().masters), 20.0, "all five answer"
-        )
+        wait_until(lambda: not any(one.problem for one in cluster.client().masters.list().masters), "all five answer")

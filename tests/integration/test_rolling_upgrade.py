@@ -7,11 +7,10 @@ import pytest
 
 from coordinator.common.model.errors import Refused
 from coordinator.dev.daemons import Daemon
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from tests.support.cluster import Cluster
 from tests.support.release_master import JOB, NEW_VERSION
+from tests.support.waiting import wait_until
 from tools.dev.environment import ROOT
-
-WAIT_S = 30.0
 
 
 def test_a_new_command_is_enabled_only_after_the_last_master_is_upgraded(
@@ -26,7 +25,7 @@ def test_a_new_command_is_enabled_only_after_the_last_master_is_upgraded(
 
     monkeypatch.setattr(Daemon, "command", property(command))
     monkeypatch.chdir(ROOT)
-    with LocalCluster(tmp_path, masters=3, workers=0) as cluster:
+    with Cluster(tmp_path, masters=3, workers=0) as cluster:
         cluster.start()
         cluster.wait_leader()
         client = cluster.client(["m1"])
@@ -35,26 +34,26 @@ def test_a_new_command_is_enabled_only_after_the_last_master_is_upgraded(
         def warnings() -> str:
             return "\n".join(client.status().problems)
 
-        wait_until(lambda: "learner" not in {master.role for master in client.status().masters}, WAIT_S, "all vote")
-        wait_until(lambda: client.masters.transfer("m2"), WAIT_S, "a new master leads")
-        wait_until(lambda: refusal in warnings(), WAIT_S, "the controller is refused")
+        wait_until(lambda: "learner" not in {master.role for master in client.status().masters}, "all vote")
+        wait_until(lambda: client.masters.transfer("m2"), "a new master leads")
+        wait_until(lambda: refusal in warnings(), "the controller is refused")
         assert "upgrade or start m3" in warnings()
         with pytest.raises(Refused, match=refusal):
             client.cron.set_paused(JOB, True)
         old = cluster.client(["m3"])
-        (view,) = wait_until(lambda: old.cron.list(job_id=JOB).jobs, WAIT_S, "the old master still follows")
+        (view,) = wait_until(lambda: old.cron.list(job_id=JOB).jobs, "the old master still follows")
         assert not view.job.paused
 
         # A master that is down may come back with the old release.
         cluster.stop(["m3"])
-        wait_until(lambda: client.masters.transfer("m1"), WAIT_S, "another leader checks the versions")
+        wait_until(lambda: client.masters.transfer("m1"), "another leader checks the versions")
         cluster.start(["m3"])
         cluster.wait_rejoined("m3")
         assert client.status().cluster_version < NEW_VERSION
 
         releases["m3"] = "new"
         cluster.restart("m3")
-        wait_until(lambda: client.cron.list(job_id=JOB).jobs[0].job.paused, WAIT_S, "the controller succeeds")
+        wait_until(lambda: client.cron.list(job_id=JOB).jobs[0].job.paused, "the controller succeeds")
         assert client.status().cluster_version == NEW_VERSION
         assert "upgrade or start" not in warnings()
         client.cron.set_paused(JOB, True)
@@ -62,5 +61,5 @@ def test_a_new_command_is_enabled_only_after_the_last_master_is_upgraded(
         releases["m3"] = "old"
         cluster.restart("m3")
         downgraded = cluster.process("m3")
-        assert wait_until(lambda: downgraded.exit_status, WAIT_S, "the downgraded master exits") == 1
+        assert wait_until(lambda: downgraded.exit_status, "the downgraded master exits") == 1
         assert f"coordinator: the cluster version is {NEW_VERSION}, but" in downgraded.log.read_text().splitlines()[-1]

@@ -13,7 +13,9 @@ import pytest
 
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.storage.interface import Digest
 from worker_agent.storage.store import ShardStore
 
@@ -65,7 +67,7 @@ def digest_of(path: Path) -> Digest:
 @pytest.mark.timeout(120)
 def test_a_flipped_bit_is_found_and_repaired(tmp_path: Path, role: str) -> None:
     """After a bit flip on disk, the replica is rebuilt, the event log records it, and both replicas are equal."""
-    with LocalCluster(tmp_path, workers=2, change=scrubbing) as cluster:
+    with Cluster(tmp_path, workers=2, change=scrubbing) as cluster:
         cluster.start()
         cluster.wait_ready()
         addresses = [master.grpc_address for master in cluster.config.masters]
@@ -78,8 +80,8 @@ def test_a_flipped_bit_is_found_and_repaired(tmp_path: Path, role: str) -> None:
             [other] = set(shard.in_sync) - {shard.primary}
             victim = shard.primary if role == "primary" else other
             # A backup applies the write with the primary's next message. Only then can the row be corrupted.
-            wait_until(lambda: state.read(USER, ["secret"], stale=True).entries, 10, "the row is applied")
-            wait_until(lambda: flip(files_of(cluster, victim, shard_id)), 10, "the value is in the files")
+            wait_until(lambda: state.read(USER, ["secret"], stale=True).entries, "the row is applied")
+            wait_until(lambda: flip(files_of(cluster, victim, shard_id)), "the value is in the files")
 
             def told() -> list[str]:
                 return [
@@ -88,18 +90,18 @@ def test_a_flipped_bit_is_found_and_repaired(tmp_path: Path, role: str) -> None:
                     if f"lost {victim} (its copy is lost" in event.message and "checksum" in event.message
                 ]
 
-            wait_until(told, 30, "the event log reports the loss")
+            wait_until(told, "the event log reports the loss")
 
             def repaired() -> bool:
                 [now] = client.shards.list(shard_ids=[shard_id]).shards
                 return sorted(now.in_sync) == ["w1", "w2"] and not now.joining and now.epoch > shard.epoch
 
-            wait_until(repaired, 30, "the copy is made anew")
+            wait_until(repaired, "the copy is made anew")
             entry = state.get(USER, "secret")
             assert entry is not None
             assert entry.value == SECRET
         assert metric(cluster, victim, "corrupt_copies_found_total") >= 1
-        wait_until(lambda: metric(cluster, victim, "corrupt_copies_repaired_total") >= 1, 10, "the worker counts it")
+        wait_until(lambda: metric(cluster, victim, "corrupt_copies_repaired_total") >= 1, "the worker counts it")
         assert cluster.stop() == []
         digests = {digest_of(files_of(cluster, worker, shard_id)[0]) for worker in cluster.worker_ids}
         assert len(digests) == 1
@@ -114,7 +116,7 @@ def single(config: ClusterConfig) -> ClusterConfig:
 def metric(cluster: LocalCluster, worker: str, name: str) -> float:
     """Return one value from a worker's /metrics."""
     [address] = [view.node.http_address for view in cluster.client().nodes.list().nodes if view.node.id == worker]
-    with urllib.request.urlopen(f"http://{address}/metrics", timeout=5) as answer:
+    with urllib.request.urlopen(f"http://{address}/metrics", timeout=WAIT_S) as answer:
         lines = answer.read().decode().splitlines()
     return next(float(line.split()[1]) for line in lines if line.startswith(f"coordinator_worker_{name} "))
 
@@ -122,7 +124,7 @@ def metric(cluster: LocalCluster, worker: str, name: str) -> float:
 @pytest.mark.timeout(120)
 def test_a_corrupted_last_copy_is_told_until_it_is_repaired(tmp_path: Path) -> None:
     """Status, `shards show` and metrics report a row's corrupt only copy until it is rewritten. Other rows work."""
-    with LocalCluster(tmp_path, workers=1, change=single) as cluster:
+    with Cluster(tmp_path, workers=1, change=single) as cluster:
         cluster.start()
         cluster.wait_ready()
         addresses = [master.grpc_address for master in cluster.config.masters]
@@ -131,18 +133,18 @@ def test_a_corrupted_last_copy_is_told_until_it_is_repaired(tmp_path: Path) -> N
             state = connection.state
             state.put(USER, "secret", SECRET)
             shard_id = state.describe_user(USER).shard_id
-            wait_until(lambda: flip(files_of(cluster, "w1", shard_id)), 10, "the value is in the files")
+            wait_until(lambda: flip(files_of(cluster, "w1", shard_id)), "the value is in the files")
 
             def told() -> list[str]:
                 last_copy = f"last copy of shard {shard_id}, on w1"
                 return [line for line in client.status().problems if last_copy in line]
 
-            [problem] = wait_until(told, 30, "the status reports the corruption")
+            [problem] = wait_until(told, "the status reports the corruption")
             assert "is corrupt" in problem
             assert "checksum" in problem
             shown = subprocess.run(
                 [CLUSTERCTL, "--config", str(cluster.config_path), "shards", "show", str(shard_id)],
-                capture_output=True, text=True, timeout=60, check=True,
+                capture_output=True, text=True, timeout=WAIT_S, check=True,
             )  # fmt: skip
             assert "does not match its checksum" in shown.stdout
             assert metric(cluster, "w1", "corrupt_shards") == 1
@@ -150,7 +152,7 @@ def test_a_corrupted_last_copy_is_told_until_it_is_repaired(tmp_path: Path) -> N
             entry = state.get(USER, "other")
             assert entry is not None, "what is sound is served"
             state.put(USER, "secret", SECRET)
-            wait_until(lambda: not told(), 30, "the corruption is repaired")
+            wait_until(lambda: not told(), "the corruption is repaired")
         assert metric(cluster, "w1", "corrupt_shards") == 0
         assert metric(cluster, "w1", "corrupt_copies_found_total") == 1
         assert metric(cluster, "w1", "corrupt_copies_repaired_total") == 1

@@ -17,7 +17,9 @@ from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import load
 from coordinator.common.tls.provision import ensure
 from coordinator.dev.daemons import program
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.skipif(os.name != "posix", reason="needs sh and file modes")
 SECRET = "inline-hunter2"
@@ -28,7 +30,7 @@ OUTPUT = f"{SECRET} {len(FILE_SECRET)}\n".encode()
 def clusterctl(cluster: LocalCluster, *arguments: str, status: int = 0) -> str:
     """Run clusterctl, as the operator by default, and return all its output."""
     command = [str(program("clusterctl")), "--config", str(cluster.config_path), *arguments]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
     assert result.returncode == status, result.stderr
     return result.stdout + result.stderr
 
@@ -37,7 +39,7 @@ def run_job(cluster: LocalCluster) -> bytes:
     """Trigger the job and return its output as the operator sees it."""
     client = cluster.client()
     client.cron.trigger("leaky")
-    return wait_until(lambda: client.cron.history(job_id="leaky").launches[0].output, 30, "the job has run")
+    return wait_until(lambda: client.cron.history(job_id="leaky").launches[0].output, "the job has run")
 
 
 @pytest.fixture(scope="module")
@@ -52,12 +54,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         environment={"API_KEY": SECRET},
         secret_files={"FROM_FILE": str(key)},
     )
-    with LocalCluster(tmp_path_factory.mktemp("cluster"), masters=1, workers=2) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster"), masters=1, workers=2) as running:
         running.start()
-        running.wait_ready(60.0)
+        running.wait_ready()
         client = running.client()
         assert SECRET not in str(client.cron.apply([job]))
-        wait_until(lambda: client.cron.list(job_id="leaky").jobs[0].job.owner, 30, "the job has an owner")
+        wait_until(lambda: client.cron.list(job_id="leaky").jobs[0].job.owner, "the job has an owner")
         assert run_job(running) == OUTPUT
         yield running
 

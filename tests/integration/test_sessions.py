@@ -20,9 +20,9 @@ from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.dev.local_cluster import make_config
 from coordinator.server.daemon import Master
 from coordinator.server.rpc.sessions import OUTGOING_MAX, Session
+from tests.support.waiting import WAIT_S
 
 Stream = Any
-DEADLINE_S = 15.0
 PLAIN_TEXT = SecuritySettings(mode="plaintext")
 
 
@@ -41,7 +41,7 @@ async def master(config: ClusterConfig) -> AsyncIterator[Master]:
     await running.start()
     try:
         async with AsyncClusterClient([config.masters[0].grpc_address]) as client:
-            async with asyncio.timeout(DEADLINE_S):
+            async with asyncio.timeout(WAIT_S):
                 # The first event of every cluster records its bootstrap.
                 await anext(client.events(from_sequence=1, follow=True))
         yield running
@@ -65,7 +65,7 @@ def hello(**changes: Any) -> session_pb2.OpenRequest:
 
 async def read_until(stream: Stream, wanted: Callable[[session_pb2.OpenResponse], bool]) -> session_pb2.OpenResponse:
     """Return the first response that matches `wanted`. Fail if the stream ends first."""
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(WAIT_S):
         while True:
             response = await stream.read()
             assert response is not aio.EOF, "the session ended"
@@ -146,7 +146,7 @@ async def test_a_worker_that_calls_during_an_election_waits_for_its_end(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The worker is welcomed as soon as the master leads, instead of being told to retry later."""
-    monkeypatch.setattr("coordinator.server.leader.ELECTION_WAIT_S", DEADLINE_S)
+    monkeypatch.setattr("coordinator.server.leader.ELECTION_WAIT_S", WAIT_S)
     slow = replace(config.raft, election_timeout_s_min=2.0, election_timeout_s_max=3.0)
     master = Master(replace(config, raft=slow), "m1")
     await master.start()
@@ -155,7 +155,7 @@ async def test_a_worker_that_calls_during_an_election_waits_for_its_end(
             stream: Stream = session_pb2_grpc.SessionServiceStub(channel).Open()
             assert not master._driver.is_running, "nobody leads yet"
             await stream.write(hello())
-            async with asyncio.timeout(DEADLINE_S):
+            async with asyncio.timeout(WAIT_S):
                 assert (await stream.read()).HasField("welcome")
             stream.cancel()
     finally:
@@ -174,7 +174,7 @@ async def test_a_controller_that_fails_ends_the_master(master: Master, stub: Any
     stream = stub.Open()
     await stream.write(hello())
     with pytest.raises(ZeroDivisionError, match="a bug"):
-        await asyncio.wait_for(master.wait_failed(), DEADLINE_S)
+        await asyncio.wait_for(master.wait_failed(), WAIT_S)
     assert "controller failed" in caplog.text
     await read_until(stream, lambda response: response.HasField("redirect"))
 

@@ -15,7 +15,9 @@ from coordinator.api.v1 import types_pb2
 from coordinator.cli import main as cli_main
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 
 
 class Scenario:
@@ -25,7 +27,7 @@ class Scenario:
         self.cluster, self._capsys = cluster, capsys
         cluster.start()
         cluster.wait_ready()
-        self.client = cluster.client(timeout_s=40.0)
+        self.client = cluster.client(timeout_s=WAIT_S)
         self.put(b"first")
         self.a = self.shard().primary
         [self.b] = set(self.shard().in_sync) - {self.a}
@@ -49,7 +51,7 @@ class Scenario:
 
     def kill_backup(self) -> None:
         self.cluster.kill(self.b)
-        wait_until(lambda: self.b not in self.shard().in_sync, 30.0, "the backup leaves the in-sync set")
+        wait_until(lambda: self.b not in self.shard().in_sync, "the backup leaves the in-sync set")
 
     def restart_primary_from_old_image(self) -> None:
         """Kill both replicas, and start the primary from an image that lacks the value "newer"."""
@@ -79,7 +81,7 @@ class Scenario:
             result, output = self._run(f"shards recover 1 --from {self.b} {options}")
             return None if "retry in a few seconds" in output else (result, output)
 
-        result, output = wait_until(attempt, 30.0, "the copy is listed")
+        result, output = wait_until(attempt, "the copy is listed")
         assert result == status, output
         return output
 
@@ -88,12 +90,10 @@ class Scenario:
         return result, " ".join("".join(self._capsys.readouterr()).split())
 
     def wait_for_problem(self, text: str) -> str:
-        return wait_until(
-            lambda: found if text in (found := "\n".join(self.client.status().problems)) else None, 40.0, text
-        )
+        return wait_until(lambda: found if text in (found := "\n".join(self.client.status().problems)) else None, text)
 
     def wait_until_healthy(self) -> None:
-        wait_until(lambda: not self.client.status().problems, 40.0, "status reports no problem")
+        wait_until(lambda: not self.client.status().problems, "status reports no problem")
 
 
 Start = Callable[..., Scenario]
@@ -112,7 +112,7 @@ def start(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[Start]
                     state=replace(config.state, min_in_sync=min_in_sync, delete_delay_s=0.0),
                 )
 
-            return Scenario(stack.enter_context(LocalCluster(tmp_path, masters=1, workers=2, change=change)), capsys)
+            return Scenario(stack.enter_context(Cluster(tmp_path, masters=1, workers=2, change=change)), capsys)
 
         yield start
 
@@ -140,7 +140,7 @@ def test_an_operator_recovers_a_shard_from_a_stale_copy(start: Start) -> None:
     assert "nodes remove" not in scenario.wait_for_problem("has been down")
     scenario.cluster.start([scenario.a])
     scenario.wait_for_problem("shard 1 is lost")
-    wait_until(lambda: f"{scenario.b} at sequence 1" in scenario.ctl("shards show 1"), 30.0, "the copy is listed")
+    wait_until(lambda: f"{scenario.b} at sequence 1" in scenario.ctl("shards show 1"), "the copy is listed")
     assert "no complete copy" in scenario.ctl(f"shards recover 1 --from {scenario.a} --accept-data-loss", 1)
     assert "--accept-data-loss" in scenario.recover_from_b(status=1)
     assert "would recover" in scenario.recover_from_b("--dry-run")
@@ -173,7 +173,7 @@ def test_a_newer_copy_is_set_aside_and_can_be_restored(start: Start, replacement
     assert scenario.get() == b"first"
     if replacement:
         scenario.cluster.add_worker("w3")
-        wait_until(lambda: "w3" in scenario.shard().in_sync, 30.0, "the shard is repaired")
+        wait_until(lambda: "w3" in scenario.shard().in_sync, "the shard is repaired")
     scenario.cluster.start([scenario.b])
     scenario.wait_for_problem(f"set-aside copy: {scenario.b} at sequence 6")
     scenario.ctl(f"shards recover 1 --from {scenario.b} --accept-data-loss")
@@ -204,7 +204,7 @@ def test_discarding_one_half_of_a_split_keeps_the_copy_for_the_other(start: Star
     scenario = start()
     scenario.restart_primary_from_old_image()
     assert scenario.get() == b"first"
-    wait_until(lambda: len(scenario.shard().forks) > 0, 30.0, "the fork is recorded")
+    wait_until(lambda: len(scenario.shard().forks) > 0, "the fork is recorded")
     scenario.ctl("shards split 1")
     scenario.cluster.start([scenario.b])
     scenario.wait_for_problem("set-aside copy")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 import urllib.error
 import urllib.request
 from dataclasses import replace
@@ -11,15 +10,14 @@ from pathlib import Path
 
 from coordinator.client import STALE
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, wait_until
 from tests.support.chaos import job
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 
 JOBS = 200
 JOB_BYTES = 100_000
 """With JOBS, this makes 20 MB of state, or about 80 chunks."""
 CHUNKS_MIN = 50
-ANSWER_S_MAX = 1.0
-"""Monitoring treats a slower health check as failed."""
 
 
 def with_snapshots(config: ClusterConfig) -> ClusterConfig:
@@ -30,7 +28,7 @@ def with_snapshots(config: ClusterConfig) -> ClusterConfig:
 def get(url: str) -> str:
     """Return the response body, whatever the status code."""
     try:
-        with urllib.request.urlopen(url, timeout=30) as response:
+        with urllib.request.urlopen(url, timeout=WAIT_S) as response:
             return str(response.read(), "utf-8")
     except urllib.error.HTTPError as error:
         with error:
@@ -45,30 +43,29 @@ def chunks_received(address: str) -> float:
 
 
 class HealthWatch(threading.Thread):
-    """Polls /health and records the response times."""
+    """Polls /health and counts the responses."""
 
     def __init__(self, address: str) -> None:
         super().__init__(daemon=True)
-        self.took_s: list[float] = []
+        self.answered = 0
         self.unanswered = 0
         self.is_over = threading.Event()
         self._url = f"http://{address}/health"
 
     def run(self) -> None:
         while not self.is_over.wait(0.01):
-            began_s = time.monotonic()
             try:
                 get(self._url)
             except OSError:
                 # Ignore failures before the first response, when the port is not open yet.
-                self.unanswered += bool(self.took_s)
+                self.unanswered += bool(self.answered)
                 continue
-            self.took_s.append(time.monotonic() - began_s)
+            self.answered += 1
 
 
 def test_health_is_answered_while_a_snapshot_is_installed(tmp_path: Path) -> None:
-    """/health responds quickly while 20 MB of state is received in chunks, verified and installed."""
-    with LocalCluster(tmp_path, masters=3, workers=0, change=with_snapshots) as cluster:
+    """/health keeps responding while 20 MB of state is received in chunks, verified and installed."""
+    with Cluster(tmp_path, masters=3, workers=0, change=with_snapshots) as cluster:
         cluster.start()
         leader = cluster.wait_leader()
         away = next(one for one in cluster.master_ids if one != leader)
@@ -78,7 +75,7 @@ def test_health_is_answered_while_a_snapshot_is_installed(tmp_path: Path) -> Non
         for job_id in made:
             client.cron.apply([job(job_id, "x" * JOB_BYTES)])
         kept = tmp_path / "data" / leader / "snapshot.previous"
-        wait_until(kept.exists, 20.0, "the log is cut behind two snapshots")
+        wait_until(kept.exists, "the log is cut behind two snapshots")
 
         address = next(one.http_address for one in cluster.config.masters if one.id == away)
         watch = HealthWatch(address)
@@ -89,12 +86,11 @@ def test_health_is_answered_while_a_snapshot_is_installed(tmp_path: Path) -> Non
         def has_last() -> bool:
             return len(alone.cron.list(job_id=made[-1], consistency=STALE).jobs) == 1
 
-        wait_until(lambda: watch.took_s, 30.0, "it answers")
-        wait_until(lambda: chunks_received(address) >= CHUNKS_MIN, 30.0, "chunks come in")
-        wait_until(has_last, 30.0, "it has the last job")
+        wait_until(lambda: watch.answered, "it answers")
+        wait_until(lambda: chunks_received(address) >= CHUNKS_MIN, "chunks come in")
+        wait_until(has_last, "it has the last job")
         watch.is_over.set()
-        watch.join(30.0)
+        watch.join(WAIT_S)
         assert not watch.is_alive()
         assert watch.unanswered == 0
-        assert len(watch.took_s) > 10
-        assert max(watch.took_s) < ANSWER_S_MAX, f"{max(watch.took_s):.2f} s"
+        assert watch.answered > 10

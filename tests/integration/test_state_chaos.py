@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.dev.local_cluster import LocalCluster
+from tests.support.cluster import Cluster
 from tests.support.state_chaos import StateClients
 from tests.support.state_faults import Faults, Operator, small, wait_whole
 
@@ -34,7 +35,7 @@ pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="SIGSTOP is POSI
 @asynccontextmanager
 async def clients_at_work(directory: Path, seed: int) -> AsyncIterator[tuple[LocalCluster, StateClients]]:
     """Run a cluster with clients that write and read continuously. On exit, wait for repair and check the history."""
-    with LocalCluster(directory, masters=3, workers=WORKERS, change=small) as cluster:
+    with Cluster(directory, masters=3, workers=WORKERS, change=small) as cluster:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
         addresses = [master.grpc_address for master in cluster.config.masters]

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from coordinator.client import AsyncClusterClient
-from coordinator.dev.local_cluster import LocalCluster
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S
 
 SECONDS = float(os.environ.get("STEADY_SECONDS", "3600"))
 CLIENTS = int(os.environ.get("STEADY_CLIENTS", "8"))
@@ -28,12 +29,12 @@ async def test_load_alone_causes_no_election(tmp_path: Path, capsys: pytest.Capt
 
     async def write(number: int, until_s: float) -> None:
         addresses = [master.grpc_address for master in cluster.config.masters]
-        async with AsyncClusterClient(addresses, timeout_s=30.0, credentials=cluster.credentials()) as client:
+        async with AsyncClusterClient(addresses, timeout_s=WAIT_S, credentials=cluster.credentials()) as client:
             while (began_s := time.monotonic()) < until_s:
                 await client.change_settings(rebalance_paused=(number + len(waits_s)) % 2 == 0)
                 waits_s.append(time.monotonic() - began_s)
 
-    with LocalCluster(tmp_path, masters=3, workers=0) as cluster:
+    with Cluster(tmp_path, masters=3, workers=0) as cluster:
         cluster.start()
         cluster.wait_leader()
         before = cluster.client().status()

@@ -19,15 +19,16 @@ from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.loader import parse, render
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import errors
-from coordinator.dev.local_cluster import LocalCluster, make_config, wait_until
+from coordinator.dev.local_cluster import LocalCluster, make_config
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.tasks.client import TaskHandle
 from tests.integration.test_readme import blocks, run
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
 GUIDE = ROOT / "coordinator" / "features" / "tasks" / "README.md"
-WAIT_S = 20.0
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +37,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         return replace(config, placement=replace(config.placement, shards=4, replicas=2))
 
     directory = tmp_path_factory.mktemp("tasks")
-    with LocalCluster(directory, masters=1, workers=3, change=change) as cluster, pytest.MonkeyPatch.context() as patch:
+    with Cluster(directory, masters=1, workers=3, change=change) as cluster, pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(ROOT))
         patch.setenv(CONFIG_VARIABLE, str(cluster.config_path))
         cluster.restart_with("w3", "--app", "tests.support.task_api_app:app", "--stateless")
@@ -48,7 +49,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 @pytest.fixture
 def client(cluster: LocalCluster) -> Iterator[ClusterClient]:
     with cluster.client() as client:
-        wait_until(lambda: sum(bool(pool.slots) for pool in client.pools.list()) == 2, WAIT_S, "both pools have slots")
+        wait_until(lambda: sum(bool(pool.slots) for pool in client.pools.list()) == 2, "both pools have slots")
         yield client
 
 
@@ -149,7 +150,7 @@ def test_draining_a_stateless_instance_waits_for_its_task(cli: Cli, client: Clus
     (view,) = client.nodes.list(node_id="w3").nodes
     assert (view.node.is_stateless, view.replicas, view.jobs) == (True, 0, 0)
     task = client.tasks.submit("hold", {"path": str(tmp_path / "go")})
-    wait_until(lambda: client.nodes.list(node_id="w3").nodes[0].metrics.running_tasks, WAIT_S, "the task runs")
+    wait_until(lambda: client.nodes.list(node_id="w3").nodes[0].metrics.running_tasks, "the task runs")
     assert "tasks left: 1" in cli("nodes drain w3 --wait --wait-timeout 0.1", 1)
     (tmp_path / "go").touch()
     cli("nodes drain w3 --wait")
@@ -166,7 +167,7 @@ def trigger(client: ClusterClient, job_id: str, task: str, path: Path, **options
     arguments = json.dumps({"path": str(path)})
     spec = CronJobSpec(job_id, "0 0 29 2 *", task=task, task_arguments=arguments, task_user=job_id, **options)
     client.cron.apply([job_spec_to_proto(spec)])
-    wait_until(lambda: client.cron.trigger(job_id), WAIT_S, "the job has an owner")
+    wait_until(lambda: client.cron.trigger(job_id), "the job has an owner")
 
 
 def wait_launch(client: ClusterClient, job_id: str, state: int, attempt: int = 1) -> types_pb2.Launch:
@@ -174,11 +175,11 @@ def wait_launch(client: ClusterClient, job_id: str, state: int, attempt: int = 1
         launches = client.cron.history(job_id=job_id).launches
         return next((launch for launch in launches if (launch.state, launch.attempt) == (state, attempt)), None)
 
-    return wait_until(find, WAIT_S, f"the launch of {job_id} reaches state {state}")
+    return wait_until(find, f"the launch of {job_id} reaches state {state}")
 
 
 def running_task(client: ClusterClient, user: str) -> TaskHandle:
-    (task,) = wait_until(lambda: client.tasks.list(user=user, states=["running"]).tasks, WAIT_S, "the task runs")
+    (task,) = wait_until(lambda: client.tasks.list(user=user, states=["running"]).tasks, "the task runs")
     return client.tasks.handle(task.id)
 
 

@@ -13,10 +13,11 @@ import pytest
 from coordinator.api.v1 import task_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.features.tasks.model import partition_key
 from coordinator.features.tasks.router import task_result
 from coordinator.features.tasks.settings import PoolSettings, QueueSettings, TaskSettings
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 
 USERS = [f"user{number}" for number in range(12)]
 ROUND = 6
@@ -38,7 +39,7 @@ async def test_every_task_finishes_once(backend: str, tmp_path: Path, request: p
             workers=tuple(replace(each, app="tests.support.failover_app:app") for each in config.workers),
         )
 
-    with LocalCluster(tmp_path / "cluster", masters=1, workers=4, change=configure) as cluster:
+    with Cluster(tmp_path / "cluster", masters=1, workers=4, change=configure) as cluster:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
         admin, addresses = cluster.client(), [cluster.config.masters[0].grpc_address]
@@ -50,18 +51,18 @@ async def test_every_task_finishes_once(backend: str, tmp_path: Path, request: p
             return admin.shards.locate([partition_key("chat.0")]).locations[0].primary
 
         def split() -> None:
-            wait_until(lambda: admin.shards.split(shard_id()), 30, "the split is accepted")
+            wait_until(lambda: admin.shards.split(shard_id()), "the split is accepted")
 
         def move() -> None:
             admin.nodes.drain(before := host())
-            wait_until(lambda: host() != before, 30, "the dispatcher's shard moves")
+            wait_until(lambda: host() != before, "the dispatcher's shard moves")
 
         def restart_broker() -> None:
             if broker:
                 broker.kill()
                 broker.start()
 
-        async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=30) as client:
+        async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=WAIT_S) as client:
             router = client.task_router
             while len((await router.catalog.refresh()).instances) < 4:
                 cluster.raise_if_dead()

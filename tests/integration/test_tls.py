@@ -33,11 +33,12 @@ from coordinator.common.tls.certificates import (
 from coordinator.common.tls.credentials import Credentials, open_channel
 from coordinator.common.tls.provision import ensure
 from coordinator.dev.daemons import program
-from coordinator.dev.local_cluster import READY_TIMEOUT_S, LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.cluster import Cluster
 from tests.support.peer_port import hello
+from tests.support.waiting import WAIT_S, wait_until
 
 NOW = datetime.datetime.now(datetime.UTC)
-TIMEOUT_S = 10.0
 HEALTH = "/grpc.health.v1.Health/Check"
 OF_WORKERS = tuple(
     f"/coordinator.api.v1.{name}Service/" for name in ("Launch", "Task", "Dispatch", "Quota", "State", "Replication")
@@ -57,9 +58,9 @@ STREAMS_OUT = (
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Start three masters and two workers."""
-    with LocalCluster(tmp_path_factory.mktemp("cluster"), masters=3, workers=2) as running:
+    with Cluster(tmp_path_factory.mktemp("cluster"), masters=3, workers=2) as running:
         running.start()
-        running.wait_ready(60.0)
+        running.wait_ready()
         yield running
 
 
@@ -97,7 +98,7 @@ async def health_status(channel: Any) -> grpc.StatusCode:
     """Return the status of a health check, which every role may call."""
     async with channel:
         try:
-            await channel.unary_unary(HEALTH)(b"", timeout=TIMEOUT_S)
+            await channel.unary_unary(HEALTH)(b"", timeout=WAIT_S)
         except aio.AioRpcError as error:
             return error.code()
         return grpc.StatusCode.OK
@@ -125,7 +126,7 @@ def answer(cluster: LocalCluster, files: CertificateFiles | None, from_id: str, 
     """Send a hello to m1's peer port and return the response, which is empty if m1 just closes the connection."""
     m1 = cluster.config.masters[0]
     host, _, port = m1.peer_address.rpartition(":")
-    with socket.create_connection((host, int(port)), TIMEOUT_S) as connection:
+    with socket.create_connection((host, int(port)), WAIT_S) as connection:
         if plain:
             connection.sendall(hello(from_id, "m1", cluster.config.name))
             said = b""
@@ -169,7 +170,7 @@ def test_the_peer_port_takes_only_masters_under_their_own_name(cluster: LocalClu
         named = (f"identifies as 'm2', but its certificate is for {uri}" in text for _, uri in others)
         return all(named) and "peer uses plaintext" in text and "certificate has expired" in text
 
-    wait_until(is_named, TIMEOUT_S, "m1 names them all")
+    wait_until(is_named, "m1 names them all")
     cluster.wait_leader()
 
 
@@ -189,11 +190,11 @@ async def failure_of(channel: Any, method: str) -> aio.AioRpcError | None:
         if method in STREAMS_IN + STREAMS_OUT:
             # Send the message together with the call, even for client-streaming methods. The gRPC client loses the
             # status of a call that is refused during a write.
-            events = channel.unary_stream(method)(b"", timeout=TIMEOUT_S)
+            events = channel.unary_stream(method)(b"", timeout=WAIT_S)
             await events.read()
             events.cancel()
         else:
-            await channel.unary_unary(method)(b"", timeout=TIMEOUT_S)
+            await channel.unary_unary(method)(b"", timeout=WAIT_S)
     except aio.AioRpcError as error:
         return error
     return None
@@ -225,7 +226,7 @@ async def test_a_session_is_for_the_certificates_holder(cluster: LocalCluster, t
     )
     channel: Any
     async with open_channel(address, channel_options(), shown) as channel:
-        stream = channel.stream_stream("/coordinator.api.v1.SessionService/Open")(timeout=TIMEOUT_S)
+        stream = channel.stream_stream("/coordinator.api.v1.SessionService/Open")(timeout=WAIT_S)
         await stream.write(session_pb2.OpenRequest(hello=said).SerializeToString())
         with pytest.raises(aio.AioRpcError) as caught:
             await stream.read()
@@ -269,7 +270,11 @@ def test_clusterctl_says_in_words_why_it_is_refused(cluster: LocalCluster, tmp_p
     ):
         shown = ["--address", address, "--certificate-directory", str(tmp_path / directory)]
         ended = subprocess.run(
-            [str(program("clusterctl")), *shown, *arguments], capture_output=True, text=True, timeout=60, check=False
+            [str(program("clusterctl")), *shown, *arguments],
+            capture_output=True,
+            text=True,
+            timeout=WAIT_S,
+            check=False,
         )
         assert ended.returncode == 1
         errors = [line for line in ended.stderr.splitlines() if "renew it" not in line]
@@ -297,7 +302,7 @@ def test_the_worker_certificate_is_bound_to_the_role(cluster: LocalCluster, port
     assert operator is not None
     host, _, port = address.rpartition(":")
     name = role_dns_name(cluster.config.name, Role.MASTER)
-    with socket.create_connection((host, int(port)), TIMEOUT_S) as connection:
+    with socket.create_connection((host, int(port)), WAIT_S) as connection:
         with pytest.raises(ssl.SSLCertVerificationError):
             operator.client_context().wrap_socket(connection, server_hostname=name)
 
@@ -308,9 +313,9 @@ def test_plain_text_has_to_be_asked_for_and_is_told(tmp_path: Path) -> None:
     def plain(config: ClusterConfig) -> ClusterConfig:
         return dataclasses.replace(config, security=SecuritySettings(mode="plaintext"))
 
-    with LocalCluster(tmp_path, masters=1, workers=2, change=plain) as cluster:
+    with Cluster(tmp_path, masters=1, workers=2, change=plain) as cluster:
         cluster.start()
-        cluster.wait_ready(60.0)
+        cluster.wait_ready()
         assert not cluster.certificates.exists()
         for daemon in ("m1", "w1"):
             assert cluster.process(daemon).log.read_text().count("anyone who can connect has full access") == 1
@@ -318,7 +323,7 @@ def test_plain_text_has_to_be_asked_for_and_is_told(tmp_path: Path) -> None:
 
 def test_a_daemon_without_its_certificate_says_what_it_needs(tmp_path: Path) -> None:
     """A daemon with a missing, mismatched or expired certificate exits with a one-line error."""
-    with LocalCluster(tmp_path, masters=1, workers=1) as cluster:
+    with Cluster(tmp_path, masters=1, workers=1) as cluster:
         master = leaf_files(cluster.certificates, Role.MASTER, "m1")
         worker = leaf_files(cluster.certificates, Role.WORKER, "w1")
         master.certificate.unlink()
@@ -326,13 +331,13 @@ def test_a_daemon_without_its_certificate_says_what_it_needs(tmp_path: Path) -> 
         cluster.start()
         for daemon, words in (("m1", "no such certificate"), ("w1", "operator/admin; issue a certificate for")):
             process = cluster.process(daemon)
-            assert process.wait(READY_TIMEOUT_S)
+            assert process.wait(WAIT_S)
             assert process.exit_status == 1
             (line,) = [line for line in process.log.read_text().splitlines() if "Traceback" in line or daemon in line]
             assert words in line
         issue(cluster.certificates, Identity("local", Role.MASTER, "m1"), NOW - datetime.timedelta(days=9), 3)
         cluster.start(["m1"])
-        assert cluster.process("m1").wait(READY_TIMEOUT_S)
+        assert cluster.process("m1").wait(WAIT_S)
         assert "expired on" in cluster.process("m1").last_log_line()
         assert "certs issue --role master --id m1" in cluster.process("m1").last_log_line()
 

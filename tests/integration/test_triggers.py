@@ -19,7 +19,9 @@ from coordinator.client.state import AsyncStateClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.state.types import Delete, Put, Read, Request, Write
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 
 USERS_MAX = 1_200
 """The limit in the specification, which is also the default."""
@@ -62,17 +64,17 @@ async def work(client: AsyncStateClient, until: asyncio.Event) -> int:
 @pytest.mark.timeout(180)
 async def test_users_cut_a_shard_and_join_it_again(tmp_path: Path) -> None:
     """A shard holds 1,200 users, splits at the median on the next one, and merges when few remain. No request fails."""
-    with LocalCluster(tmp_path, workers=2, change=one_shard) as cluster:
+    with Cluster(tmp_path, workers=2, change=one_shard) as cluster:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
         addresses = [master.grpc_address for master in cluster.config.masters]
-        async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=20.0) as connection:
+        async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=WAIT_S) as connection:
             client = connection.state
             names = [f"user-{number}" for number in range(USERS_MAX + 1)]
             await do(client, (Write(name, [Put("name", name.encode())]) for name in names[:USERS_MAX]))
 
             def wait_users(*expected: int) -> None:
-                wait_until(lambda: users_of_shards(cluster) == list(expected), 60, f"shards of {expected} users")
+                wait_until(lambda: users_of_shards(cluster) == list(expected), f"shards of {expected} users")
 
             await asyncio.to_thread(wait_users, USERS_MAX)
             await asyncio.sleep(5)  # Two more stats reports must not trigger a split.
@@ -110,7 +112,7 @@ def test_membership_moves_shards(tmp_path: Path) -> None:
     def small(config: ClusterConfig) -> ClusterConfig:
         return replace(config, placement=replace(config.placement, shards=24, move_cooldown_s=0.0, repair_delay_s=1.0))
 
-    with LocalCluster(tmp_path, workers=2, change=small) as cluster:
+    with Cluster(tmp_path, workers=2, change=small) as cluster:
         cluster.start()
         cluster.wait_ready()
         client = cluster.client()
@@ -125,11 +127,11 @@ def test_membership_moves_shards(tmp_path: Path) -> None:
 
         assert held() == {"w1": 24, "w2": 24, "w3": 0}
         cluster.add_worker("w3")
-        wait_until(lambda: is_still() and 14 <= held()["w3"] <= 18, 60, "the new worker has its third")
+        wait_until(lambda: is_still() and 14 <= held()["w3"] <= 18, "the new worker has its third")
         client.nodes.set_weight("w3", 0.25)
-        wait_until(lambda: is_still() and 4 <= held()["w3"] <= 8, 60, "it has less with less weight")
+        wait_until(lambda: is_still() and 4 <= held()["w3"] <= 8, "it has less with less weight")
         client.nodes.drain("w3")
-        wait_until(lambda: is_still() and held()["w3"] == 0, 60, "it is empty")
+        wait_until(lambda: is_still() and held()["w3"] == 0, "it is empty")
         reasons = {move.reason for move in client.moves.list(include_ended=True).moves}
         assert "w3 is draining" in reasons
         assert cluster.stop() == []

@@ -14,12 +14,13 @@ from grpc import aio
 from coordinator.api.v1 import launch_pb2, launch_pb2_grpc, session_pb2, types_pb2
 from coordinator.common.model.clock import monotonic_s
 from tests.integration.test_worker_agent import running, write_config
-from tests.support.fake_leader import WAIT_S, FakeMaster, FakeSession
+from tests.support.fake_leader import FakeMaster, FakeSession
+from tests.support.waiting import WAIT_S
 from worker_agent.process.finder import is_alive, wait_for_exit
 from worker_agent.session import driver
 
 TOKEN = session_pb2.LaunchToken(job_id="tick", scheduled_at_unix_ms=1_767_268_800_000, attempt=1)
-RUNS_ON = "import os, time; os.write(1, b'up %d\\n' % os.getpid()); time.sleep(60)"
+RUNS_ON = "import os, time; os.write(1, b'up %d\\n' % os.getpid()); time.sleep(600)"
 
 
 def order_of(source: str, token: session_pb2.LaunchToken = TOKEN) -> session_pb2.LaunchDispatch:
@@ -28,7 +29,7 @@ def order_of(source: str, token: session_pb2.LaunchToken = TOKEN) -> session_pb2
         launch=types_pb2.Launch(
             job_id=token.job_id, scheduled_at_unix_ms=token.scheduled_at_unix_ms, attempt=token.attempt, worker="w1"
         ),
-        spec=types_pb2.CronJobSpec(id=token.job_id, command=[sys.executable, "-c", source], timeout_s=60.0),
+        spec=types_pb2.CronJobSpec(id=token.job_id, command=[sys.executable, "-c", source], timeout_s=600.0),
     )
 
 

@@ -18,8 +18,7 @@ from coordinator.common.tls import tls
 from coordinator.common.tls.certificates import Identity, Role, issue, role_dns_name
 from coordinator.common.tls.credentials import Credentials
 from coordinator.dev.local_cluster import LocalCluster
-
-WAIT_S = 30.0
+from tests.support.waiting import WAIT_S
 
 
 def certify(cluster: LocalCluster, directory: Path, role: Role, name: str, days: int = 100) -> Credentials:

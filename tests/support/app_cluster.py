@@ -18,7 +18,9 @@ from typing import Any
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import READY_TIMEOUT_S, LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.cluster import Cluster
+from tests.support.waiting import wait_until
 from tools.dev.environment import ROOT
 
 EXAMPLE_APP = "worker_agent.examples.agent:app"
@@ -52,7 +54,7 @@ def app_cluster(
 
     with (
         pytest.MonkeyPatch.context() as patch,
-        LocalCluster(directory, masters=masters, workers=workers, change=configure) as cluster,
+        Cluster(directory, masters=masters, workers=workers, change=configure) as cluster,
     ):
         patch.setenv("PYTHONPATH", f"{directory}{os.pathsep}{ROOT}", prepend=os.pathsep)
         cluster.start()
@@ -80,4 +82,4 @@ def wait_for_instances(cluster: LocalCluster) -> None:
             (pool, worker) in routable for worker in running for pool in registered[worker].slots
         )
 
-    wait_until(is_ready, READY_TIMEOUT_S, f"{sorted(running)} take tasks")
+    wait_until(is_ready, f"{sorted(running)} take tasks")

@@ -13,15 +13,15 @@ import psutil
 from redis import Redis, RedisError
 
 from coordinator.dev.daemons import Daemon
-from coordinator.dev.local_cluster import wait_until
 from coordinator.dev.ports import free_ports
+from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.state.redis_cluster import SLOTS, RedisProcess
 from tools.dev.conda_package import CondaPackage
 
 RABBITMQ = CondaPackage("rabbitmq-server", "4.2", "rabbitmq-server")
 PASSWORD = "hunter2/@"
 ENCODED_PASSWORD = "hunter2%2F%40"
-START_TIMEOUT_S = 90.0
+START_TIMEOUT_S = 2 * WAIT_S
 ACK_TIMEOUT_S = 2
 """RabbitMQ's acknowledgement timeout in the tests."""
 
@@ -69,7 +69,7 @@ class RedisServer(RedisProcess):
             except RedisError:
                 return False
 
-        wait_until(matches, START_TIMEOUT_S, f"{command} returns {expected!r}")
+        wait_until(matches, f"{command} returns {expected!r}", START_TIMEOUT_S)
 
     def start(self) -> None:
         super().start()
@@ -116,7 +116,7 @@ class _Server(Daemon):
 
     def start(self) -> None:
         super().start()
-        wait_until(self._is_listening, START_TIMEOUT_S, f"{self.id} listens; see {self.log}")
+        wait_until(self._is_listening, f"{self.id} listens; see {self.log}", START_TIMEOUT_S)
 
     def _is_listening(self) -> bool:
         assert self.process_id is not None, f"{self.id} exited; see {self.log}"

@@ -29,6 +29,7 @@ from coordinator.common.tls.certificates import Identity, Role, issue
 from coordinator.common.tls.credentials import Credentials, open_channel
 from coordinator.dev.local_cluster import LocalCluster
 from tests.sim.linearizability import Operation, find_violation
+from tests.support.waiting import WAIT_S
 
 WINDOW_S = 15.0
 NODES_PER_WINDOW = 2
@@ -136,7 +137,7 @@ class Clients:
         identity = Identity(name, Role.WORKER, node_id)
         files = issue(self._cluster.certificates, identity, datetime.datetime.now(datetime.UTC))
         credentials = Credentials(identity, files)
-        async with asyncio.timeout(20.0):
+        async with asyncio.timeout(WAIT_S):
             while True:
                 for address in self.addresses:
                     async with open_channel(address, channel_options(), credentials) as channel:

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import sys
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 from aiohttp import web
@@ -17,8 +15,6 @@ from coordinator.common.discovery.consul import ConsulDiscovery
 from coordinator.common.discovery.interface import Registration
 from coordinator.dev.consul_agent import ConsulAgent
 
-DEADLINE_S = 20.0
-POLL_S = 0.05
 MASTERS = (
     MasterSettings("m1", "127.0.0.1:7101", "127.0.0.1:7151", "127.0.0.1:7201"),
     MasterSettings("m2", "127.0.0.1:7102", "127.0.0.1:7152", "127.0.0.1:7202"),
@@ -34,19 +30,6 @@ server = http.server.HTTPServer(("127.0.0.1", 0), Handler)
 print(server.server_port, flush=True)
 server.serve_forever()
 """
-
-
-async def eventually(
-    what: str, condition: Callable[[], bool | Awaitable[bool]], deadline_s: float = DEADLINE_S
-) -> float:
-    """Poll until the condition holds and return the elapsed seconds. Use this when no event signals the change."""
-    begun_s = time.monotonic()
-    while True:
-        held = condition()
-        if await held if inspect.isawaitable(held) else held:
-            return time.monotonic() - begun_s
-        assert time.monotonic() - begun_s < deadline_s, f"not within {deadline_s} s: {what}"
-        await asyncio.sleep(POLL_S)
 
 
 @contextlib.asynccontextmanager

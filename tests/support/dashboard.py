@@ -7,6 +7,8 @@ from typing import Self
 
 import requests
 
+from tests.support.waiting import WAIT_S
+
 
 class Visitor:
     """Sends the cookie and headers that the dashboard's script would."""
@@ -23,7 +25,7 @@ class Visitor:
         return self
 
     def get(self, path: str) -> requests.Response:
-        return requests.get(self.url + path, headers=self.headers, allow_redirects=False, timeout=30)
+        return requests.get(self.url + path, headers=self.headers, allow_redirects=False, timeout=WAIT_S)
 
     def post(self, path: str, **form: str) -> requests.Response:
-        return requests.post(self.url + path, form, headers=self.headers, timeout=30)
+        return requests.post(self.url + path, form, headers=self.headers, timeout=WAIT_S)

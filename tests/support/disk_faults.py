@@ -13,17 +13,15 @@ from pathlib import Path
 
 from coordinator.client import ClusterClient
 from coordinator.core.raft.storage.files import ADVICE
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from tests.support.small_disk import fill
-
-DISK_S_MAX = 30.0
-"""Time allowed for a process to start or exit on a busy machine."""
+from tests.support.waiting import wait_until
 
 
 def wait_end(cluster: LocalCluster, master_id: str) -> str:
     """Wait until a master exits with status 1, and return its one-line error message."""
     process = cluster.process(master_id)
-    wait_until(lambda: process.process_id is None, 20.0, f"{master_id} ends")
+    wait_until(lambda: process.process_id is None, f"{master_id} ends")
     assert process.exit_status == 1
     latest = process.log.read_text().rpartition("begins to run\n")[2]
     said = [line for line in latest.splitlines() if line.startswith("coordinator: ")]
@@ -73,7 +71,7 @@ def start_corrupted(cluster: LocalCluster, master_id: str) -> str:
     process, client = cluster.process(master_id), cluster.client()
     start(cluster, master_id)
     said = ""
-    wait_until(lambda: process.process_id is None or follows(client, master_id), DISK_S_MAX, "it starts or ends")
+    wait_until(lambda: process.process_id is None or follows(client, master_id), "it starts or ends")
     if process.process_id is None:
         said = wait_end(cluster, master_id)
         assert "journal-" in said, said
@@ -81,8 +79,8 @@ def start_corrupted(cluster: LocalCluster, master_id: str) -> str:
         assert ADVICE in said, said
         empty(cluster.directory / "data" / master_id)
         start(cluster, master_id)
-        wait_until(lambda: client.masters.replace(master_id).disk_id, DISK_S_MAX, "it is replaced")
-    wait_until(lambda: follows(client, master_id), DISK_S_MAX, f"{master_id} has caught up")
+        wait_until(lambda: client.masters.replace(master_id).disk_id, "it is replaced")
+    wait_until(lambda: follows(client, master_id), f"{master_id} has caught up")
     return said
 
 
@@ -106,5 +104,5 @@ def fill_until_it_ends(cluster: LocalCluster, master_id: str) -> str:
         ballast.unlink()
     start(cluster, master_id)
     client = cluster.client()
-    wait_until(lambda: follows(client, master_id), DISK_S_MAX, f"{master_id} has caught up")
+    wait_until(lambda: follows(client, master_id), f"{master_id} has caught up")
     return said

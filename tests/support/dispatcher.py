@@ -16,6 +16,7 @@ from coordinator.common.rpc.errors import error_of_detail
 from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import TaskSettings
 from tests.support.fake_state import FakeHost, FakeShard, Rows
+from tests.support.waiting import WAIT_S
 from worker_agent.tasks.backends.embedded import EmbeddedStore
 from worker_agent.tasks.dispatcher import queries
 from worker_agent.tasks.dispatcher.driver import Attachment, Dispatcher
@@ -148,7 +149,7 @@ class ScriptedExecutor:
         self._held: dict[tuple[str, int], ExecutorFrame] = {}
         self._connection: tuple[Dispatcher, Attachment] | None = None
 
-    async def take(self, timeout_s: float = 20) -> TaskAssignment:
+    async def take(self, timeout_s: float = WAIT_S) -> TaskAssignment:
         """Wait for the next assignment."""
         return await asyncio.wait_for(self.assignments.get(), timeout_s)
 

@@ -9,9 +9,7 @@ from typing import Any
 from grpc import aio
 
 from coordinator.api.v1 import session_pb2, session_pb2_grpc
-
-WAIT_S = 10.0
-"""A generous timeout for events that should happen quickly."""
+from tests.support.waiting import WAIT_S
 
 
 class FakeSession:

@@ -7,7 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.cluster import Cluster
+from tests.support.waiting import wait_until
 
 
 @contextmanager
@@ -25,11 +27,11 @@ def gateway_cluster(directory: Path, *workers: dict[str, Any]) -> Iterator[Local
             ),
         )
 
-    with LocalCluster(directory, masters=1, workers=len(workers), change=configure) as cluster:
+    with Cluster(directory, masters=1, workers=len(workers), change=configure) as cluster:
         cluster.start()
         cluster.wait_ready()
         tasks = cluster.client().tasks
-        wait_until(lambda: len(tasks.catalog().instances) == len(workers), 30, "every worker has registered the app")
+        wait_until(lambda: len(tasks.catalog().instances) == len(workers), "every worker has registered the app")
         yield cluster
 
 

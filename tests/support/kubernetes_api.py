@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from coordinator.dev.daemons import last_line
-from coordinator.dev.local_cluster import wait_until
 from coordinator.dev.ports import free_ports
 from tests.support.programs import require_program
+from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.raft.etcd import ETCD
 from tools.dev.conda_package import CondaPackage
 
@@ -40,7 +40,7 @@ class KubernetesApi:
         with requests.Session() as session:
             session.trust_env = False
             session.headers.update({"Authorization": f"Bearer {self.token}", "Content-Type": f"application/{kind}"})
-            response = session.request(method, self.url + path, json=body, verify=self._ca, timeout=30)
+            response = session.request(method, self.url + path, json=body, verify=self._ca, timeout=WAIT_S)
         if not response.ok:
             raise OSError(f"{method} {path}: {response.text}")
         return response.json() if "json" in response.headers["Content-Type"] else response.text
@@ -105,5 +105,5 @@ def run_kubernetes_api(directory: Path) -> Iterator[KubernetesApi]:
                 return bool(api.request("GET", "/readyz"))
             return False
 
-        wait_until(is_ready, 90, f"kube-apiserver is ready; see {directory}")
+        wait_until(is_ready, f"kube-apiserver is ready; see {directory}", 2 * WAIT_S)
         yield api

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import psycopg
 
-from coordinator.dev.local_cluster import wait_until
 from coordinator.dev.ports import free_ports
 from tests.support.brokers import ENCODED_PASSWORD, PASSWORD, START_TIMEOUT_S
+from tests.support.waiting import wait_until
 from tools.dev.debian_package import Package
 
 POSTGRES = Package(
@@ -61,7 +61,7 @@ class PostgresServer:
         """Start the server and wait until it accepts connections."""
         self._process = self._run("postgres", "-h127.0.0.1", f"-p{self._port}", "-k", "", "-F")
         self.process_id = self._process.pid
-        wait_until(self._is_ready, START_TIMEOUT_S, "PostgreSQL accepts connections")
+        wait_until(self._is_ready, "PostgreSQL accepts connections", START_TIMEOUT_S)
 
     def stop(self) -> None:
         """Drop all connections and shut down."""

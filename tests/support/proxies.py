@@ -11,8 +11,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from coordinator.dev.daemons import program
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.ports import free_ports
+from tests.support.waiting import wait_until
 from tools.dev.conda_package import CondaPackage
 from tools.dev.debian_package import Package
 
@@ -76,7 +77,7 @@ class Proxy:
         if reload_signal:
             watch += ["--reload", f"test ! -f pid || kill -{reload_signal} $(cat pid)"]
         with self._process(program("clusterctl"), "--config", self._cluster.config_path, *watch):
-            wait_until(self.file.exists, 30, f"{self.file} is written")
+            wait_until(self.file.exists, f"{self.file} is written")
             with self._process(self._executable, *shlex.split(arguments)):
                 yield
 

@@ -12,19 +12,20 @@ from coordinator.common.model import Clock, SystemClock
 from coordinator.core.raft import Machine, RaftNode
 from coordinator.dev.ports import free_ports
 from tests.support.raft_machine import MACHINE
+from tests.support.waiting import WAIT_S
 
 IDS = ("m1", "m2", "m3")
 CLUSTER_NAME = "test"
 
 
-async def until(condition: Callable[[], object], seconds: float = 10.0) -> None:
+async def until(condition: Callable[[], object]) -> None:
     """Wait until the condition holds, or raise TimeoutError."""
-    async with asyncio.timeout(seconds):
+    async with asyncio.timeout(WAIT_S):
         while not condition():  # noqa: ASYNC110 - conditions of several masters, without one event
             await asyncio.sleep(0.002)
 
 
-class Cluster:
+class RaftCluster:
     """Masters that can be stopped and restarted from their directories."""
 
     def __init__(self, directory: Path, settings: RaftSettings, machine: Machine) -> None:
@@ -87,9 +88,9 @@ class Cluster:
 @asynccontextmanager
 async def cluster(
     directory: Path, settings: RaftSettings | None = None, machine: Machine = MACHINE
-) -> AsyncIterator[Cluster]:
+) -> AsyncIterator[RaftCluster]:
     """Run a three-master cluster for the duration of the block."""
-    made = Cluster(directory, settings or RaftSettings(), machine)
+    made = RaftCluster(directory, settings or RaftSettings(), machine)
     try:
         await made.start()
         yield made

@@ -17,10 +17,9 @@ from coordinator.api.v1 import types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.local_cluster import LocalCluster, WaitTimeout, wait_until
+from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
+from tests.support.waiting import wait_until
 
-WHOLE_S_MAX = 45.0
-"""Time allowed after the last fault for every shard to be fully replicated again."""
 GUEST = "w9"
 """An extra worker, not in the configuration, that joins and leaves."""
 
@@ -189,7 +188,7 @@ class Operator:
     def has_a_worker_join(self) -> None:
         """Add the guest worker and wait until it has its share."""
         self._cluster.add_worker(GUEST)
-        wait_until(lambda: self._holds(GUEST), WHOLE_S_MAX, "the new worker has its first shard")
+        wait_until(lambda: self._holds(GUEST), "the new worker has its first shard")
         wait_whole(self._cluster)
 
     def changes_a_weight(self) -> None:
@@ -197,7 +196,7 @@ class Operator:
         name = self._cluster.worker_ids[0]
         before = self._holds(name)
         self._client.nodes.set_weight(name, 0.5)
-        wait_until(lambda: self._holds(name) < before, WHOLE_S_MAX, f"{name} holds less")
+        wait_until(lambda: self._holds(name) < before, f"{name} holds less")
         wait_whole(self._cluster)
         self._client.nodes.set_weight(name, 1.0)
 
@@ -205,10 +204,10 @@ class Operator:
         """Drain a worker and refill it."""
         name = self._cluster.worker_ids[1]
         self._client.nodes.drain(name)
-        wait_until(lambda: not self._holds(name), WHOLE_S_MAX, f"{name} is empty")
+        wait_until(lambda: not self._holds(name), f"{name} is empty")
         wait_whole(self._cluster)
         self._client.nodes.undrain(name)
-        wait_until(lambda: self._holds(name), WHOLE_S_MAX, f"{name} holds a shard again")
+        wait_until(lambda: self._holds(name), f"{name} holds a shard again")
         wait_whole(self._cluster)
 
     def cuts_and_joins(self) -> None:
@@ -218,11 +217,11 @@ class Operator:
         for shard in self._shards()[::4]:
             at = (shard.lo + (shard.hi or 1 << 64)) // 2
             self._client.shards.split(shard.id, at=at)
-            wait_until(lambda at=at: any(one.lo == at for one in self._shards()), WHOLE_S_MAX, "it is cut")  # type: ignore[misc]
+            wait_until(lambda at=at: any(one.lo == at for one in self._shards()), "it is cut")  # type: ignore[misc]
             wait_whole(self._cluster)
             lower, upper = next(pair for pair in itertools.pairwise(self._shards()) if pair[1].lo == at)
             self._client.shards.merge(lower.id, upper.id)
-            wait_until(lambda at=at: all(one.lo != at for one in self._shards()), WHOLE_S_MAX, "it is joined")  # type: ignore[misc]
+            wait_until(lambda at=at: all(one.lo != at for one in self._shards()), "it is joined")  # type: ignore[misc]
             wait_whole(self._cluster)
         self._client.change_settings(rebalance_paused=False)
 
@@ -269,9 +268,9 @@ def leave(cluster: LocalCluster, worker_id: str) -> None:
     def has_left() -> bool:
         return all(view.node.state == types_pb2.NODE_STATE_LEFT for view in client.nodes.list(node_id=worker_id).nodes)
 
-    wait_until(is_empty, WHOLE_S_MAX, f"{worker_id} is empty")
+    wait_until(is_empty, f"{worker_id} is empty")
     cluster.stop([worker_id])
-    wait_until(has_left, WHOLE_S_MAX, f"{worker_id} has left")
+    wait_until(has_left, f"{worker_id} has left")
 
 
 def unfinished(cluster: LocalCluster) -> list[str]:
@@ -297,7 +296,7 @@ def wait_whole(cluster: LocalCluster) -> None:
         return not left
 
     try:
-        wait_until(look, WHOLE_S_MAX, "every shard has its replicas")
+        wait_until(look, "every shard has its replicas")
     except WaitTimeout as error:
         nodes = [str(node).replace("\n", " ") for node in cluster.client().nodes.list().nodes]
         raise AssertionError("\n".join([str(error), *left, *nodes])) from None

@@ -13,11 +13,9 @@ import psutil
 import pytest
 
 from coordinator.cli.main import run
-from coordinator.dev.local_cluster import wait_until
 from coordinator.windows import manager
+from tests.support.waiting import wait_until
 
-WAIT_S = 120.0
-"""Starting a process takes seconds under Wine."""
 IS_WINE = hasattr(ctypes.CDLL("ntdll"), "wine_get_version")
 needs_real_windows = pytest.mark.skipif(IS_WINE, reason="Wine does not implement this")
 
@@ -29,7 +27,7 @@ def clusterctl(*arguments: object) -> None:
 
 def wait_gone(process_id: int) -> None:
     """Wait until a process has exited."""
-    wait_until(lambda: process_id not in psutil.pids(), WAIT_S, f"process {process_id} exits")
+    wait_until(lambda: process_id not in psutil.pids(), f"process {process_id} exits")
 
 
 @contextmanager

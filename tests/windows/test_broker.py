@@ -18,10 +18,10 @@ import win32security
 
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Unreachable
 from coordinator.common.runtime.windows import acl
-from coordinator.dev.local_cluster import wait_until
 from coordinator.windows.broker import pipe
 from coordinator.windows.broker.client import Broker, BrokerFailed
-from tests.windows.support import WAIT_S, installed
+from tests.support.waiting import wait_until
+from tests.windows.support import installed
 
 KEY = r"HKLM\SOFTWARE\FleetCoordinatorTest"
 PYTHON = str(Path(sys.base_prefix, "python.exe"))
@@ -34,7 +34,7 @@ def wait_listening(broker: Broker) -> None:
             broker.run("nothing")
         return True
 
-    wait_until(answers, WAIT_S, "the broker listens")
+    wait_until(answers, "the broker listens")
 
 
 @pytest.fixture(scope="module")

@@ -10,10 +10,10 @@ import pytest
 import win32service
 
 from coordinator.common.runtime.files import read_if_exists
-from coordinator.dev.local_cluster import wait_until
 from coordinator.windows import host, manager
 from coordinator.windows.model import LOG_NAME, Service
-from tests.windows.support import WAIT_S, clusterctl, needs_real_windows, wait_gone
+from tests.support.waiting import WAIT_S, wait_until
+from tests.windows.support import clusterctl, needs_real_windows, wait_gone
 
 ID = "host-test"
 STUBBORN = """
@@ -39,7 +39,7 @@ def log(tmp_path: Path) -> Iterator[Path]:
 
 def wait_started(log: Path, count: int = 1) -> list[int]:
     """Return the process ids of the daemon and its host."""
-    wait_until(lambda: (read_if_exists(log) or b"").count(b"started") == count, WAIT_S, "the daemon starts")
+    wait_until(lambda: (read_if_exists(log) or b"").count(b"started") == count, "the daemon starts")
     return list(map(int, log.read_text().split()[-2:]))
 
 

@@ -25,18 +25,20 @@ from coordinator.common.model.keys import CACHE_PREFIX
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import Credentials, load, open_channel
 from coordinator.common.tls.policy import Policy
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.auth.access.guard import POLICY_FILE
 from coordinator.features.auth.enrolment.join import join_cluster
 from coordinator.features.tasks.model import MARKER_PREFIX
-from tests.support.access import WAIT_S, address_of, certify, clusterctl, error_of, served_certificate
+from tests.support.access import address_of, certify, clusterctl, error_of, served_certificate
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 
 WRITE = state_pb2.WriteRequest(user="ann", mutations=[state_pb2.Mutation(key="k", put=b"v")])
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster(
+    with Cluster(
         tmp_path_factory.mktemp("cluster"),
         masters=1,
         workers=1,
@@ -141,7 +143,7 @@ def test_daemons_renew_their_certificates(cluster: LocalCluster) -> None:
         gained = served.not_valid_after_utc - before.not_valid_after_utc
         return served.public_key() == before.public_key() and gained.days > 800
 
-    wait_until(lambda: all(map(is_renewed, short)), WAIT_S, "both certificates are renewed")
+    wait_until(lambda: all(map(is_renewed, short)), "both certificates are renewed")
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGHUP")
@@ -153,7 +155,7 @@ def test_sighup_reloads(cluster: LocalCluster) -> None:
         start = len(daemon.log.read_text())
         assert daemon.process_id
         os.kill(daemon.process_id, signal.SIGHUP)
-        wait_until(lambda: expected in daemon.log.read_text()[start:], WAIT_S, expected)
+        wait_until(lambda: expected in daemon.log.read_text()[start:], expected)
 
     for role, daemon_id in ((Role.MASTER, "m1"), (Role.WORKER, "w1")):
         for path in (cluster.config_path, leaf_files(cluster.certificates, role, daemon_id).certificate):
@@ -176,12 +178,10 @@ def test_a_removed_worker_is_locked_out(cluster: LocalCluster, tmp_path: Path) -
     removed = load(leaf_files(cluster.certificates, Role.WORKER, "w2"))
     assert write_error(cluster, removed) == ""
     cluster.stop(["w2"])
-    wait_until(lambda: client.nodes.remove("w2"), WAIT_S, "w2 is removed")
+    wait_until(lambda: client.nodes.remove("w2"), "w2 is removed")
     master, saved = address_of(cluster, "m1"), cluster.directory / "data" / "w1" / POLICY_FILE
-    wait_until(lambda: "revoked" in error_of(master, removed, "SessionService/Open"), WAIT_S, "no session")
-    wait_until(
-        lambda: Policy(AccessPolicy.FromString(saved.read_bytes())).is_revoked(removed.loaded.leaf), WAIT_S, "saved"
-    )
+    wait_until(lambda: "revoked" in error_of(master, removed, "SessionService/Open"), "no session")
+    wait_until(lambda: Policy(AccessPolicy.FromString(saved.read_bytes())).is_revoked(removed.loaded.leaf), "saved")
     assert "was revoked" in write_error(cluster, removed)
 
     cluster.kill("w1")
@@ -189,6 +189,6 @@ def test_a_removed_worker_is_locked_out(cluster: LocalCluster, tmp_path: Path) -
     cluster.kill("m1")
     cluster.start(["w1"])
     log = cluster.process("w1").log
-    (address,) = wait_until(lambda: re.findall(r"ready: grpc=(\S+)", log.read_text())[1:], WAIT_S, "w1 restarts")
+    (address,) = wait_until(lambda: re.findall(r"ready: grpc=(\S+)", log.read_text())[1:], "w1 restarts")
     assert "was revoked" in error_of((address, Role.WORKER), removed, "StateService/Write", WRITE)
     assert error_of((address, Role.WORKER), newcomer, "DaemonAccessService/GetAccessStatus") == ""

@@ -8,6 +8,7 @@ import pytest
 from coordinator.dev.daemons import program
 from tests.support.access import clusterctl
 from tests.support.gateway import gateway_address, gateway_cluster
+from tests.support.waiting import WAIT_S
 
 CONFIG = """
 seed = 1
@@ -38,7 +39,7 @@ def test_generated_requests(tmp_path: Path) -> None:
     """No request causes a server error or bypasses authentication, and every response matches the document."""
     with gateway_cluster(tmp_path / "cluster", {}) as cluster:
         task = cluster.client().tasks.submit("chat", {"message": "a b"}, user="ann")
-        task.result(30)
+        task.result(WAIT_S)
         (tmp_path / "schemathesis.toml").write_text(CONFIG.replace("FINISHED_TASK", task.id))
         token, url = cluster.client().tokens.create("fuzz"), f"http://{gateway_address(cluster, 'w1')}/v1/openapi.json"
         command = [

@@ -16,10 +16,12 @@ from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, Forbidden, Unreachable
 from coordinator.common.tls.certificates import Role
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.auth.enrolment.join import join_cluster
-from tests.support.access import WAIT_S, certify, clusterctl, served_certificate
+from tests.support.access import certify, clusterctl, served_certificate
+from tests.support.cluster import Cluster
 from tests.support.gateway import gateway_address
+from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full
 
@@ -32,16 +34,16 @@ def configure(config: ClusterConfig) -> ClusterConfig:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster(tmp_path_factory.mktemp("cluster"), workers=2, change=configure) as cluster:
+    with Cluster(tmp_path_factory.mktemp("cluster"), workers=2, change=configure) as cluster:
         for name in (*cluster.master_ids, *cluster.worker_ids):
             certify(cluster, cluster.directory / name, Role.MASTER if name in cluster.master_ids else Role.WORKER, name)
             with pytest.MonkeyPatch.context() as patch:
                 patch.setenv("CLUSTER__SECURITY__DIRECTORY", str(cluster.directory / name))
                 cluster.start([name])
         shutil.copy(cluster.certificates / "authority.key", cluster.directory / "m2")
-        cluster.wait_ready(60)
+        cluster.wait_ready()
         tasks = cluster.client().tasks
-        wait_until(lambda: tasks.catalog().instances, WAIT_S, "the app is registered")
+        wait_until(lambda: tasks.catalog().instances, "the app is registered")
         yield cluster
 
 
@@ -113,7 +115,7 @@ def test_a_revoked_leader_is_cut_off(cluster: LocalCluster) -> None:
     revoked = cluster.wait_leader()
     others = cluster.client([name for name in cluster.master_ids if name != revoked])
     others.access.revoke("master", revoked)
-    wait_until(lambda: others.status().leader_id not in ("", revoked), WAIT_S, "another master leads")
+    wait_until(lambda: others.status().leader_id not in ("", revoked), "another master leads")
     assert f"master/{revoked}  Raft  denied" in clusterctl(cluster, "audit --kind refusals")
     certify(cluster, cluster.directory / revoked, Role.MASTER, revoked)
     cluster.wait_rejoined(revoked)

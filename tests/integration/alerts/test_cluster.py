@@ -13,11 +13,11 @@ from coordinator.api.v1.alert_types_pb2 import AlertRule
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.monitoring.alerts.settings import AlertSettings, ChannelSettings
 from tests.support.alert_servers import SECRET, Webhook
-
-WAIT_S = 40
+from tests.support.cluster import Cluster
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
@@ -40,19 +40,19 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, webhook: Webhook) -> Itera
 
     with (
         socket.create_server(("127.0.0.1", 0)) as hung,
-        LocalCluster(tmp_path_factory.mktemp("cluster"), masters=3, workers=1, change=configure) as running,
+        Cluster(tmp_path_factory.mktemp("cluster"), masters=3, workers=1, change=configure) as running,
     ):
         running.start()
         running.wait_ready()
         client = running.client()
-        wait_until(lambda: client.status().cluster_version >= 2, WAIT_S, "the cluster version is raised")
+        wait_until(lambda: client.status().cluster_version >= 2, "the cluster version is raised")
         yield running
         assert not any(SECRET in running.process(master).log.read_text() for master in running.master_ids)
 
 
 def received(webhook: Webhook, title: str) -> str:
     """Wait for a message and return its body."""
-    return str(wait_until(lambda: [m for m in webhook.received if title in m["title"]], WAIT_S, title)[0]["message"])
+    return str(wait_until(lambda: [m for m in webhook.received if title in m["title"]], title)[0]["message"])
 
 
 def clusterctl(cluster: LocalCluster, *arguments: str) -> int:
@@ -95,7 +95,7 @@ def test_the_list_shows_current_values(cluster: LocalCluster) -> None:
         seen.update(view.alert.values for view in alerts.list().alerts if view.alert.rule == "switches")
         return len(seen) > 1
 
-    wait_until(has_changed, WAIT_S, "the values change")
+    wait_until(has_changed, "the values change")
     assert clusterctl(cluster, "delete", "switches") == 0
 
 
@@ -127,11 +127,11 @@ def test_resolved_after_channel_and_leader_failure(cluster: LocalCluster, webhoo
     def states() -> dict[str, str]:
         return {view.alert.rule: view.state for view in client.alerts.list().alerts}
 
-    wait_until(lambda: states().get("stalled") == "firing", WAIT_S, "the job has no worker")
+    wait_until(lambda: states().get("stalled") == "firing", "the job has no worker")
     webhook.status = 503
     cluster.start(["w1"])
-    wait_until(lambda: "channel ops is failing" in str(client.status()), WAIT_S, "the delivery fails")
-    wait_until(lambda: "cron_runs_missed" in states(), WAIT_S, "the missed runs are recorded")
+    wait_until(lambda: "channel ops is failing" in str(client.status()), "the delivery fails")
+    wait_until(lambda: "cron_runs_missed" in states(), "the missed runs are recorded")
     leader = cluster.wait_leader()
     cluster.kill(leader)
     webhook.status = 200

@@ -15,12 +15,12 @@ import yaml
 from coordinator.api.v1.alert_types_pb2 import AlertRule
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import wait_until
 from coordinator.dev.ports import free_ports
 from coordinator.features.monitoring.alerts.prometheus import rule_groups
 from tests.support.alert_cases import CASES, CONSTANTS
 from tests.support.app_cluster import app_cluster
 from tests.support.programs import PROMETHEUS, require_program
+from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full
 
@@ -107,12 +107,12 @@ def test_dashboard_and_quorum_on_a_real_cluster(tmp_path: Path, capsys: pytest.C
     def wait_for_data(query: str) -> None:
         def has_data() -> bool:
             try:
-                response = requests.get(f"http://{address}/api/v1/query", {"query": query}, timeout=30)
+                response = requests.get(f"http://{address}/api/v1/query", {"query": query}, timeout=WAIT_S)
             except requests.ConnectionError:
                 return False
             return response.ok and any(each["value"][1] != "NaN" for each in response.json()["data"]["result"])
 
-        wait_until(has_data, 30, query)
+        wait_until(has_data, query)
 
     with app_cluster(tmp_path, "model_app:app", masters=3, workers=1, change=configure) as cluster:
         assert run(["--config", str(cluster.config_path), "alerts", "export", "prometheus"]) == 0
@@ -127,7 +127,7 @@ def test_dashboard_and_quorum_on_a_real_cluster(tmp_path: Path, capsys: pytest.C
         options = ["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", f"--web.listen-address={address}"]
         with subprocess.Popen([program, *options, "--log.level=warn"], cwd=tmp_path) as prometheus:
             try:
-                cluster.client().tasks.submit("ask", {}, user="ann").result(timeout_s=30)
+                cluster.client().tasks.submit("ask", {}, user="ann").result(timeout_s=WAIT_S)
                 for query in queries:
                     wait_for_data(query)
                 wait_for_data('ALERTS{alertname="gpt_52_latency_high", pool="gpt"}')

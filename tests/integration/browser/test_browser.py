@@ -20,6 +20,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError
 from tests.support.app_cluster import app_cluster
 from tests.support.raft_cluster import until
+from tests.support.waiting import WAIT_S
 from worker_agent import App, BlockingContext
 from worker_agent.sdk.browser.pool import BrowserPool
 from worker_agent.sdk.resources import SdkSettings
@@ -136,7 +137,7 @@ async def test_recycling_a_browser_that_does_not_close(settings: BrowserSettings
                 with contextlib.suppress(psutil.NoSuchProcess):
                     process.suspend()
         await use(pool)
-        await until(lambda: all(map(is_dead, tree)) and not old.is_running(), 20)
+        await until(lambda: all(map(is_dead, tree)) and not old.is_running(), WAIT_S)
     assert is_dead(strays[1])
 
 
@@ -183,8 +184,8 @@ async def test_example_on_a_worker(settings: BrowserSettings, site: Site, tmp_pa
         assert any("chrom" in process.name() for process in tree)
         for _ in range(2):
             task = cluster.client().tasks.submit("browse", {"urls": [site.url]}, user="ann")
-            (page,) = await asyncio.to_thread(task.result, timeout_s=60)
+            (page,) = await asyncio.to_thread(task.result, timeout_s=WAIT_S)
             assert (page["title"], page["text"]) == ("Home", "Rendered")
         assert site.requests["/"] == 1
         worker.kill()
-        await until(lambda: all(map(is_dead, tree)), 20)
+        await until(lambda: all(map(is_dead, tree)), WAIT_S)

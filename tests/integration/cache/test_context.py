@@ -15,6 +15,7 @@ from coordinator.common.model.errors import ConfigError, InvalidRequest
 from tests.integration.cache.app import app
 from tests.support.app_cluster import app_cluster
 from tests.support.brokers import RedisServer
+from tests.support.waiting import WAIT_S
 from worker_agent import App, Context
 from worker_agent.sdk.cache.tiered import STALE_S_MAX
 from worker_agent.sdk.testing import AppTester
@@ -97,16 +98,16 @@ def test_invalidation_across_workers_without_servers(tmp_path: Path) -> None:
         client = cluster.client()
 
         def read(loaded: str) -> Any:
-            return client.tasks.submit("second", {"key": "key", "loaded": loaded}).result(timeout_s=30)
+            return client.tasks.submit("second", {"key": "key", "loaded": loaded}).result(timeout_s=WAIT_S)
 
-        client.tasks.submit(*call("delete", "key")).result(timeout_s=30)
+        client.tasks.submit(*call("delete", "key")).result(timeout_s=WAIT_S)
         assert [read("old"), read("unused")] == ["old", "old"]
-        client.tasks.submit(*call("set", "key", "new")).result(timeout_s=30)
+        client.tasks.submit(*call("set", "key", "new")).result(timeout_s=WAIT_S)
         deadline_s = time.monotonic() + STALE_S_MAX
         while (started_s := time.monotonic()) and read("new") == "old":
             assert started_s < deadline_s
         for task in [client.tasks.submit(*call("delete", str(number))) for number in range(64)]:
-            task.result(timeout_s=30)
+            task.result(timeout_s=WAIT_S)
         assert list(client.state.users()) == []
 
 
@@ -115,8 +116,8 @@ def test_workers_share_redis(tmp_path: Path, redis: RedisServer, monkeypatch: py
     monkeypatch.setenv("CLUSTER__CACHE__REDIS_URL", redis.url)
     with app_cluster(tmp_path / "cluster", APP, change=one_pool_per_worker) as cluster:
         tasks = cluster.client().tasks
-        tasks.submit(*call("set", "key", "shared")).result(timeout_s=30)
-        assert tasks.submit("second", {"key": "key", "loaded": "unused"}).result(timeout_s=30) == "shared"
+        tasks.submit(*call("set", "key", "shared")).result(timeout_s=WAIT_S)
+        assert tasks.submit("second", {"key": "key", "loaded": "unused"}).result(timeout_s=WAIT_S) == "shared"
 
 
 async def test_a_loader_cannot_wait_for_itself() -> None:

@@ -18,6 +18,7 @@ from coordinator.common.model.clock import ManualClock
 from tests.support.brokers import RedisServer
 from tests.support.postgres import PostgresServer
 from tests.support.raft_cluster import until
+from tests.support.waiting import WAIT_S
 from worker_agent.sdk import metrics
 from worker_agent.sdk.cache.stores import DiskStore
 from worker_agent.sdk.cache.tiered import STALE_S_MAX, TieredCache
@@ -218,7 +219,7 @@ async def test_outage(
         assert await cache.get_or_load(fleet, "loaded", Loader("1"), DAY_S) == "1"
         await cache.delete(fleet, "deleted")
         await cache.set(fleet, "changed", "new", DAY_S)
-    await until(lambda: f"{name} has recovered" in caplog.text, 30)
+    await until(lambda: f"{name} has recovered" in caplog.text, WAIT_S)
     fleet.clock.advance(60)
     for reader in (cache, fleet.process()):
         assert await fleet.find(reader, "kept") == ("old", 2 if name == "redis" else 3)

@@ -21,10 +21,12 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.support.waiting import WAIT_S
 from tools.dev.environment import ROOT, cache_directory
 
 SYSTEM_PATH = "/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/bin"
-WAIT_S = 120.0
+BOOT_S = 2 * WAIT_S
+"""For waits that include the start of a simulated machine or container."""
 
 _CREATE_ROOT = """
 mount -t tmpfs tmpfs "$PWD" && cd "$PWD" || exit 1
@@ -85,7 +87,7 @@ class Host:
     def run(self, command: str | Sequence[str], status: int | None = 0) -> str:
         """Run a shell script or a command, check its exit status unless that is None, and return its output."""
         arguments = ["bash", "-eo", "pipefail", "-c", command] if isinstance(command, str) else command
-        done = subprocess.run([*self.prefix, *arguments], input="", capture_output=True, text=True, timeout=2 * WAIT_S)
+        done = subprocess.run([*self.prefix, *arguments], input="", capture_output=True, text=True, timeout=2 * BOOT_S)
         assert status in (None, done.returncode), f"{self.name}: {command}\n{done.stdout}{done.stderr}"
         return done.stdout + (done.stderr if done.returncode else "")
 
@@ -170,7 +172,7 @@ class Network:
                 assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
             headers: Mapping[str, str] = {"Authorization": f"Bearer {token}"} if token else {}
             try:
-                with closing(http.client.HTTPConnection(self._addresses[name], port, timeout=60)) as connection:
+                with closing(http.client.HTTPConnection(self._addresses[name], port, timeout=WAIT_S)) as connection:
                     connection.request("POST" if body else "GET", path, body or None, headers)
                     with connection.getresponse() as response:
                         return response.status, response.read().decode()

@@ -15,13 +15,13 @@ from typing import Any
 
 import pytest
 
-from coordinator.dev.local_cluster import wait_until
-from tests.integration.deploy.hosts import SYSTEM_PATH, WAIT_S, Host, Network, Volume
+from tests.integration.deploy.hosts import BOOT_S, SYSTEM_PATH, Host, Network, Volume
 from tests.integration.deploy.image import DEPLOY, apply_image
 from tests.support.brokers import RABBITMQ
 from tests.support.postgres import POSTGRES
 from tests.support.programs import PROMETHEUS, require_program
 from tests.support.proxies import NGINX
+from tests.support.waiting import wait_until
 from tools.benchmarks.state.redis_cluster import REDIS
 from tools.dev.conda_package import CondaPackage
 from tools.dev.debian_package import CONSUL, Package
@@ -105,7 +105,7 @@ class Stack:
                 host.check_running()
             return condition()
 
-        wait_until(holds, WAIT_S, what)
+        wait_until(holds, what, BOOT_S)
 
     def wait_healthy(self, name: str) -> None:
         probe = ["sh", "-c", '"$@" 2>/dev/null && echo ok || sleep 1', *self.services[name]["healthcheck"]["test"]]
@@ -164,7 +164,7 @@ def test_the_stack_serves_tasks_through_nginx(network: Network) -> None:
     assert len(json.loads(network.request("consul", 8500, "/v1/catalog/service/worker-agent")[1])) == len(AGENTS)
     assert not list(network.directory.glob("agent*/certificates/authority.key"))
 
-    stack.running.pop("agent1").stop(WAIT_S)
+    stack.running.pop("agent1").stop(BOOT_S)
     assert call("chat", message="hi").startswith("Message 2")
     assert "New certificates: none" in stack.run("init")
     address = network.allocate("agent1")

@@ -14,14 +14,14 @@ import yaml
 
 from coordinator.cli.main import run
 from coordinator.common.config.loader import load
-from coordinator.dev.local_cluster import wait_until
 from coordinator.features.scaling.provisioning.provisioners.interface import Scope
 from coordinator.features.scaling.provisioning.provisioners.kubernetes import KubernetesProvisioner
-from tests.integration.deploy.hosts import WAIT_S, Host, Network, Volume
+from tests.integration.deploy.hosts import BOOT_S, Host, Network, Volume
 from tests.integration.deploy.image import DEPLOY, apply_image
 from tests.integration.deploy.load import running_load
 from tests.support.kubernetes_api import KubernetesApi
 from tests.support.programs import require_program
+from tests.support.waiting import wait_until
 from tools.dev.conda_package import CondaPackage
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
@@ -102,7 +102,7 @@ class Pod:
         return self._network.request(self.dns_name, port, get["path"])[0] == 200
 
     def wait(self, probe: str) -> None:
-        wait_until(lambda: self.passes(probe), WAIT_S, f"{self._name} passes its {probe} probe")
+        wait_until(lambda: self.passes(probe), f"{self._name} passes its {probe} probe", BOOT_S)
 
     def _create(self, container: Json) -> Host:
         mounts = [each for each in container["volumeMounts"] if each["mountPath"] in ("/data", "/config", "/seed")]

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.dev.local_cluster import wait_until
-from tests.integration.deploy.hosts import SYSTEM_PATH, WAIT_S, Host, Network, Volume
+from tests.integration.deploy.hosts import BOOT_S, SYSTEM_PATH, Host, Network, Volume
 from tests.integration.deploy.image import DEPLOY
+from tests.support.waiting import wait_until
 from tools.dev.environment import ROOT
 
 pytestmark = [
@@ -62,7 +62,7 @@ class Site:
         enter = ["nsenter", f"--net={self._workstation.root.parent}/ns/net"]
         command = [*enter, "bash", "-eo", "pipefail", "-c", ssh + script]
         try:
-            return subprocess.check_output(command, cwd=ROOT, env=variables, input="", text=True, timeout=WAIT_S)
+            return subprocess.check_output(command, cwd=ROOT, env=variables, input="", text=True, timeout=BOOT_S)
         except subprocess.SubprocessError as error:
             logs = "".join(machine.run("journalctl -n 25", None) for machine in self.machines)
             pytest.fail(f"{script}\n{getattr(error, 'output', '')}\n{logs}", pytrace=False)
@@ -93,7 +93,7 @@ def test_the_guide_builds_and_repairs_a_cluster(network: Network) -> None:
 
     running = process_ids(first)
     first.run(f"kill -KILL {running[1]}")
-    wait_until(lambda: process_ids(first)[1] not in ("0", running[1]), WAIT_S, "systemd restarts the worker")
+    wait_until(lambda: process_ids(first)[1] not in ("0", running[1]), "systemd restarts the worker", BOOT_S)
     site.run(block("A master lost its data", "RECOVERY.md"))
     # "A machine is lost"
     site.machines[2].run(f"systemctl stop fleet-worker fleet-master; rm -r /var/lib/fleet-*; {INSTALL} 10.0.0.3")
@@ -104,7 +104,7 @@ def test_the_guide_builds_and_repairs_a_cluster(network: Network) -> None:
     assert "Message 3" in site.chat()
 
     site.run(block("Add a worker"))
-    wait_until(lambda: network.request("machine4", 7401, "/health/ready")[0] == 200, WAIT_S, "w4 is ready")
+    wait_until(lambda: network.request("machine4", 7401, "/health/ready")[0] == 200, "w4 is ready", BOOT_S)
     fourth = site.machines[3]
     fourth.run("systemctl stop fleet-worker")
     assert "did not start" in fourth.run(f"{INSTALL} --id w4 --join 10.0.0.1:7201 --token invalid", 1)

@@ -12,9 +12,10 @@ import pytest
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.daemons import Daemon
-from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.quickstart import wait_serving
 from tests.integration.deploy.load import running_load
+from tests.support.cluster import Cluster
+from tests.support.waiting import wait_until
 from tools.dev.environment import ROOT
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
@@ -63,7 +64,7 @@ def test_no_request_fails_during_an_upgrade(previous: Path, tmp_path: Path, monk
     monkeypatch.setattr(Daemon, "command", property(command))
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
-    with LocalCluster(tmp_path, change=production) as cluster:
+    with Cluster(tmp_path, change=production) as cluster:
         monkeypatch.setenv("CLUSTER_CONFIG", str(cluster.config_path))
         cluster.start()
         client = cluster.client()
@@ -75,13 +76,13 @@ def test_no_request_fails_during_an_upgrade(previous: Path, tmp_path: Path, monk
         ):
             upgrade("m1")
             # Both releases lead the other, and each remaining master is stopped while it leads.
-            wait_until(lambda: client.masters.transfer("m1"), 30, "the new release leads")
+            wait_until(lambda: client.masters.transfer("m1"), "the new release leads")
             for master_id in ("m2", "m3"):
                 old_load()
                 client.masters.transfer(master_id)
                 assert client.status().cluster_version == PREVIOUS_CLUSTER_VERSION
                 upgrade(master_id)
-            wait_until(lambda: client.status().cluster_version > PREVIOUS_CLUSTER_VERSION, 30, "the version is raised")
+            wait_until(lambda: client.status().cluster_version > PREVIOUS_CLUSTER_VERSION, "the version is raised")
             for worker_id in cluster.worker_ids:
                 upgrade(worker_id)
         assert client.join_tokens.create()

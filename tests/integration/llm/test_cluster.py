@@ -8,9 +8,9 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import wait_until
 from tests.support.app_cluster import app_cluster
 from tests.support.llm import TOKENS, Provider, failure
+from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full
 
@@ -42,33 +42,33 @@ def client(provider: Provider, tmp_path_factory: pytest.TempPathFactory) -> Iter
 
 
 def settled_tokens(client: ClusterClient, user: str) -> float:
-    wait_until(lambda: not client.quotas.usage().open_reservations, 30, "all reservations are settled")
+    wait_until(lambda: not client.quotas.usage().open_reservations, "all reservations are settled")
     return client.quotas.usage(user).accounts[0].usage["tokens_per_day"]
 
 
 def test_a_retried_task_pays_once_and_feeds_the_metrics(client: ClusterClient, provider: Provider) -> None:
     provider.requests.clear()
-    assert client.tasks.submit("ask", {**HI, "failures": 2}, user="ann").result(60)["text"] == "HI"
+    assert client.tasks.submit("ask", {**HI, "failures": 2}, user="ann").result(WAIT_S)["text"] == "HI"
     assert (len(provider.requests), provider.authorization) == (1, "Bearer sk-secret")
     assert settled_tokens(client, "ann") == TOKENS
     names = ("gpt_tokens_per_min", "gpt_response_time", "gpt_thinking_time")
-    wait_until(lambda: all(map(client.metrics.current("pool").get("gpt", {}).get, names)), 30, "the metrics arrive")
+    wait_until(lambda: all(map(client.metrics.current("pool").get("gpt", {}).get, names)), "the metrics arrive")
 
 
 def test_a_task_with_more_calls_than_its_quota_admits_pays_once_for_each(client: ClusterClient) -> None:
     client.quotas.set("user", "bob", limits={"concurrency": 2})
-    wait_until(lambda: client.quotas.usage("bob").accounts[0].limits.get("concurrency") == 2, 30, "the limit applies")
+    wait_until(lambda: client.quotas.usage("bob").accounts[0].limits.get("concurrency") == 2, "the limit applies")
     task = client.tasks.submit("ask_all", {"questions": list("abcde")}, user="bob", attempts_max=1)
-    assert task.result(60) == list("ABCDE")
+    assert task.result(WAIT_S) == list("ABCDE")
     assert settled_tokens(client, "bob") == 5 * TOKENS
 
 
 def test_a_429_pauses_the_whole_pool_and_uses_no_attempt(client: ClusterClient, provider: Provider) -> None:
     provider.script.append(failure(429, retry_after="2"))
     first = client.tasks.submit("ask", HI, user="cy", attempts_max=1)
-    refused = wait_until(lambda: [each for each in first.get().attempts if "429" in each.error], 60, "it is refused")[0]
+    refused = wait_until(lambda: [each for each in first.get().attempts if "429" in each.error], "it is refused")[0]
     others = [client.tasks.submit("ask", HI, user=f"user{number}") for number in range(6)]
-    assert {task.result(60)["text"] for task in (first, *others)} == {"HI"}
+    assert {task.result(WAIT_S)["text"] for task in (first, *others)} == {"HI"}
     assert min(task.get().attempts[0].started_unix_ms for task in others) >= refused.started_unix_ms + 2_000
     assert settled_tokens(client, "cy") == TOKENS
 
@@ -78,7 +78,7 @@ def test_a_caller_can_tell_where_throttled_output_starts_again(
 ) -> None:
     portal.call(provider.is_open.clear)
     provider.script.append(failure(429, retry_after="0.1"))
-    output = client.tasks.submit("announce_and_ask", user="di").stream(60, restart_marker="restart")
+    output = client.tasks.submit("announce_and_ask", user="di").stream(WAIT_S, restart_marker="restart")
     assert next(output) == "asking"
     portal.call(provider.is_open.set)
     assert list(output) == ["restart", "asking", "H", "I"]

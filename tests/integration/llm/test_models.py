@@ -14,6 +14,7 @@ import pytest
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.llm import EMAIL, app, smtp_server
+from tests.support.waiting import WAIT_S
 from tools.dev import models
 from worker_agent.sdk import metrics
 from worker_agent.sdk.testing import AppTester
@@ -32,13 +33,13 @@ def model_server() -> Iterator[None]:
 def run_example(cluster: LocalCluster, name: str, *arguments: str | Path, stdin: bytes = b"") -> str:
     variables = {**os.environ, "CLUSTER_CONFIG": str(cluster.config_path)}
     command = [sys.executable, "-m", f"worker_agent.examples.{name}", *arguments]
-    return subprocess.check_output(command, env=variables, input=stdin, timeout=180).decode().strip()
+    return subprocess.check_output(command, env=variables, input=stdin, timeout=3 * WAIT_S).decode().strip()
 
 
 def test_chat_streams_and_remembers_each_user(tmp_path: Path) -> None:
     with app_cluster(tmp_path, "worker_agent.examples.chat:app") as cluster:
         task = cluster.client().tasks.submit("chat", {"message": "My dog is called Biscuit."}, user="ann")
-        pieces = list(task.stream(180))
+        pieces = list(task.stream(3 * WAIT_S))
         assert len(pieces) > 1
         assert "".join(pieces) == task.result()
         assert "Biscuit" in run_example(cluster, "chat", "ann", "What is my dog called?")
@@ -57,7 +58,7 @@ def test_a_spoken_question_gets_a_spoken_answer(tmp_path: Path, monkeypatch: pyt
         with wave.open(str(answer)) as file:
             assert (file.getnchannels(), file.getframerate()) == (1, 8_000)
         heard = tasks.submit("transcribe", {"audio": base64.urlsafe_b64encode(answer.read_bytes()).decode()})
-        assert "paris" in heard.result(180).lower()
+        assert "paris" in heard.result(3 * WAIT_S).lower()
 
 
 def test_an_email_delivered_twice_gets_one_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -65,7 +66,7 @@ def test_an_email_delivered_twice_gets_one_answer(tmp_path: Path, monkeypatch: p
         monkeypatch.setenv("SMTP_SERVER", address)
         with app_cluster(tmp_path, "worker_agent.examples.mail:app", workers=1) as cluster:
             [task_id] = {run_example(cluster, "mail", "ann", stdin=EMAIL) for _ in range(2)}
-            message_id = cluster.client().tasks.handle(task_id).result(180)
+            message_id = cluster.client().tasks.handle(task_id).result(3 * WAIT_S)
     [reply] = [path.read_text() for path in (tmp_path / "mail/new").iterdir()]
     assert message_id in reply
     assert "Paris" in reply

@@ -11,6 +11,7 @@ import pytest
 from coordinator.common.config.loader import load
 from coordinator.common.tls.provision import ensure_cluster
 from coordinator.dev.daemons import program
+from tests.support.waiting import WAIT_S
 
 pytestmark = pytest.mark.full
 
@@ -51,7 +52,9 @@ def test_daemons_do_not_advertise_loopback_to_other_machines(tmp_path: Path) -> 
     path.write_text(CONFIG, encoding="utf-8")
     ensure_cluster(tmp_path / "certificates", load(path), ["w1"])
     variables = {"CLUSTER_CONFIG": str(path), "PATH": f"{program('clusterctl').parent}:{os.environ['PATH']}"}
-    subprocess.run([*UNSHARE, "sh", "-ec", SCRIPT], cwd=tmp_path, env=os.environ | variables, check=True, timeout=55)
+    subprocess.run(
+        [*UNSHARE, "sh", "-ec", SCRIPT], cwd=tmp_path, env=os.environ | variables, check=True, timeout=WAIT_S
+    )
     assert b"resolves to the loopback address 127.0.1.1" in (tmp_path / "master.error").read_bytes()
     assert b"is a loopback address, but a master is at alpha:7101" in (tmp_path / "worker.error").read_bytes()
     nodes = json.loads((tmp_path / "nodes.json").read_bytes())["nodes"]

@@ -29,11 +29,11 @@ from coordinator.common.rpc.workers import WorkerLinks
 from coordinator.common.tls.credentials import load_credentials
 from coordinator.common.tls.provision import ensure_cluster
 from coordinator.dev.daemons import Daemon
-from coordinator.dev.local_cluster import READY_TIMEOUT_S, wait_until
 from coordinator.dev.ports import free_ports
 from tests.support.app_cluster import EXAMPLE_APP
 from tests.support.brokers import frozen
 from tests.support.programs import require_program
+from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.conda_package import CondaPackage
 
 FORKING_PROGRAM = """
@@ -118,7 +118,7 @@ def wait_healthy() -> None:
         wanted = {"reachability", "clocks", "certificates", "versions", "brokers"}
         return wanted <= passed and "embedded" in found["brokers", "ok"] and ("cluster", "failed") not in found
 
-    wait_until(is_healthy, READY_TIMEOUT_S, "doctor passes")
+    wait_until(is_healthy, "doctor passes")
 
 
 @pytest.fixture(scope="module")
@@ -146,7 +146,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             daemon.start()
             stack.callback(daemon.kill)
         with connect() as client:
-            wait_until(client.pools.list, READY_TIMEOUT_S, "the worker registers its app")
+            wait_until(client.pools.list, "the worker registers its app")
         wait_healthy()
         yield cluster
 
@@ -183,7 +183,7 @@ def test_doctor_names_a_broker_without_its_password(cluster: Cluster, monkeypatc
 def test_the_async_client_fails_after_a_fork(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Inherited and new clients explain the problem in the child, and the parent is unaffected."""
     monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT")
-    lines = subprocess.check_output([sys.executable, "-c", FORKING_PROGRAM], text=True, timeout=40).splitlines()
+    lines = subprocess.check_output([sys.executable, "-c", FORKING_PROGRAM], text=True, timeout=WAIT_S).splitlines()
     assert [line.partition(" from")[0] for line in lines] == ["worked"] * 3 + ["this process was forked"] * 6 + [
         "worked"
     ] * 3
@@ -216,7 +216,7 @@ async def test_keepalive_detects_a_frozen_worker(cluster: Cluster, monkeypatch: 
         stream = stub.Watch(health_pb2.HealthCheckRequest())
         await stream.read()
         with frozen(cluster.daemons["w1"]), pytest.raises(grpc.RpcError, match="UNAVAILABLE"):
-            await asyncio.wait_for(stream.read(), 20)
+            await asyncio.wait_for(stream.read(), WAIT_S)
     finally:
         await links.close()
 

@@ -22,9 +22,10 @@ from coordinator.common.discovery.consul_access import load_access
 from coordinator.common.discovery.consul_client import ConsulClient
 from coordinator.dev.consul_agent import ConsulAgent, consul_get
 from coordinator.dev.errors import LocalError
-from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.ports import free_ports
-from tests.support.consul import discovery_at, eventually, health_server, worker
+from tests.support.cluster import Cluster
+from tests.support.consul import discovery_at, health_server, worker
+from tests.support.waiting import eventually, wait_until
 
 ROOT_TOKEN = str(uuid.uuid4())
 POLICY = """
@@ -105,7 +106,7 @@ def fetch(address: str, path: str) -> str:
 def test_a_token_is_revoked_and_rotated(consul: SecureConsul, tmp_path: Path, token_file: Path) -> None:
     """Both daemons register with the documented policy, report a revoked token, and recover without a restart."""
     accessor = consul.create_token(token_file)
-    with LocalCluster(
+    with Cluster(
         tmp_path,
         masters=1,
         workers=1,
@@ -117,7 +118,7 @@ def test_a_token_is_revoked_and_rotated(consul: SecureConsul, tmp_path: Path, to
         addresses = [cluster.config.masters[0].http_address, cluster.client().nodes.list().nodes[0].node.http_address]
 
         def expect(metric: str, status: str, state: str) -> None:
-            wait_until(lambda: all(f"\n{metric} 1.0" in fetch(each, "/metrics") for each in addresses), 30, metric)
+            wait_until(lambda: all(f"\n{metric} 1.0" in fetch(each, "/metrics") for each in addresses), metric)
             for address in addresses:
                 health = json.loads(fetch(address, "/health"))
                 assert (health["status"], health["services"]["consul"]) == (status, state)

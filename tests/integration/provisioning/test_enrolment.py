@@ -21,12 +21,14 @@ from coordinator.common.model.errors import Forbidden, InvalidRequest, Unauthent
 from coordinator.common.tls.certificates import Identity, Role, certificate_identity, create_signing_request
 from coordinator.common.tls.provision import ensure
 from coordinator.dev.daemons import program
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.local_worker import LocalWorker
 from coordinator.features.auth.enrolment.join import join_cluster, verify_response
 from coordinator.features.auth.enrolment.token import JoinToken
 from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.monitoring.alerts.settings import ChannelSettings
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.bootstrap import clusterctl_arguments
 
 SECRET = (("KEY", "only-for-masters"),)
@@ -47,7 +49,7 @@ def configure(config: ClusterConfig) -> ClusterConfig:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with LocalCluster(tmp_path_factory.mktemp("cluster"), masters=1, change=configure) as cluster:
+    with Cluster(tmp_path_factory.mktemp("cluster"), masters=1, change=configure) as cluster:
         cluster.start(["m1"])
         cluster.add_worker("w1")
         cluster.wait_ready()
@@ -124,7 +126,7 @@ def test_invalid_tokens(cluster: LocalCluster, tmp_path: Path) -> None:
     with pytest.raises(Unauthenticated, match="pins"):
         join_cluster(address, replace(token, ca_hash=bytes(32)).encode(), "bad", tmp_path)
     assert run(["--config", str(cluster.config_path), "join-tokens", "revoke", token.id]) == 0
-    wait_until(lambda: all(each.id != short.id for each in tokens.list().tokens), 30, "the token expires")
+    wait_until(lambda: all(each.id != short.id for each in tokens.list().tokens), "the token expires")
     for each in (token, short):
         with pytest.raises(Forbidden, match="expired or revoked"):
             join_cluster(address, each.encode(), "bad", tmp_path)
@@ -169,8 +171,8 @@ def test_node_join_and_leave_without_operator_key(
         client.nodes.drain("w9")
         assert "is deregistered" in tool("node-leave")
         assert "w9 joined" in tool("node-join", cwd=tmp_path.parent)
-        wait_until(lambda: "hello" in client.tasks.catalog().tasks, 30, "the app is registered")
-        assert client.tasks.submit("hello", {}).result(timeout_s=30) == "hi"
+        wait_until(lambda: "hello" in client.tasks.catalog().tasks, "the app is registered")
+        assert client.tasks.submit("hello", {}).result(timeout_s=WAIT_S) == "hi"
     finally:
         if process := worker.process():
             process.kill()

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import wait_until
 from coordinator.features.scaling.provisioning.provisioners import kubernetes
 from coordinator.features.scaling.provisioning.provisioners.interface import (
     Provisioner,
@@ -19,6 +18,7 @@ from coordinator.features.scaling.provisioning.provisioners.interface import (
 )
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from tests.support.kubernetes_api import KubernetesApi
+from tests.support.waiting import wait_until
 
 PERMISSIONS = {"pods": ["create", "list", "delete"], "secrets": ["create"], "podtemplates": ["get"]}
 ENVIRONMENT = {"WORKER_AGENT_TOKEN": "hunter2"}
@@ -43,7 +43,7 @@ def namespace(kubernetes_api: KubernetesApi, monkeypatch: pytest.MonkeyPatch) ->
     kubernetes_api.request("POST", f"{rbac}/roles", {**named, "rules": rules})
     kubernetes_api.request("POST", f"{rbac}/rolebindings", {**named, **binding})
     monkeypatch.setenv("KUBECONFIG", str(kubernetes_api.service_account_kubeconfig(name, "default")))
-    wait_until(lambda: provisioner().list() == {}, 30, "the role takes effect")
+    wait_until(lambda: provisioner().list() == {}, "the role takes effect")
     return f"/api/v1/namespaces/{name}"
 
 

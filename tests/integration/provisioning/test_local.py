@@ -10,11 +10,12 @@ import pytest
 
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from coordinator.features.scaling.provisioning.model import Phase
 from coordinator.features.scaling.provisioning.provisioners.local import find_processes
 from tests.support.app_cluster import app_cluster
+from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full
 
@@ -51,7 +52,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     (directory / "runs").touch()
     with app_cluster(directory, "held:app", masters=3, workers=1, change=configure, pools=("other",)) as cluster:
         client = cluster.client()
-        wait_until(lambda: client.scaling.set_paused("gpt", True), 30, "the pool is paused")
+        wait_until(lambda: client.scaling.set_paused("gpt", True), "the pool is paused")
         yield cluster
 
 
@@ -67,7 +68,7 @@ def wait_for(cluster: LocalCluster, *phases: Phase, without: str = "") -> dict[s
         rows = client.instances.list().instances
         return tuple(Phase(row.phase) for row in rows) == phases and all(row.id != without for row in rows)
 
-    wait_until(has_phases, 60, f"the instances are {phases}")
+    wait_until(has_phases, f"the instances are {phases}")
     running = processes(cluster)
     assert len(running) == len(phases)
     assert {view.node.id for view in client.nodes.list().nodes if view.node.is_stateless} == set(running)
@@ -78,20 +79,20 @@ def test_a_new_leader_adopts_instances_and_interrupts_no_task(cluster: LocalClus
     """The leader dies during a scale-out. Its successor starts nothing, and removes the idle instance first."""
     client, runs = cluster.client(), cluster.directory / "runs"
     client.scaling.set_size("gpt", 2)
-    wait_until(lambda: len(processes(cluster)) == 2, 30, "two processes start")
+    wait_until(lambda: len(processes(cluster)) == 2, "two processes start")
     started = processes(cluster)
     cluster.kill(cluster.wait_leader())
     assert wait_for(cluster, Phase.READY, Phase.READY) == started
 
     task = client.tasks.submit("hold", {})
-    busy = wait_until(lambda: runs.read_text().strip(), 30, "the task starts")
-    wait_until(lambda: client.nodes.list(node_id=busy).nodes[0].metrics.running_tasks, 30, "the task is reported")
+    busy = wait_until(lambda: runs.read_text().strip(), "the task starts")
+    wait_until(lambda: client.nodes.list(node_id=busy).nodes[0].metrics.running_tasks, "the task is reported")
     client.scaling.set_size("gpt", 1)
     assert list(wait_for(cluster, Phase.READY)) == [busy]
     client.scaling.set_size("gpt", 0)
     wait_for(cluster, Phase.DRAINING)
     (cluster.directory / "release").touch()
-    task.result(timeout_s=30)
+    task.result(timeout_s=WAIT_S)
     wait_for(cluster)
     assert runs.read_text().split() == [busy]
     assert not client.tasks.catalog().instances.keys() & started.keys()
@@ -103,7 +104,7 @@ def test_failed_start_crash_replacement_and_shutdown(cluster: LocalCluster, caps
     command = ["--config", str(cluster.config_path), "instances"]
     broken.touch()
     client.scaling.set_size("gpt", 1)
-    wait_until(lambda: "cannot start instances" in str(client.status().problems), 60, "the status warns")
+    wait_until(lambda: "cannot start instances" in str(client.status().problems), "the status warns")
     broken.unlink()
     assert run([*command, "list"]) == 0
     assert "exited; see" in capsys.readouterr().out

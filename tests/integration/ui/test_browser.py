@@ -19,12 +19,13 @@ from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import Refused
 from coordinator.dev.dashboard import running_dashboard
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.auth.tokens.sign_in import sign_in_link
 from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
 from tests.support.app_cluster import app_cluster
+from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 APP = "tests.integration.ui.app:app"
@@ -153,7 +154,7 @@ async def test_long_output_scrolls_to_its_end(page: Page, client: ClusterClient)
 
 async def test_dead_letter_timeline_replay_and_quota(page: Page, client: ClusterClient) -> None:
     """Markup in a user id, step, log or error is shown as text."""
-    client.tasks.submit("fail_once", {"text": MARKUP}, user=MARKUP).wait(30)
+    client.tasks.submit("fail_once", {"text": MARKUP}, user=MARKUP).wait(WAIT_S)
     await click(page, "Tasks")
     await expect(card(page, "Pipelines")).to_contain_text("shout")
     await click(row(page, "Dead letters", MARKUP), "fail_once")
@@ -168,7 +169,7 @@ async def test_dead_letter_timeline_replay_and_quota(page: Page, client: Cluster
 
 async def test_cron(page: Page, client: ClusterClient) -> None:
     """A skipped run has its reason, and a job can be paused and triggered."""
-    skipped = wait_until(lambda: client.cron.history(missed=True).launches, 30, "a run is skipped")[0]
+    skipped = wait_until(lambda: client.cron.history(missed=True).launches, "a run is skipped")[0]
     await page.goto("/cron?missed=1")
     await expect(card(page, "Runs")).to_contain_text(skipped.reason)
     await click(row(page, "Jobs", "slow"), "Pause")

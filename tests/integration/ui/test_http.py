@@ -9,10 +9,11 @@ import pytest
 
 from coordinator.client import ClusterClient
 from coordinator.dev.dashboard import running_dashboard
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.ui.server import ACTIONS, PAGES
 from tests.support.app_cluster import app_cluster
 from tests.support.dashboard import Visitor
+from tests.support.waiting import WAIT_S, wait_until
 
 PATHS = [page.path.format(id="x", job="x", time=1) for page in PAGES] + ["/tasks/x/output"]
 
@@ -60,7 +61,7 @@ def test_roles_follow_the_api(url: str, client: ClusterClient) -> None:
     allowed = {action.name for action in ACTIONS if service.post(f"/actions/{action.name}").status_code != 403}
     assert allowed == {"submit", "cancel", "trigger"}
     client.tokens.revoke("reader")
-    wait_until(lambda: reader.get("/events").status_code == 303, 20, "revocation ends the session")
+    wait_until(lambda: reader.get("/events").status_code == 303, "revocation ends the session")
     assert service.post("/logout").ok
     assert service.get("/").status_code == 303
 
@@ -116,9 +117,9 @@ def test_empty_pages_and_bad_input_are_explained(url: str, secret: str) -> None:
 def test_attempts_keep_their_steps_and_tokens(url: str, secret: str, client: ClusterClient) -> None:
     """The timeline survives success, counts an open reservation at its estimate, and is not listed for readers."""
     handle = client.tasks.submit("fail_once", {"text": "<plan>"}, user="ann")
-    handle.wait(30)
+    handle.wait(WAIT_S)
     client.queues.replay([handle.id])
-    attempts = handle.wait(30).attempts
+    attempts = handle.wait(WAIT_S).attempts
     assert [([step.name for step in each.steps], each.tokens) for each in attempts] == [(["<plan>#1"], 50), ([], 50)]
     assert "<plan>" not in str(client.tasks.list())
     text = Visitor(url).sign_in(secret).get(f"/tasks/{handle.id}").text
@@ -130,7 +131,7 @@ def test_the_audit_log_names_the_user(url: str, client: ClusterClient) -> None:
     """Masters and workers both record the token behind an action."""
     visitor = Visitor(url).sign_in(client.tokens.create("bea", role="operator"))
     handle = client.tasks.submit("fail_once", {"text": ""}, user="bea")
-    handle.wait(30)
+    handle.wait(WAIT_S)
     assert visitor.post("/actions/replay", id=handle.id).ok
     visitor.post("/actions/undrain", id="w1")
     visitor.get("/workers/w1/drain")  # Reads are shared between users, so they name none.
@@ -144,6 +145,6 @@ def test_a_full_pool_is_a_bottleneck(url: str, secret: str, client: ClusterClien
     visitor, (pool,) = Visitor(url).sign_in(secret), client.pools.list(pool="default")
     arguments = {"text": "", "seconds": 100}
     handles = [client.tasks.submit("echo", arguments, user=f"u{number}") for number in range(pool.slots + 1)]
-    wait_until(lambda: "<b>default</b> has no free slot" in visitor.get("/").text, 20, "the overview names the pool")
+    wait_until(lambda: "<b>default</b> has no free slot" in visitor.get("/").text, "the overview names the pool")
     for handle in handles:
         handle.cancel()

@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from tests.support.waiting import WAIT_S
 from tools.dev.environment import ROOT
 
 SLEPT_S = 1_000
@@ -32,6 +33,6 @@ def test_leases_count_the_time_that_the_machine_slept() -> None:
         capture_output=True,
         text=True,
         check=True,
-        timeout=60,
+        timeout=WAIT_S,
     )
     assert [float(found) for found in ran.stdout.split()] == pytest.approx([SLEPT_S, SLEPT_S], abs=10)

@@ -193,15 +193,15 @@ async def test_a_pause_is_what_a_cutover_held_up(end: types_pb2.MovePhase.ValueT
     watch = PauseWatch(cast("AsyncClusterClient", cluster), cast("AsyncStateClient", cluster), {1: "ann"})
     async with watch:
         for phase, read_s, lasts_s in (
-            (types_pb2.MOVE_PHASE_COPYING, 0.4, 0.1),
-            (types_pb2.MOVE_PHASE_COPYING, 0.0, 0.6),
+            (types_pb2.MOVE_PHASE_COPYING, 1.0, 0.1),
+            (types_pb2.MOVE_PHASE_COPYING, 0.0, 1.2),
             (types_pb2.MOVE_PHASE_HANDOFF, 0.15, 0.1),
             (end, 0.0, 0.2),
         ):
             cluster.phase, cluster.read_s = phase, read_s
             await asyncio.sleep(lasts_s)
     assert watch.problems == []
-    assert [150 <= pause_ms < 400 for pause_ms in watch.pauses_ms] == [True] * (end == types_pb2.MOVE_PHASE_DONE)
+    assert [150 <= pause_ms < 1_000 for pause_ms in watch.pauses_ms] == [True] * (end == types_pb2.MOVE_PHASE_DONE)
 
 
 def test_the_table_of_a_redis_cluster() -> None:

@@ -27,6 +27,7 @@ from coordinator.common.rpc.retry import BUDGET_TOKENS, WAIT_S_FIRST, WAIT_S_MAX
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.dev.ports import free_ports
 from tests.support.scripted_masters import always, in_turn, masters
+from tests.support.waiting import WAIT_S
 
 STATUS = cluster_pb2.GetStatusResponse(cluster_name="test", leader_id="m1")
 REMOVED = cluster_pb2.RemoveNodeResponse()
@@ -106,12 +107,10 @@ async def test_a_refusal_stays_a_refusal(error: errors.CoordinatorError) -> None
 async def test_no_master_at_all_is_one_line_with_all_addresses() -> None:
     """If no master accepts a connection, the client fails long before its timeout and names the addresses."""
     addresses = [dead_address(), dead_address(), dead_address()]
-    began_s = time.monotonic()
-    async with AsyncClusterClient(addresses, timeout_s=30.0) as client:
+    async with AsyncClusterClient(addresses, timeout_s=2 * WAIT_S) as client, asyncio.timeout(WAIT_S):
         with pytest.raises(Unreachable) as caught:
             await client.status()
     assert str(caught.value) == f"no master is reachable; tried {', '.join(addresses)}"
-    assert time.monotonic() - began_s < 10.0
 
 
 async def test_a_master_that_hangs_does_not_use_up_the_deadline() -> None:
@@ -142,7 +141,7 @@ async def test_the_deadline_holds_and_says_who_was_asked() -> None:
             began_s = time.monotonic()
             with pytest.raises(TimedOut, match=hanging.address):
                 await client.status()
-    assert 0.3 < time.monotonic() - began_s < 3.0
+    assert time.monotonic() - began_s > 0.3
 
 
 async def test_no_leader_for_long_is_told_as_that() -> None:

@@ -13,6 +13,7 @@ import pytest
 
 from coordinator.common.model.errors import IndefiniteError, InvalidRequest
 from coordinator.common.rpc.loop_thread import LoopThread
+from tests.support.waiting import WAIT_S
 
 
 async def _nothing() -> None:
@@ -83,7 +84,7 @@ def test_an_iteration_that_is_collected_in_the_loops_own_thread_holds_nothing_up
             iteration.close()
 
         thread.run(collect())
-        assert ended.wait(10.0)
+        assert ended.wait(WAIT_S)
 
 
 def test_a_forked_process_is_told_why_nothing_works(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -27,10 +27,10 @@ from coordinator.common.rpc.outbox import PART_BYTES, UNREAD_MAX, Outbox
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.state.pipeline import OPERATION_BYTES_MAX, Pipeline
 from coordinator.common.rpc.workers import WorkerLinks
-from coordinator.dev.local_cluster import wait_until
 from tests.support.dials import refusing_server
 from tests.support.fake_cluster import one_shard
 from tests.support.fake_state import FakeShard, FakeWorker, fake_workers
+from tests.support.waiting import WAIT_S, wait_until
 
 USERS = itertools.count()
 
@@ -94,7 +94,7 @@ async def test_operations_gather_while_their_worker_is_behind(monkeypatch: pytes
 
 async def test_messages_that_were_read_hold_nothing_up() -> None:
     """Messages that the worker has read do not block the next one, however many are unanswered."""
-    async with pipeline() as (shard, _worker, client), asyncio.timeout(10.0):
+    async with pipeline() as (shard, _worker, client), asyncio.timeout(WAIT_S):
         shard.is_held = True
         writes = []
         for _ in range(5 * UNREAD_MAX):
@@ -357,7 +357,7 @@ async def test_closing_waits_for_the_end_of_the_last_write(is_ever_told: bool, m
             is_heard.set()
 
         if is_ever_told:  # Wait for the event, not for the timeout.
-            monkeypatch.setattr("coordinator.common.rpc.state.pipeline.CLOSE_TIMEOUT_S", 60.0)
+            monkeypatch.setattr("coordinator.common.rpc.state.pipeline.CLOSE_TIMEOUT_S", 2 * WAIT_S)
         monkeypatch.setattr(call, "done_writing", told_late)
         await client.close()
         assert is_heard.is_set() == is_ever_told
@@ -419,14 +419,14 @@ async def test_a_dead_worker_is_not_redialled_forever(found_by: str, monkeypatch
     async with fake_workers(one_shard()) as [worker]:
         link = await links.connect(worker.address, 5.0)
         await asyncio.sleep(0.1)  # A sweep finds the link working.
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(WAIT_S):
         await link.channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
         if found_by == "call":
             link.pipeline.open()
         else:
             with pytest.raises(Unreachable):
                 await links.connect(worker.address, 5.0)
-    await asyncio.to_thread(wait_until, lambda: worker.address not in links._links, 20, "the channel is closed")
+    await asyncio.to_thread(wait_until, lambda: worker.address not in links._links, "the channel is closed")
     async with refusing_server(worker.address) as (_, wait_until_dials_stop):
         await wait_until_dials_stop()
     await links.close()

@@ -15,6 +15,7 @@ from coordinator.common.discovery import HealthySet
 from coordinator.common.discovery.consul import ConsulDiscovery
 from coordinator.common.discovery.consul_access import load_access
 from coordinator.common.discovery.consul_client import ConsulClient
+from tests.support.waiting import WAIT_S
 
 ENTRY = {
     "Service": {"Meta": {"cluster": "test", "id": "w1", "grpc_address": "w1.example:7301"}, "Tags": []},
@@ -57,7 +58,7 @@ async def asked(consul: FakeConsul) -> AsyncIterator[ConsulDiscovery]:
     try:
         await discovery.start()
         discovery.healthy("worker-agent")
-        async with asyncio.timeout(20.0):
+        async with asyncio.timeout(WAIT_S):
             await consul.was_heard(200)
             yield discovery
     finally:

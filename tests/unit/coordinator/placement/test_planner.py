@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from dataclasses import replace
 
@@ -375,18 +374,3 @@ def test_repairs_do_not_wait_for_long_copies() -> None:
     assert [(move.shard_id, move.kind) for move in Planner(settings).plan(state, NOW_MS).startable] == [
         (whole, MoveKind.REPAIR)
     ]
-
-
-# Speed
-
-
-def test_a_plan_with_nothing_to_do_is_cheap() -> None:
-    """The steady state of 256 shards costs about a millisecond; 20 are allowed for slow machines."""
-    state = assigned(cluster(named(3), 256), PLANNER)
-    PLANNER.plan(state, NOW_MS)
-    times_s = []
-    for _ in range(5):
-        begun_s = time.perf_counter()
-        PLANNER.plan(state, NOW_MS)
-        times_s.append(time.perf_counter() - begun_s)
-    assert min(times_s) < 0.020

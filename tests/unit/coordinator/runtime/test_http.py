@@ -20,6 +20,7 @@ from coordinator.common.config.settings import LoggingSettings
 from coordinator.common.model.errors import ConfigError, CoordinatorError, InvalidRequest
 from coordinator.common.runtime import logs
 from coordinator.common.runtime.http import Health, HttpServer
+from tests.support.waiting import WAIT_S
 
 
 @asynccontextmanager
@@ -103,7 +104,7 @@ async def test_stop_is_bounded_and_frees_the_port() -> None:
     address = await server.start()
     host, port = split_address(address)
     _, writer = await asyncio.open_connection(host, port)
-    await asyncio.wait_for(server.stop(), 5)
+    await asyncio.wait_for(server.stop(), WAIT_S)
     await server.stop()
     writer.close()
     again = HttpServer(address, healthy, CollectorRegistry())

@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from coordinator.common.runtime.priority import BACKGROUND_NICE, OVERLOADED_NICE
+from tests.support.waiting import WAIT_S
 
 SCRIPT = """
 import asyncio, os
@@ -22,5 +23,5 @@ print(os.nice(0))
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the priority is lowered only on Linux")
 def test_the_lowest_priority_is_used_only_after_an_overload() -> None:
-    output = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, check=True, timeout=60).stdout
+    output = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, check=True, timeout=WAIT_S).stdout
     assert list(map(int, output.split())) == [max(os.nice(0), BACKGROUND_NICE)] * 3 + [OVERLOADED_NICE]

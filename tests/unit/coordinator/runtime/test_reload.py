@@ -12,6 +12,7 @@ from aiohttp.test_utils import RawTestServer
 from coordinator.common.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings, LoggingSettings
 from coordinator.common.discovery import make_discovery
 from coordinator.common.runtime.reload import Reloader
+from tests.support.waiting import WAIT_S
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGHUP")
@@ -45,7 +46,7 @@ async def test_sighup_applies_the_token_and_log_level(caplog: pytest.LogCaptureF
         discovery.healthy("worker-agent")
         reloading = asyncio.create_task(reloader.run(apply))
         try:
-            await asyncio.wait_for(has_new_token.wait(), 30)
+            await asyncio.wait_for(has_new_token.wait(), WAIT_S)
         finally:
             reloading.cancel()
             await discovery.stop()

@@ -6,6 +6,7 @@ import asyncio
 import threading
 
 from coordinator.common.runtime.threads import in_thread
+from tests.support.waiting import WAIT_S
 
 
 async def test_an_application_that_blocks_all_threads_holds_the_agent_up_no_more() -> None:
@@ -14,7 +15,7 @@ async def test_an_application_that_blocks_all_threads_holds_the_agent_up_no_more
     calls = [asyncio.create_task(asyncio.to_thread(release.wait)) for _ in range(100)]
     await asyncio.sleep(0)
     try:
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(WAIT_S):
             assert await in_thread(int, "7") == 7
     finally:
         release.set()

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from coordinator.server import main
+from tests.support.waiting import WAIT_S
 
 
 @pytest.fixture(autouse=True)
@@ -56,7 +57,7 @@ async def test_everything_is_looked_at_while_another_one_leads(leads: bool, monk
             return leads
 
     task = asyncio.create_task(main._collect_all(Role()))  # type: ignore[arg-type]
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(WAIT_S):
         while asked < 3 and not collected.is_set():  # noqa: ASYNC110 - the end of a look is no event
             await asyncio.sleep(0.001)
     task.cancel()

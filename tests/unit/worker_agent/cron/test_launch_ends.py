@@ -14,16 +14,8 @@ import pytest
 
 from coordinator.api.v1 import session_pb2, types_pb2
 from tests.support.small_disk import fill, small_disk
-from tests.unit.worker_agent.cron.test_launcher import (
-    RUNNING,
-    SETTINGS,
-    SUCCEEDED,
-    WAIT_S,
-    Desk,
-    ack_of,
-    has_declined,
-    script,
-)
+from tests.support.waiting import WAIT_S
+from tests.unit.worker_agent.cron.test_launcher import RUNNING, SETTINGS, SUCCEEDED, Desk, ack_of, has_declined, script
 from tests.unit.worker_agent.cron.test_launcher_stops import known, stop_of
 from worker_agent.cron import journal
 from worker_agent.cron import results as launch_ends

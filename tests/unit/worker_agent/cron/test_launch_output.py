@@ -16,7 +16,8 @@ from hypothesis import strategies as st
 
 from coordinator.api.v1 import launch_pb2
 from coordinator.common.model.errors import Refused
-from tests.unit.worker_agent.cron.test_launcher import SETTINGS, SUCCEEDED, WAIT_S, Desk, order_of, script
+from tests.support.waiting import WAIT_S
+from tests.unit.worker_agent.cron.test_launcher import SETTINGS, SUCCEEDED, Desk, order_of, script
 from worker_agent.cron import output as launch_output
 from worker_agent.cron.command import key_of, token_of
 from worker_agent.cron.output import BLOCK_BYTES, LaunchKey, LaunchOutputs, OutputFile, read_output
@@ -297,7 +298,7 @@ from worker_agent.cron.launcher import Launcher
 async def main():
     launcher = Launcher(Path(sys.argv[1]), WorkerSettings(id="w1"), "w1", SystemClock(), lambda report: None)
     await launcher.start()
-    order = script("import os,time; os.write(1, b'before the kill\\\\n'); time.sleep(60)", at=7)
+    order = script("import os,time; os.write(1, b'before the kill\\\\n'); time.sleep(600)", at=7)
     await launcher.launch(order)
     async for piece in launcher.outputs.read(LaunchKey("tick", 7, 1), 0, follow=True):
         print("kept", flush=True)

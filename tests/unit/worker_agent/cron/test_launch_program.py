@@ -13,7 +13,8 @@ import psutil
 import pytest
 
 from coordinator.api.v1 import session_pb2
-from tests.unit.worker_agent.cron.test_launcher import SUCCEEDED, WAIT_S, Desk, has_declined, order_of
+from tests.support.waiting import WAIT_S
+from tests.unit.worker_agent.cron.test_launcher import SUCCEEDED, Desk, has_declined, order_of
 from worker_agent.process import finder, program_check
 from worker_agent.process.program_check import find, read_program
 

@@ -19,6 +19,7 @@ from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model import ManualClock
 from coordinator.common.model.errors import CorruptData
+from tests.support.waiting import WAIT_S
 from worker_agent.cron import journal as launch_journal
 from worker_agent.cron.command import token_of
 from worker_agent.cron.journal import FILE_NAME, REPORTS_KEPT, TOKENS_KEPT, Begin, CommitQueue, LaunchJournal
@@ -33,7 +34,6 @@ FAILED = types_pb2.LAUNCH_STATE_FAILED
 RUNNING = types_pb2.LAUNCH_STATE_RUNNING
 TIMED_OUT = types_pb2.LAUNCH_STATE_TIMED_OUT
 SETTINGS = WorkerSettings(id="w1", launches_max=4, output_bytes_max=200, stop_grace_s=0.3)
-WAIT_S = 20.0
 
 
 class Desk:
@@ -212,7 +212,7 @@ async def test_a_run_ends_with_all_that_it_started(desk: Desk) -> None:
 
     It was let go before; then it ran on beside the next launch, after the lease and the agent, as nobody's.
     """
-    child = "import time; time.sleep(60)"
+    child = "import time; time.sleep(600)"
     source = (
         "import subprocess,sys\n"
         f"subprocess.Popen([sys.executable,'-c',{child!r}])\n"
@@ -243,7 +243,7 @@ async def test_a_child_that_prints_the_rest_may_do_so(desk: Desk) -> None:
 async def test_a_child_that_left_the_group_is_found_a_little_later(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """A child in a session of its own outlives its run by moments; one look finds those of all runs since the last."""
     monkeypatch.setattr(finder, "SWEEP_S", 0.2)
-    child = "import time; time.sleep(60)"
+    child = "import time; time.sleep(600)"
     source = (
         "import subprocess,sys\n"
         f"c=subprocess.Popen([sys.executable,'-c',{child!r}], start_new_session=True, stdout=subprocess.DEVNULL,"
@@ -267,7 +267,7 @@ async def test_an_agent_that_stops_leaves_nothing_of_runs_that_had_ended(tmp_pat
     """With the agent everything ends at once, whenever the next look would have been."""
     desk = Desk(tmp_path)
     await desk.launcher.start()
-    child = "import time; time.sleep(60)"
+    child = "import time; time.sleep(600)"
     popen = f"subprocess.Popen([sys.executable,'-c',{child!r}], start_new_session=True, stdout=subprocess.DEVNULL)"
     order = script(f"import subprocess,sys; {popen}")
     await desk.launcher.launch(order)
@@ -312,7 +312,7 @@ async def test_what_ended_in_time_is_not_timed_out_by_what_it_left(desk: Desk) -
 async def test_a_timeout_ends_the_whole_tree(desk: Desk) -> None:
     """After the timeout the run is asked to end, then killed with its children, and what it printed is kept."""
     child = (
-        "import signal,time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('child', flush=True); time.sleep(60)"
+        "import signal,time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('child', flush=True); time.sleep(600)"
     )
     source = (
         "import signal,subprocess,sys,time\n"
@@ -433,7 +433,7 @@ async def test_a_result_survives_a_restart_until_its_ack(tmp_path: Path) -> None
 
 async def test_a_run_that_outlives_its_agent_is_ended_and_never_started_again(tmp_path: Path) -> None:
     """What an agent that died left running is killed by the next one, which does not repeat it, and says so."""
-    order = script("import time; time.sleep(60)")
+    order = script("import time; time.sleep(600)")
     token = token_of(order.launch)
     journal = await asyncio.to_thread(LaunchJournal, tmp_path)
     await asyncio.to_thread(journal.begin, token, "run-of-a-dead-agent")
@@ -456,7 +456,7 @@ async def test_a_run_that_outlives_its_agent_is_ended_and_never_started_again(tm
 
 async def test_running_launches_are_named_to_a_new_leader(desk: Desk) -> None:
     """What runs is pending as RUNNING, also after an ack for its start; its end replaces that."""
-    order = script("import sys; sys.stdin.read(); import time; time.sleep(60)", timeout_s=60.0)
+    order = script("import sys; sys.stdin.read(); import time; time.sleep(600)", timeout_s=600.0)
     await desk.launcher.launch(order)
     await desk.running(order)
     await desk.launcher.on_ack(ack_of(desk.reports[0]))
@@ -466,7 +466,7 @@ async def test_running_launches_are_named_to_a_new_leader(desk: Desk) -> None:
 
 async def test_stop_all_leaves_no_process_and_no_result(desk: Desk) -> None:
     """Runs that the agent ends itself have no result: the leader calls them lost."""
-    order = script("import time; time.sleep(60)")
+    order = script("import time; time.sleep(600)")
     await desk.launcher.launch(order)
     await desk.running(order)
     await desk.launcher.stop_all("the lease ended", 0.2)

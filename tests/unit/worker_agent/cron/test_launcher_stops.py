@@ -11,12 +11,12 @@ import pytest
 
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.model import Monotonic
+from tests.support.waiting import WAIT_S
 from tests.unit.worker_agent.cron.test_launcher import (
     FAILED,
     RUNNING,
     SETTINGS,
     SUCCEEDED,
-    WAIT_S,
     Desk,
     ack_of,
     find_with_token,
@@ -34,7 +34,7 @@ ONE_SLOT = replace(SETTINGS, launches_max=1)
 MANY_SLOTS = replace(SETTINGS, launches_max=16)
 TREE = r"""
 import os, signal, subprocess, sys, time
-child = "import os,signal,time; signal.signal(signal.SIGTERM, signal.SIG_IGN); os.write(1, b'child\\n'); time.sleep(60)"
+child = "import os,signal,time; signal.signal(signal.SIGTERM, signal.SIG_IGN); os.write(1, b'child\\n'); time.sleep(600)"
 subprocess.Popen([sys.executable, '-c', child])
 signal.signal(signal.SIGTERM, lambda *_: os.write(1, b'asked\n'))
 while True: time.sleep(1)
@@ -176,7 +176,7 @@ async def test_a_stop_for_what_was_declined_is_answered_with_that(tmp_path: Path
     """An order that was declined never starts, so a stop finds nothing to do and is told so."""
     desk = Desk(tmp_path / "data", ONE_SLOT)
     await desk.launcher.start()
-    first, second = script("import time; time.sleep(60)", at=1), script("print('never')", at=2)
+    first, second = script("import time; time.sleep(600)", at=1), script("print('never')", at=2)
     await desk.launcher.launch(first)
     await desk.launcher.launch(second)
     await desk.launcher.stop_launch(stop_of(second))
@@ -208,7 +208,7 @@ async def test_stops_and_orders_at_once_leave_one_answer_each(tmp_path: Path) ->
     """Orders with their stops right behind them end CANCELLED, once each, however far each has come by then."""
     desk = Desk(tmp_path, MANY_SLOTS)
     await desk.launcher.start()
-    orders = [script("import time; time.sleep(60)", at=at) for at in range(1, 13)]
+    orders = [script("import time; time.sleep(600)", at=at) for at in range(1, 13)]
     for order in orders:
         await desk.launcher.launch(order)
         await desk.launcher.stop_launch(stop_of(order))
@@ -278,7 +278,7 @@ async def test_with_the_lease_the_grace_is_short(tmp_path: Path) -> None:
     settings = replace(SETTINGS, stop_grace_s=600.0)
     launcher = Launcher(tmp_path, settings, "w1", Desk(tmp_path).clock, reports.append, lease_grace_s=0.1)
     await launcher.start()
-    stubborn = "import os,signal,time\nsignal.signal(15, signal.SIG_IGN)\nos.write(1, b'up')\ntime.sleep(60)"
+    stubborn = "import os,signal,time\nsignal.signal(15, signal.SIG_IGN)\nos.write(1, b'up')\ntime.sleep(600)"
     await launcher.launch(script(stubborn))
     async for _ in launcher.outputs.read(key_of(script("").launch), 0, follow=True):
         break
@@ -295,7 +295,7 @@ async def test_the_end_of_the_lease_shortens_the_grace_of_a_stop_that_goes_on(tm
     launcher = Launcher(tmp_path, settings, "w1", Desk(tmp_path).clock, reports.append, lease_grace_s=0.1)
     await launcher.start()
     stubborn = "import os,signal,time\nsignal.signal(15, lambda *_: os.write(1, b'asked'))\nos.write(1, b'up')\n"
-    order = script(f"{stubborn}while True: time.sleep(60)", timeout_s=1.0 if how == "timeout" else 60.0)
+    order = script(f"{stubborn}while True: time.sleep(600)", timeout_s=1.0 if how == "timeout" else 600.0)
     await launcher.launch(order)
     async with asyncio.timeout(WAIT_S):
         seen = b""
@@ -316,7 +316,7 @@ async def test_a_stop_without_grace_has_none(tmp_path: Path) -> None:
     settings = replace(SETTINGS, stop_grace_s=600.0)
     launcher = Launcher(tmp_path, settings, "w1", Desk(tmp_path).clock, lambda report: None)
     await launcher.start()
-    order = script("import os,signal,time\nsignal.signal(15, signal.SIG_IGN)\nos.write(1, b'up')\ntime.sleep(60)")
+    order = script("import os,signal,time\nsignal.signal(15, signal.SIG_IGN)\nos.write(1, b'up')\ntime.sleep(600)")
     await launcher.launch(order)
     async for _ in launcher.outputs.read(key_of(order.launch), 0, follow=True):
         break
@@ -420,7 +420,7 @@ async def test_a_fault_of_the_launcher_shows_at_the_leader(desk: Desk, monkeypat
     monkeypatch.setattr(Launcher, "_supervise", break_down)
     # For a moment after its start a process shows no environment to be found by.
     monkeypatch.setattr(finder, "find_runs", lambda run_ids: [])
-    order = script("import time; time.sleep(60)")
+    order = script("import time; time.sleep(600)")
     await desk.launcher.launch(order)
     await until_idle(desk.launcher)
     assert known(desk) == set()

@@ -35,7 +35,7 @@ async def returns_coroutine():
 def blocking():
     try:
         print("ready")
-        time.sleep(60)
+        time.sleep(600)
     finally:
         signal.raise_signal(signal.SIGTERM)
         print("cleaned up")
@@ -43,7 +43,7 @@ def blocking():
 async def awaiting():
     try:
         print("ready")
-        await asyncio.sleep(60)
+        await asyncio.sleep(600)
     finally:
         await asyncio.sleep(0)
         print("cleaned up")

@@ -16,6 +16,7 @@ import psutil
 import pytest
 
 from coordinator.common.model.clock import monotonic_s
+from tests.support.waiting import WAIT_S
 from tests.unit.worker_agent.cron.test_launcher import Desk, find_with_token, script
 from worker_agent.cron.command import token_of
 from worker_agent.process import watchdog, watchdog_main
@@ -25,7 +26,6 @@ from worker_agent.process.watchdog import Watchdog
 from worker_agent.process.watchdog_main import AgentState
 from worker_agent.session.machine import NO_LEASE
 
-WAIT_S = 20.0
 LEASE_S = 3.0
 GRACE_S = 0.3
 SLEEPER = [sys.executable, "-S", "-c", "import os, time; os.write(1, b'up'); time.sleep(600)"]

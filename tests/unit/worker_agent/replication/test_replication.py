@@ -11,10 +11,10 @@ from grpc import aio
 
 from coordinator.api.v1 import replication_pb2, replication_pb2_grpc
 from coordinator.common.rpc.outbox import UNREAD_MAX
+from tests.support.waiting import WAIT_S
 from worker_agent.replication import transport
 from worker_agent.replication.transport import Replication, ShardMessage
 
-WAIT_S = 10.0
 LARGE = ShardMessage(shard_id=1, append=replication_pb2.Append(records=[replication_pb2.Record(payload=bytes(2_000))]))
 
 

@@ -10,7 +10,7 @@ import pytest
 from grpc import aio
 
 from coordinator.api.v1 import session_pb2, session_pb2_grpc
-from coordinator.dev.local_cluster import wait_until
+from tests.support.waiting import wait_until
 from worker_agent.session.stream import MasterStream
 
 
@@ -50,6 +50,6 @@ async def test_closing_a_stream_closes_its_connection() -> None:
         await answered.wait()
         assert is_connected()
         await stream.close()
-        await asyncio.to_thread(wait_until, lambda: not is_connected(), 10, "the connection closes")
+        await asyncio.to_thread(wait_until, lambda: not is_connected(), "the connection closes")
     finally:
         await server.stop(None)

@@ -11,6 +11,7 @@ import pytest
 from coordinator.common.model import HASH_SPACE, ManualClock
 from coordinator.common.model.errors import CorruptData
 from tests.support.commit_loop import commit_loop
+from tests.support.waiting import WAIT_S
 from worker_agent.replication.interface import ReadChunk, SeeEpoch, StoreDone, StoreFailed
 from worker_agent.shards.integrity import ScrubStats
 from worker_agent.shards.scrub import EMPTY_WAIT_S_MAX, Scrub, batch_count
@@ -110,7 +111,7 @@ async def test_chunks_of_a_copy_are_read_beside_what_else_is_done(tmp_path: Path
 
     async with commit_loop(tmp_path) as commits:
         queue = StoreQueue(store, commits, events.put_nowait)
-        held = asyncio.create_task(queue.call(lambda store: gate.wait(10)))
+        held = asyncio.create_task(queue.call(lambda store: gate.wait(WAIT_S)))
         await asyncio.sleep(0)  # It has its turn: the others stand behind it.
         chunk = ReadChunk("w2", b"")
         queue.put(chunk)

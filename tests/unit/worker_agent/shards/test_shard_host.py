@@ -18,6 +18,7 @@ from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import HASH_SPACE, Monotonic, SystemClock
 from coordinator.common.model.errors import CorruptData, OutcomeUnknown
 from tests.support.commit_loop import commit_loop
+from tests.support.waiting import WAIT_S
 from worker_agent.replication import core, follower
 from worker_agent.replication.idle import IdleShards
 from worker_agent.replication.interface import (
@@ -75,14 +76,14 @@ class RecordedShard:
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait for a condition on the recorded items."""
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(WAIT_S):
             while not condition():
                 self.recorded.clear()
                 await self.recorded.wait()
 
     async def until_serving(self, wanted: bool) -> None:
         """Wait until the shard starts or stops serving."""
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(WAIT_S):
             while self.shard.is_serving != wanted:
                 await self.next_change()
 
@@ -208,7 +209,7 @@ async def test_a_last_copy_accepts_writes_again_after_a_failed_sync(
     with pytest.raises(OutcomeUnknown, match="fsync failed"):
         await hosting.put("b")
     assert "fsync failed" in hosting.shard.problem
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(WAIT_S):
         while hosting.shard.problem:  # noqa: ASYNC110 - there is no event for this
             await asyncio.sleep(0.01)
     await hosting.put("c")
@@ -232,7 +233,7 @@ async def test_a_failed_operation_drops_operations_queued_during_its_batch(tmp_p
         queue.put(SeeEpoch(1))
         queue.put(ReadLog("w2", 0))
         queue.start()
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(WAIT_S):
             assert [type(await events.get()) for _ in range(2)] == [StoreDone, StoreFailed]
         await queue.close()
         assert queue.store.position().epoch_seen == 1
@@ -340,7 +341,7 @@ async def test_a_hung_write_is_reported(hosting: RecordedShard, monkeypatch: pyt
 
     def hang(log: CommitLog, offset: int, frame: bytes) -> None:
         loop.call_soon_threadsafe(begun.set)
-        goes_on.wait(10)
+        goes_on.wait(WAIT_S)
         write(log, offset, frame)
 
     monkeypatch.setattr(CommitLog, "write", hang)
@@ -365,7 +366,7 @@ async def test_a_corrupt_last_copy_is_not_sealed(hosting: RecordedShard) -> None
     hosting.flip()
     hosting.shard.assign(replace(ALONE, is_initialized=True))
     hosting.shard.assign(replace(ALONE, is_initialized=True, is_sealed=True))
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(WAIT_S):
         while not hosting.shard.integrity.verification_error:  # noqa: ASYNC110 - there is no event for this
             await asyncio.sleep(0.01)
     assert hosting.shard.is_serving, "verification finds corruption that no read has found"
@@ -419,7 +420,7 @@ async def test_verification_continues_after_a_failed_write(hosting: RecordedShar
     hosting.shard.integrity.verify(looked.set)
     await asyncio.sleep(0)
     queue._drop()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(WAIT_S):
         await looked.wait()
     assert (hosting.shard.integrity.is_verified, hosting.shard.integrity.verification_error) == (True, "")
 
@@ -475,7 +476,7 @@ class Peers:
         """Send a probe as the primary and return the response."""
         self._answered.clear()
         shards.on_message("w2", probe, False)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(WAIT_S):
             await self._answered.wait()
         return self.sent[-1]
 
@@ -500,7 +501,7 @@ FOLLOWING = replace(ALONE, role=ReplicaRole.IN_SYNC, primary="w2", in_sync=("w1"
 
 async def until_open(shards: Shards) -> None:
     """Returns once every replica has its store."""
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(WAIT_S):
         while not all(shard.is_open for shard in shards.shards):
             await shards.changed()
 
@@ -544,7 +545,7 @@ async def test_a_store_that_is_corrupt_at_open_is_reported_lost(host: tuple[Shar
     peers.reported.clear()
     shards.follow([FOLLOWING], {}, 0)
     shard = shards.shards[0]
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(WAIT_S):
         await peers.reported.wait()
     assert shard.last_report is not None
     assert shard.last_report.progress == session_pb2.REPLICA_PROGRESS_LOST
@@ -564,7 +565,7 @@ async def test_an_open_store_responds_while_others_are_opening(
     may_open = threading.Event()
 
     def find_late(*arguments: Any, **options: Any) -> Any:
-        may_open.wait(10)
+        may_open.wait(WAIT_S)
         return find_store(*arguments, **options)
 
     monkeypatch.setattr("worker_agent.shards.shard.find_store", find_late)

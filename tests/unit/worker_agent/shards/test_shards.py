@@ -14,6 +14,7 @@ import pytest
 from coordinator.api.v1 import replication_pb2, session_pb2
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import HASH_SPACE, SystemClock, WallMs
+from tests.support.waiting import WAIT_S
 from worker_agent.replication.interface import ReplicaRole, ReplicaSettings, ShardView
 from worker_agent.shards import opening
 from worker_agent.shards import shard as shard_module
@@ -70,7 +71,7 @@ async def test_a_question_that_comes_too_early_is_answered_as_soon_as_the_store_
         shards.on_message("w1", probe, False)
         assert (await peers.said.get()).WhichOneof("message") == "refuse"
         shards.follow([JOINING], {"w1": "here:1"}, 0)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(WAIT_S):
             answer = await peers.said.get()
         assert answer.position.sent_at_us == 5
     finally:
@@ -88,7 +89,7 @@ async def test_both_halves_of_a_cut_are_made_at_once(tmp_path: Path, caplog: pyt
     ]
 
     async def are_open(count: int) -> None:
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(WAIT_S):
             while [shard.is_open for shard in shards.shards] != [True] * count:
                 await shards.changed()
 
@@ -98,7 +99,7 @@ async def test_both_halves_of_a_cut_are_made_at_once(tmp_path: Path, caplog: pyt
         shards.follow(halves, {}, 0)
         await are_open(2)
         assert not caplog.records, caplog.text
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(WAIT_S):
             while (tmp_path / "1.sqlite").exists():  # noqa: ASYNC110 - there is no event for this
                 await asyncio.sleep(0.01)
     finally:
@@ -115,7 +116,7 @@ async def test_a_store_that_is_given_up_is_not_written_once_more(tmp_path: Path)
     shards, _ = make(tmp_path)
     try:
         shards.follow([JOINING], {}, 0)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(WAIT_S):
             while not shards.shards[0].is_open:
                 await shards.changed()
         shards.follow([], {}, 0)
@@ -179,7 +180,7 @@ async def test_what_a_shard_is_to_be_made_of_is_not_forgotten_before_that(
     monkeypatch.setattr(shard_module, "find_store", find_room)
     monkeypatch.setattr(opening, "OPEN_RETRY_S_MAX", 0.01)
     try:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(WAIT_S):
             shards.follow([whole], {}, 0)
             while not shards.shards[0].is_open:
                 await shards.changed()
@@ -214,7 +215,7 @@ async def test_a_first_store_that_cannot_be_made_holds_nobody_up(
     shards, _ = make(tmp_path)
     try:
         shards.follow([replace(IN_SYNC, is_initialized=False)], {"w1": "here:1"}, 0)
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(WAIT_S):
             while not (reports := shards.reports()):  # noqa: ASYNC110 - nobody tells of it
                 await asyncio.sleep(0.01)
         assert [report.progress for report in reports] == [session_pb2.REPLICA_PROGRESS_LOST]
@@ -231,7 +232,7 @@ async def test_a_removal_that_a_crash_cut_short_is_ended(tmp_path: Path) -> None
         path.write_bytes(b"")
     shards, _ = make(tmp_path, delete_delay_s=0.0)
     shards.follow([], {}, 0)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(WAIT_S):
         while any(path.exists() for path in left):  # noqa: ASYNC110 - nobody tells of it
             await asyncio.sleep(0.01)
     await shards.close()
@@ -248,7 +249,7 @@ async def test_what_a_restored_cluster_does_not_know_is_kept(tmp_path: Path, cap
     for restored_cluster_id in ("new", ""):
         shards, _ = make(tmp_path, restored_cluster_id, delete_delay_s=0.0)
         shards.follow([], {}, 0)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(WAIT_S):
             while path.exists() or shards._closing:  # noqa: ASYNC110 - nobody tells of it
                 await asyncio.sleep(0.01)
         await shards.close()
@@ -266,7 +267,7 @@ async def test_a_crash_while_stores_are_set_aside_deletes_none(tmp_path: Path) -
     (tmp_path / "301.sqlite-wal").write_bytes(b"")
     shards, _ = make(tmp_path, delete_delay_s=0.0)
     shards.follow([], {}, 0)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(WAIT_S):
         while (aside / "unfinished").exists():  # noqa: ASYNC110 - nobody tells of it
             await asyncio.sleep(0.01)
     await shards.close()
@@ -278,7 +279,7 @@ async def test_an_aborted_repair_leaves_no_store_that_could_serve(tmp_path: Path
     """Restored masters may believe that the worker is in sync; its empty store must then count as lost."""
     shards, _ = make(tmp_path)
     try:
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(WAIT_S):
             for view in (JOINING, IN_SYNC):
                 shards.follow([view], {"w1": "here:1"}, 0)
                 while [report.epoch for report in shards.reports()] != [view.epoch]:  # noqa: ASYNC110 - no event

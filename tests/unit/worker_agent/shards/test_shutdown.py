@@ -7,6 +7,7 @@ from typing import Any, cast
 
 from coordinator.api.v1 import replication_pb2
 from tests.support.replica_driver import PROMISE_S, SHARD, Cluster, Node
+from tests.support.waiting import WAIT_S
 from worker_agent.replication.interface import Assigned, SendToPeer, ShardView
 from worker_agent.shards.context import ShardContext
 from worker_agent.shards.shard import Shard
@@ -98,7 +99,7 @@ async def test_a_stop_waits_no_longer_than_it_may() -> None:
     cluster.cut("w1", "w2")
     node.submit(1)
     held: Any = Held(node, cluster.view(1, "w1", "w2"))
-    async with asyncio.timeout(10.0):
+    async with asyncio.timeout(WAIT_S):
         await ShutdownHandoff(cast("ShardContext", Context(cluster))).run([held], 0.01)
     assert node.replica.state == "handing_off"
     assert len(asyncio.all_tasks()) == 1

@@ -27,6 +27,7 @@ from coordinator.common.model.errors import (
 from coordinator.common.rpc.channels import channel_options
 from coordinator.common.rpc.errors import error_of, error_of_detail
 from tests.support.fake_state import FakeHost, FakeShard, FakeWorker, Rows, fake_workers
+from tests.support.waiting import WAIT_S
 from worker_agent.state import routing
 from worker_agent.state.interface import Elsewhere, Endpoint
 from worker_agent.state.operations import NO_HINT, Operations
@@ -365,10 +366,10 @@ async def test_what_is_passed_on_finds_its_stream_open(monkeypatch: pytest.Monke
         return Pipeline(operations)
 
     monkeypatch.setattr("worker_agent.state.service.Pipeline", opened)
-    monkeypatch.setattr("coordinator.common.rpc.state.pipeline.CLOSE_TIMEOUT_S", 60.0)  # Its end is awaited, not timed.
+    monkeypatch.setattr("coordinator.common.rpc.state.pipeline.CLOSE_TIMEOUT_S", 2 * WAIT_S)
     async with after_a_cutover() as (_, one, two):
         one.service.expect(two.address)
-        await asyncio.wait_for(is_open.wait(), 10)
+        await asyncio.wait_for(is_open.wait(), WAIT_S)
         responses = await asyncio.gather(*(one.core.write(put(f"{number}"), scope()) for number in range(50)))
         assert [response.version for response in responses] == list(range(1, 51))
         assert {response.answered_by for response in responses} == {two.address}
@@ -397,7 +398,7 @@ async def test_what_a_stream_never_took_waits_for_news(monkeypatch: pytest.Monke
     monkeypatch.setattr(Pipeline, "run", ends_at_once)
     async with after_a_cutover() as (_, one, _two):
         writing = asyncio.create_task(one.core.write(put("a"), scope(is_idempotent=False)))
-        await asyncio.wait_for(one.host.waits.wait(), 10)
+        await asyncio.wait_for(one.host.waits.wait(), WAIT_S)
         one.host.shards[0].is_serving = True
         one.host.tell()
         assert (await writing).version == 1
@@ -408,7 +409,7 @@ async def test_a_question_for_a_users_size_is_passed_on_with_the_epoch() -> None
     async with after_a_cutover() as (shard, one, two):
         shard.is_serving, shard.is_primary, shard.primary = False, False, one.place
         asking = asyncio.create_task(one.core.describe(state_pb2.DescribeUserRequest(user=ANN), scope()))
-        await asyncio.wait_for(two.host.waits.wait(), 10)
+        await asyncio.wait_for(two.host.waits.wait(), WAIT_S)
         shard.is_serving = shard.is_primary = True
         two.host.tell()
         assert (await asking).answered_by == two.address

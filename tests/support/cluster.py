@@ -1,0 +1,67 @@
+"""Clusters of real processes for the integration tests.
+
+A test that destroys nothing uses the `shared_cluster` fixture, and names what it creates with `unique_name`. If it
+needs other settings or an app, it shares a module-scoped fixture with its neighbours. Only a test that kills,
+corrupts or reconfigures something starts a cluster of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+from coordinator.api.v1 import cluster_pb2
+from coordinator.client import ClusterClient
+from coordinator.common.config.settings import ClusterConfig, RaftSettings
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.waiting import SLOWDOWN, WAIT_S
+
+RELAXED_RAFT = RaftSettings(
+    election_timeout_s_min=1.0 * SLOWDOWN, election_timeout_s_max=2.0 * SLOWDOWN, quorum_timeout_s=3.0 * SLOWDOWN
+)
+"""Other tests can keep a leader off the CPU for the default 0.3 s."""
+
+
+def with_relaxed_elections(config: ClusterConfig) -> ClusterConfig:
+    """Use RELAXED_RAFT, unless there is only one master, which nothing can depose."""
+    return replace(config, raft=RELAXED_RAFT) if len(config.masters) > 1 else config
+
+
+def unique_name(prefix: str) -> str:
+    """Return a name that no other test uses."""
+    return f"{prefix}-{uuid4().hex[:8]}"
+
+
+class Cluster(LocalCluster):
+    """A `LocalCluster` with the tests' time limits."""
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        change: Callable[[ClusterConfig], ClusterConfig] = lambda config: config,
+        tests_elections: bool = False,
+        **options: Any,
+    ) -> None:
+        """Configure a cluster. Its election timeouts are relaxed, unless it `tests_elections`."""
+        super().__init__(
+            directory,
+            change=change if tests_elections else lambda config: change(with_relaxed_elections(config)),
+            **options,
+        )
+
+    def client(self, master_ids: Sequence[str] | None = None, timeout_s: float = WAIT_S / 2) -> ClusterClient:
+        """Create a client. Its calls time out early enough for a wait around them to report their error."""
+        return super().client(master_ids, timeout_s)
+
+    def wait_leader(self, timeout_s: float = WAIT_S, other_than: str = "") -> str:
+        return super().wait_leader(timeout_s, other_than)
+
+    def wait_ready(self, timeout_s: float = WAIT_S) -> cluster_pb2.GetStatusResponse:
+        return super().wait_ready(timeout_s)
+
+    def wait_rejoined(self, master_id: str, timeout_s: float = WAIT_S) -> None:
+        super().wait_rejoined(master_id, timeout_s)
