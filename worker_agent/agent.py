@@ -36,6 +36,7 @@ from coordinator.common.discovery import make_discovery
 from coordinator.common.discovery.interface import Discovery, Registration
 from coordinator.common.discovery.telemetry import ConsulCollector, with_consul_state
 from coordinator.common.model import NEVER_MS, Clock, SystemClock, WallMs
+from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.endpoints import local_address, worker_endpoints
 from coordinator.common.runtime.files import read_if_exists
 from coordinator.common.runtime.http import HttpServer
@@ -479,18 +480,7 @@ class WorkerAgent:
 
 def _start_tasks(*coroutines: Coroutine[Any, Any, None]) -> Callable[[], Awaitable[None]]:
     """Start background tasks and return a function that cancels and awaits them."""
-    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
-    for task in tasks:
-        task.add_done_callback(_log_failure)
-
-    async def end() -> None:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-
-    return end
-
-
-def _log_failure(task: asyncio.Task[None]) -> None:
-    if not task.cancelled() and (error := task.exception()) is not None:
-        _log.error("background task failed", exc_info=error)
+    tasks = BackgroundTasks(lambda _, error: _log.error("background task failed", exc_info=error))
+    for coroutine in coroutines:
+        tasks.spawn(coroutine)
+    return tasks.close

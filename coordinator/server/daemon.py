@@ -32,6 +32,7 @@ from coordinator.common.discovery.telemetry import ConsulCollector, with_consul_
 from coordinator.common.model import Clock, SystemClock
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.channels import server_options
+from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.endpoints import check_master
 from coordinator.common.runtime.grpc_errors import ErrorInterceptor
 from coordinator.common.runtime.grpc_handlers import generic_handlers_only
@@ -144,7 +145,7 @@ class Master:
         )
         self._health = health.aio.HealthServicer()
         self._server: aio.Server | None = None
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = BackgroundTasks(lambda _, error: self._on_fatal(error))
         self._failure: asyncio.Future[None] | None = None
         self._published: tuple[bool, bool, str] | None = None
         """The last published (is_ready, is_leader, leader_id)."""
@@ -163,13 +164,12 @@ class Master:
             await self._http.start()
             await self._guard.start()
             await self._raft.start()
-            self._raft.fatal.add_done_callback(self._on_task_done)
+            self._raft.fatal.add_done_callback(self._on_raft_fatal)
             await self._server.start()
             await self._discovery.start()
             own = (self._watch(), self._log_stalls(), self._admission.measure_queue(self._probe_own_port))
             for work in (*own, *(run(self._master) for part in server_parts() for run in part.tasks)):
-                self._tasks.append(task := asyncio.create_task(work))
-                task.add_done_callback(self._on_task_done)
+                self._tasks.spawn(work)
         except BaseException:
             await self._shut_down()
             raise
@@ -249,14 +249,13 @@ class Master:
             _log.info("leadership transfer failed: %s", str(error) or (f"timed out after {TRANSFER_TIMEOUT_S:g} s"))
 
     async def _shut_down(self) -> None:
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
         self._driver.stop()
         # Deregistration may block on Consul, so run it concurrently with the rest of the shutdown.
         deregistration = asyncio.create_task(self._discovery.stop())
         if self._server is not None:
             await self._server.stop(GRACE_S)
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.wait()
         await self._guard.stop()
         await self._driver.planning.close()
         await self._channels.close()
@@ -272,9 +271,8 @@ class Master:
         if self._failure is not None and not self._failure.done():
             self._failure.set_exception(error)
 
-    def _on_task_done(self, work: asyncio.Future[None]) -> None:
-        """Treat the failure of a background task as fatal."""
-        if not work.cancelled() and (error := work.exception()) is not None:
+    def _on_raft_fatal(self, fatal: asyncio.Future[None]) -> None:
+        if not fatal.cancelled() and (error := fatal.exception()) is not None:
             self._on_fatal(error)
 
     # Load

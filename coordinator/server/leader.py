@@ -18,14 +18,15 @@ import asyncio
 import logging
 import random
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, assert_never
+from collections.abc import Callable, Sequence
+from typing import assert_never
 
 from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.common.discovery.interface import Discovery
 from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.digests import SHARD_MAP
+from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.core.control import interface
 from coordinator.core.control.batches import batches, results_of
 from coordinator.core.control.leader import LeaderControl
@@ -83,9 +84,8 @@ class LeaderDriver:
         self._shards_generation = 0
         """A Raft index since which the shards have not changed."""
         self._has_stopped = False
-        self._tasks: list[asyncio.Task[None]] = []
-        """Background work of the current term."""
-        self._proposals: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks(self._on_task_error)
+        """The background work and proposals of the current term. A failure is fatal to this master."""
         self._pending: list[interface.Propose] = []
         """Proposals to batch at the end of this event loop iteration."""
         self._events: deque[interface.Event] = deque()
@@ -150,7 +150,7 @@ class LeaderDriver:
         self._end_term("this master lost leadership")
         if is_leader and not self._has_stopped:
             self._term = term
-            self._tasks.append(self._spawn(self._start_term(term)))
+            self._tasks.spawn(self._start_term(term))
 
     async def _start_term(self, term: int) -> None:
         """Start the controllers once the state includes every write acknowledged before this term."""
@@ -184,16 +184,16 @@ class LeaderDriver:
             raise_cluster_version(self._master, self._channels),
             *(run(self._master) for part in server_parts() for run in part.leader_tasks),
         )
-        self._tasks.extend(map(self._spawn, background))
+        for work in background:
+            self._tasks.spawn(work)
         self._is_advance_due = True
         self._schedule_drain()
 
     def _end_term(self, reason: str) -> None:
         was_running = self.control is not None
         self.control = None
-        for task in (*self._tasks, *self._proposals):
-            task.cancel()
-        self._tasks.clear()
+        self._tasks.cancel()
+        self._tasks = BackgroundTasks(self._on_task_error)  # A second cancellation would interrupt their cleanup.
         self._events.clear()
         self._pending.clear()
         if self._wake is not None:
@@ -204,16 +204,8 @@ class LeaderDriver:
         if was_running:
             _log.info("stopped controllers for term %d: %s", self._term, reason)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Start a task whose failure is fatal to this master."""
-
-        def on_done(task: asyncio.Task[None]) -> None:
-            if not task.cancelled() and (error := task.exception()) is not None:
-                self._fail(error)
-
-        task = asyncio.get_running_loop().create_task(work)
-        task.add_done_callback(on_done)
-        return task
+    def _on_task_error(self, name: str, error: BaseException) -> None:
+        self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
         _log.critical("controller failed; shutting down", exc_info=error)
@@ -336,9 +328,7 @@ class LeaderDriver:
         pending, self._pending = self._pending, []
         start = 0
         for entry, count in batches([action.command for action in pending], self._config.raft.command_bytes_max):
-            task = self._spawn(self._propose(entry, pending[start : start + count]))
-            self._proposals.add(task)
-            task.add_done_callback(self._proposals.discard)
+            self._tasks.spawn(self._propose(entry, pending[start : start + count]))
             start += count
 
     async def _propose(self, entry: command_pb2.Command, actions: Sequence[interface.Propose]) -> None:

@@ -16,6 +16,7 @@ from cachetools import LRUCache
 
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, TimedOut
+from coordinator.common.runtime.background import BackgroundTasks
 
 REFRESH_S = 2.0
 SLOW_REFRESH_S = 10.0
@@ -53,7 +54,7 @@ class ReadCache:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._queries: LRUCache[Hashable, _Query] = LRUCache(QUERIES_MAX)
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks()
 
     async def read(self, key: Hashable, fetch: Callable[[], Awaitable[Any]], interval_s: float = REFRESH_S) -> Reading:
         """Return a recent result at once and refresh it in the background. Otherwise wait up to WAIT_S for one."""
@@ -61,9 +62,7 @@ class ReadCache:
         if query.reading.error:
             interval_s = REFRESH_S
         if query.task is None and query.started_s < now_s - now_s % interval_s:
-            query.started_s, query.task = now_s, asyncio.create_task(self._refresh(query, fetch))
-            self._tasks.add(query.task)
-            query.task.add_done_callback(self._tasks.discard)
+            query.started_s, query.task = now_s, self._tasks.spawn(self._refresh(query, fetch))
         if (task := query.task) and now_s - query.read_s > interval_s + WAIT_S:
             if not (await asyncio.wait([task], timeout=max(0, query.started_s + WAIT_S - now_s)))[0]:
                 return query.reading._replace(error=query.reading.error or TimedOut(f"no response in {WAIT_S:g} s"))
@@ -77,9 +76,7 @@ class ReadCache:
 
     async def close(self) -> None:
         """Cancel the running queries."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
 
     async def _refresh(self, query: _Query, fetch: Callable[[], Awaitable[Any]]) -> None:
         try:

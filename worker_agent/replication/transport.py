@@ -23,6 +23,7 @@ from grpc import aio
 from coordinator.api.v1 import replication_pb2, replication_pb2_grpc
 from coordinator.common.model.errors import Forbidden, InvalidRequest
 from coordinator.common.rpc.channels import channel_options
+from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials, open_channel
@@ -193,7 +194,7 @@ class Replication(replication_pb2_grpc.ReplicationServiceServicer):
         self._idle_timers: dict[str, asyncio.TimerHandle] = {}
         """Timers that close unused streams, by peer."""
         self._incoming: dict[str, PeerOutbox] = {}
-        self._closing: set[asyncio.Task[None]] = set()
+        self._closing = BackgroundTasks()
 
     def hello(self) -> replication_pb2.ReplicationHello:
         """Build this worker's handshake message."""
@@ -222,9 +223,7 @@ class Replication(replication_pb2_grpc.ReplicationServiceServicer):
     def _disconnect(self, node_id: str) -> None:
         if (timer := self._idle_timers.pop(node_id, None)) is not None:
             timer.cancel()
-        closing = asyncio.create_task(self._outgoing.pop(node_id).close())
-        self._closing.add(closing)
-        closing.add_done_callback(self._closing.discard)
+        self._closing.spawn(self._outgoing.pop(node_id).close())
 
     def open_peers(self) -> tuple[str, ...]:
         """Return the peers with a connected outgoing stream."""

@@ -17,6 +17,7 @@ from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.discovery.interface import Discovery
 from coordinator.common.model import Clock, Monotonic
 from coordinator.common.rpc.digests import LeaderDigests
+from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.files import write_durably
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls.credentials import Credentials
@@ -135,8 +136,8 @@ class SessionDriver:
         self._is_busy = False
         self._timer: asyncio.TimerHandle | None = None
         self._streams: dict[int, MasterStream] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._closing: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks(self._on_task_error)
+        self._closing = BackgroundTasks()
         self._launcher_calls: asyncio.Queue[Coroutine[Any, Any, None]] = asyncio.Queue()
         self._logged_phase = Phase.WAITING
         self._logged_problem = ""
@@ -157,7 +158,7 @@ class SessionDriver:
 
     def start(self) -> None:
         """Start connecting to the leader."""
-        self._spawn(self._call_launcher(), "launcher calls")
+        self._tasks.spawn(self._call_launcher(), "launcher calls")
         self._advance()
 
     def stop(self, reason: str) -> None:
@@ -196,8 +197,7 @@ class SessionDriver:
         """Cancel all tasks and close all connections."""
         for timer in (*self._starts.values(), *([self._timer] if self._timer is not None else [])):
             timer.cancel()
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
         streams, self._streams = list(self._streams.values()), {}
         closing = [*self._closing, *(stream.close() for stream in streams)]
         await asyncio.gather(*self._tasks, *closing, return_exceptions=True)
@@ -248,14 +248,12 @@ class SessionDriver:
     def _perform(self, action: interface.Action) -> None:
         match action:
             case interface.FindMasters():
-                self._spawn(self._find_masters(), "find masters")
+                self._tasks.spawn(self._find_masters(), "find masters")
             case interface.Dial(stream, address):
                 self._dial(stream, address)
             case interface.CloseStream(stream):
                 if (open_stream := self._streams.pop(stream, None)) is not None:
-                    closing = asyncio.create_task(open_stream.close(), name=f"close stream {stream}")
-                    self._closing.add(closing)
-                    closing.add_done_callback(self._closing.discard)
+                    self._closing.spawn(open_stream.close(), f"close stream {stream}")
             case interface.Send(stream, request):
                 self._send(stream, request)
             case interface.SendHeartbeat(stream, heartbeat):
@@ -272,7 +270,7 @@ class SessionDriver:
                 self._shards.prepare_epochs(self._assignments.new_epochs(assignment))
                 write = self._assignments.on_assignment(assignment, cluster_id)
                 if write is not None:
-                    self._spawn(self._persist(write), "persist assignments")
+                    self._tasks.spawn(self._persist(write), "persist assignments")
             case interface.Launch(dispatch):
                 launch = dispatch.launch
                 _log.debug(
@@ -354,17 +352,10 @@ class SessionDriver:
                 # The dispatch stays unconfirmed, so the leader resends it.
                 _log.exception("the launcher failed")
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
-        task = asyncio.create_task(coroutine, name=name)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            _log.error("task %r failed", task.get_name(), exc_info=error)
-            if not self.ended.done():
-                self.ended.set_exception(error)
+    def _on_task_error(self, name: str, error: BaseException) -> None:
+        _log.error("task %r failed", name, exc_info=error)
+        if not self.ended.done():
+            self.ended.set_exception(error)
 
     def _receive(self, stream: int, response: session_pb2.OpenResponse) -> None:
         """Pass a message to the state machine, logging any rejection by the leader.

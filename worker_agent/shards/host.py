@@ -24,12 +24,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 
 from coordinator.api.v1 import replication_pb2, session_pb2
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import Clock, Monotonic
+from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.threads import in_thread
 from worker_agent.replication.idle import IdleShards
 from worker_agent.replication.interface import (
@@ -109,7 +110,7 @@ class Shards:
         self._addresses: dict[str, str] = {}
         self._corrupt: set[int] = set()
         """Shards abandoned as corrupt. Their files must not be reused."""
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks(_log_failure)
         self.commits = commits or CommitLoop(directory)
         self._change: asyncio.Future[None] | None = None
         self._set_aside_directory = prepare_set_aside_directory(directory, restored_cluster_id)
@@ -168,15 +169,15 @@ class Shards:
             if shard is None:
                 promised_from = self._dropped_at.pop(shard_id, self._started_at)
                 shard = self._shards[shard_id] = Shard(view, self._path(shard_id), self._context, promised_from)
-                self._spawn(self._open(shard), f"open shard {shard_id}")
+                self._tasks.spawn(self._open(shard), f"open shard {shard_id}")
             else:
                 shard.assign(view)
         self._by_range = sorted(self._shards.values(), key=lambda shard: shard.view.lo)
         self._lows = [shard.view.lo for shard in self._by_range]
         if self._shards and self._renewing is None:  # A stateless worker never needs this frequent timer.
-            self._renewing = self._spawn(self._renew_leases(), "renew leases")
+            self._renewing = self._tasks.spawn(self._renew_leases(), "renew leases")
         if self._sweeping is None:
-            self._sweeping = self._spawn(self._sweep(), "sweep old stores")
+            self._sweeping = self._tasks.spawn(self._sweep(), "sweep old stores")
             if self._settings.scrub_interval_s:
                 scrub = Scrub(
                     lambda: [shard.integrity for shard in self.shards],
@@ -184,7 +185,7 @@ class Shards:
                     self._context.scrub_stats,
                     self._clock,
                 )
-                self._spawn(scrub.run(), "scrub")
+                self._tasks.spawn(scrub.run(), "scrub")
         self._shutdown_handoff.on_assignment(self.shards)
         self._on_changed()
 
@@ -252,7 +253,7 @@ class Shards:
 
     def apply_copy_decisions(self, decisions: session_pb2.CopyDecisions) -> None:
         """Delete or set aside retained copies in the background, as the leader has decided."""
-        self._spawn(self._retained.apply(decisions), "delete or set aside retained copies")
+        self._tasks.spawn(self._retained.apply(decisions), "delete or set aside retained copies")
 
     async def _recover(self) -> None:
         """Wait until the commit log is replayed. Until then, stores must not be inspected or moved."""
@@ -277,10 +278,9 @@ class Shards:
         if self._set_aside_directory is not None:
             unknown = [id for id in unassigned if id not in parents and self._path(id).name in names]
             work = in_thread(set_all_aside, [self._path(id) for id in unknown], self._set_aside_directory)
-            moving = asyncio.create_task(work, name="set aside")
+            moving = BackgroundTasks(_log_failure).spawn(work, "set aside")  # `close` must not cancel it.
             # Treat these shards as closing, so that opening one waits for the move.
             self._closing |= dict.fromkeys(unknown, moving)
-            moving.add_done_callback(self._on_task_done)
             moving.add_done_callback(lambda _: [self._closing.pop(shard_id, None) for shard_id in unknown])
             await asyncio.wait([moving])
         for path in map(self._path, unassigned):
@@ -396,27 +396,18 @@ class Shards:
 
     # Lifecycle
 
-    def _spawn(self, coroutine: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
-        task = asyncio.create_task(coroutine, name=name)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-        return task
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            _log.error("task %r failed", task.get_name(), exc_info=error)
-
     async def hand_off(self, within_s: float) -> None:
         """Stop all primaries before a graceful shutdown, so that their successors need not wait for leases."""
         await self._shutdown_handoff.run(self.shards, within_s)
 
     async def close(self) -> None:
         """Close all stores. Unacknowledged requests fail with OutcomeUnknown."""
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
         shards, self._shards = list(self._shards.values()), {}
         await asyncio.gather(*(shard.close() for shard in shards), *self._closing.values(), return_exceptions=True)
         self._on_changed()
         await self.commits.close()
+
+
+def _log_failure(name: str, error: BaseException) -> None:
+    _log.error("task %r failed", name, exc_info=error)

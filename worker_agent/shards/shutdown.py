@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from coordinator.api.v1 import replication_pb2
+from coordinator.common.runtime.background import BackgroundTasks
 from worker_agent.replication.interface import Assigned
 from worker_agent.replication.primary import State
 from worker_agent.shards.context import ShardContext
@@ -25,7 +26,7 @@ class ShutdownHandoff:
 
     def __init__(self, context: ShardContext) -> None:
         self._context = context
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks()
         self._is_started = False
 
     async def run(self, shards: Iterable[Shard], within_s: float) -> None:
@@ -36,17 +37,13 @@ class ShutdownHandoff:
             async with asyncio.timeout(within_s):
                 while self._tasks:
                     await asyncio.wait(self._tasks)
-        unfinished = tuple(self._tasks)
-        for task in unfinished:
-            task.cancel()
-        await asyncio.gather(*unfinished, return_exceptions=True)
+        await self._tasks.close()
 
     def on_assignment(self, shards: Iterable[Shard]) -> None:
         """Repeat the handoff after a new assignment. Does nothing before `run`."""
         for shard in shards if self._is_started else ():
             if shard.is_primary and not shard.view.is_sealed:
-                self._tasks.add(task := asyncio.create_task(hand_off(shard, self._context)))
-                task.add_done_callback(self._tasks.discard)
+                self._tasks.spawn(hand_off(shard, self._context))
 
 
 async def hand_off(shard: Shard, context: ShardContext) -> None:

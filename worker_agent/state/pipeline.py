@@ -15,6 +15,7 @@ from typing import Any
 from coordinator.api.v1 import state_pb2
 from coordinator.common.model.errors import NotPrimary, OutcomeUnknown
 from coordinator.common.rpc.outbox import Outbox
+from coordinator.common.runtime.background import BackgroundTasks, ignore_error
 from coordinator.common.runtime.grpc_errors import log_internal_error
 from worker_agent.state.core import Submitted
 from worker_agent.state.operations import Operations, Outcome, Started, failed, request_deadline_s
@@ -43,24 +44,21 @@ class Pipeline:
         self._closed = asyncio.Event()
         self._written = asyncio.Event()
         """Set and replaced after each batch of responses is written."""
-        self._tasks: set[asyncio.Task[Outcome]] = set()
-        """Operations on the slow path, which wait for more than a commit."""
+        self._tasks = BackgroundTasks(ignore_error)
+        """The reader, the writer, and the operations on the slow path, which wait for more than a commit."""
 
     async def run(self, requests: AsyncIterator[state_pb2.PipelineRequest], write: Write) -> None:
         """Serve until the client is done and has all responses. Raises InvalidRequest for a malformed message."""
         await write(state_pb2.PipelineResponse())
-        reader = asyncio.create_task(self._read(requests))
-        writer = asyncio.create_task(self._write(write))
+        reader = self._tasks.spawn(self._read(requests))
+        writer = self._tasks.spawn(self._write(write))
         try:
             await writer
             await reader
         finally:
             self._closed.set()
             self._outbox.end()
-            tasks = (reader, writer, *self._tasks)
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await self._tasks.close()
 
     def stop(self) -> None:
         """Reject further operations and notify the client."""
@@ -119,7 +117,7 @@ class Pipeline:
         elif isinstance(started, asyncio.Future):
             self._respond_when_done(numbered, deadline_s, started)
         else:
-            self._spawn(numbered.number, started)
+            self._run_slow(numbered.number, started)
 
     def _respond_when_done(
         self, numbered: state_pb2.NumberedOperation, deadline_s: float, submitted: Submitted
@@ -132,21 +130,19 @@ class Pipeline:
             if submitted.done() and not submitted.cancelled() and submitted.exception() is None:
                 self._respond(numbered.number, Outcome(write=state_pb2.WriteResponse(version=submitted.result())))
             else:
-                self._spawn(numbered.number, self._operations.finish(submitted, numbered.operation.write, deadline_s))
+                finishing = self._operations.finish(submitted, numbered.operation.write, deadline_s)
+                self._run_slow(numbered.number, finishing)
 
         timer = asyncio.get_running_loop().call_at(deadline_s, on_done)
         submitted.add_done_callback(on_done)
 
-    def _spawn(self, number: int, coroutine: Coroutine[Any, Any, Outcome]) -> None:
+    def _run_slow(self, number: int, coroutine: Coroutine[Any, Any, Outcome]) -> None:
         if self._outbox.is_over:
             coroutine.close()
-            return
-        task = asyncio.create_task(coroutine)
-        self._tasks.add(task)
-        task.add_done_callback(partial(self._on_task_done, number))
+        else:
+            self._tasks.spawn(coroutine).add_done_callback(partial(self._on_task_done, number))
 
     def _on_task_done(self, number: int, task: asyncio.Task[Outcome]) -> None:
-        self._tasks.discard(task)
         if task.cancelled():
             self._respond(number, failed(OutcomeUnknown("the worker stopped before the operation completed")))
         else:

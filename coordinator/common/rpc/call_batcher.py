@@ -19,6 +19,7 @@ from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc
 from coordinator.common.rpc.errors import error_of_detail
+from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.tls import attribution
 
 BATCH_CALLS_MAX = 64
@@ -44,7 +45,7 @@ class CallBatcher:
         self._is_supported = True
         self._in_progress = 0
         self._queued: dict[tuple[str, float], list[_Call]] = {}
-        self._sending: set[asyncio.Task[None]] = set()
+        self._sending = BackgroundTasks()
 
     async def call(self, unary: Callable[..., Awaitable[Response]], request: Any, timeout_s: float) -> Response:
         """Return the result of `unary(request)`. Raises AioRpcError or CoordinatorError."""
@@ -70,8 +71,7 @@ class CallBatcher:
         calls = self._queued.get(key)
         if calls is None or len(calls) == BATCH_CALLS_MAX:
             calls = self._queued[key] = []
-            self._sending.add(task := asyncio.create_task(self._send(*key, calls)))
-            task.add_done_callback(self._sending.discard)
+            self._sending.spawn(self._send(*key, calls))
         calls.append(call := _Call(request.SerializeToString()))
         return call.result
 

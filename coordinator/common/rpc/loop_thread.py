@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from coordinator.common.model.errors import IndefiniteError
 from coordinator.common.rpc.errors import CLOSED
 from coordinator.common.rpc.forks import check_not_forked, is_forked
+from coordinator.common.runtime.background import BackgroundTasks
 
 Result = TypeVar("Result")
 CLOSE_TIMEOUT_S = 2.0
@@ -34,7 +35,7 @@ class LoopThread:
         self._thread: threading.Thread | None = None
         # Reentrant, because the garbage collector may finalize an iterator in the thread that holds the lock.
         self._starting = threading.RLock()
-        self._calls = set[asyncio.Task[Any]]()
+        self._calls = BackgroundTasks()
         """The tasks that other threads are waiting for. Accessed only on the loop."""
 
     def close(self) -> None:
@@ -80,7 +81,6 @@ class LoopThread:
             assert task is not None
             started.append(task)
             self._calls.add(task)
-            task.add_done_callback(self._calls.discard)
             return await call
 
         def drop() -> None:

@@ -37,6 +37,7 @@ from coordinator.common.rpc.digests import LeaderDigests
 from coordinator.common.rpc.errors import CLOSED, translate_rpc_errors
 from coordinator.common.rpc.forks import check_not_forked
 from coordinator.common.rpc.retry import WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, can_wait, may_retry
+from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.tls.credentials import Credentials, open_channel
 
@@ -109,7 +110,7 @@ class Masters:
         self._used: set[str] = set()
         """The addresses that were asked for since the last sweep."""
         self._sweep: asyncio.TimerHandle | None = None
-        self._closing: set[asyncio.Task[None]] = set()
+        self._closing = BackgroundTasks()
 
     async def close(self) -> None:
         """Close all connections."""
@@ -184,8 +185,7 @@ class Masters:
     def _close_failed(self) -> None:
         for address in self._links.keys() - self._used:
             if self._links[address].channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-                self._closing.add(closing := asyncio.create_task(self._links.pop(address).channel.close()))
-                closing.add_done_callback(self._closing.discard)
+                closing = self._closing.spawn(self._links.pop(address).channel.close())
                 closing.add_done_callback(lambda _: release_closed_channels())
         self._used.clear()
         self._sweep = asyncio.get_running_loop().call_later(FAILED_IDLE_S, self._close_failed) if self._links else None

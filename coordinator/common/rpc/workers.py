@@ -26,6 +26,7 @@ from coordinator.common.rpc.channels import FAILED_IDLE_S, channel_options, rele
 from coordinator.common.rpc.forks import check_not_forked
 from coordinator.common.rpc.state.pipeline import Pipeline
 from coordinator.common.rpc.state.types import Message
+from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials, open_channel
 
@@ -97,7 +98,7 @@ class WorkerLinks:
         self._generation = 0
         self._retired: list[WorkerLink] = []
         """Connections with an earlier certificate. They stay open for the calls in progress."""
-        self._closing: set[asyncio.Task[None]] = set()
+        self._closing = BackgroundTasks()
         self._sweep: asyncio.TimerHandle | None = None
 
     async def close(self) -> None:
@@ -173,8 +174,7 @@ class WorkerLinks:
         self._links = {address: link for address, link in self._links.items() if link not in idle}
         self._retired = [link for link in self._retired if link not in idle]
         if idle:
-            self._closing.add(closing := asyncio.create_task(_close(idle), name="close idle worker connections"))
-            closing.add_done_callback(self._closing.discard)
+            self._closing.spawn(_close(idle), "close idle worker connections")
 
 
 async def _close(links: list[WorkerLink]) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from copy import copy
 from importlib import import_module
@@ -25,6 +25,7 @@ from coordinator.common.rpc.masters import Masters
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLink
+from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.tls import attribution
 from coordinator.features.tasks import catalog_cache, model
 
@@ -58,14 +59,13 @@ class TaskRouter:
         self._new_waiters: dict[str, dict[str, list[Waiter]]] = {}
         """Waiters that have no stream yet, by partition and task id."""
         self._pending: set[asyncio.Future[Any]] = set()
-        self._background: set[asyncio.Task[None]] = set()
+        self._background = BackgroundTasks()
 
     async def close(self) -> None:
         """Fail the calls in progress."""
         for future in self._pending:
             _resolve(future, errors.IndefiniteError(CLOSED))
-        for task in self._background:
-            task.cancel()
+        self._background.cancel()
         await asyncio.gather(self.catalog.close(), *self._background, return_exceptions=True)
         self._submissions.clear()
         self._new_waiters.clear()
@@ -113,7 +113,7 @@ class TaskRouter:
         partition = model.task_partition(submission.id)
         if partition not in self._submissions:
             self._submissions[partition] = []
-            self._spawn(self._send_submissions(partition))
+            self._background.spawn(self._send_submissions(partition))
         self._submissions[partition].append((submission, future))
         return future
 
@@ -234,7 +234,7 @@ class TaskRouter:
         by_partition, self._new_waiters = self._new_waiters, {}
         for partition, waiters in by_partition.items():
             for batch in model.batches(waiters.items(), len):
-                reader = self._spawn(self._read_results(partition, dict(batch)))
+                reader = self._background.spawn(self._read_results(partition, dict(batch)))
                 _cancel_when_abandoned(reader, (waiter for _, group in batch for waiter in group))
 
     async def _read_results(self, partition: str, waiters: dict[str, list[Waiter]]) -> None:
@@ -338,7 +338,7 @@ class TaskRouter:
                 link = await self.connect(partition, failure)
                 call = open_call(link)
                 link.streams += 1
-                watch = self._spawn(self._cancel_when_moved(call, partition, link.address))
+                watch = self._background.spawn(self._cancel_when_moved(call, partition, link.address))
                 try:
                     with translate_rpc_errors(link.address):
                         async for response in call:
@@ -376,12 +376,6 @@ class TaskRouter:
         self._pending.add(future)
         future.add_done_callback(self._pending.discard)
         return future
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work)
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
-        return task
 
 
 def _partition_hash(partition: str) -> int:

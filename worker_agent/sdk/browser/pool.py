@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.model.errors import ConfigError, CoordinatorError
+from coordinator.common.runtime.background import BackgroundTasks
 from worker_agent.sdk.browser.process import BrowserProcess
 from worker_agent.sdk.browser.sessions import Sessions
 from worker_agent.sdk.resources import SdkSettings
@@ -46,7 +47,7 @@ class BrowserPool:
         self._tabs = [asyncio.Semaphore(self.settings.tabs_max) for _ in range(self.settings.browsers)]
         self._current: dict[int, _PooledBrowser] = {}
         self._running: set[_PooledBrowser] = set()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks()
         self._is_closed = False
         self.launches = 0
         """The number of browsers launched so far."""
@@ -169,5 +170,4 @@ class BrowserPool:
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         # A new context keeps the pool's messages out of the log of whichever task happened to call.
-        self._tasks.add(task := asyncio.create_task(work, context=contextvars.Context()))
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.spawn(work, context=contextvars.Context())

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Collection, Coroutine
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import AsyncIterator, Collection
+from typing import TYPE_CHECKING, Any
+
+from coordinator.common.runtime.background import BackgroundTasks, ignore_error
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser, BrowserContext, Page
@@ -17,8 +19,6 @@ if TYPE_CHECKING:
 OPEN_TIMEOUT_S = 30.0
 CLOSE_TIMEOUT_S = 10.0
 """A browser that takes longer to open or close a page is considered hung."""
-
-T = TypeVar("T")
 
 
 class _Session:
@@ -38,16 +38,14 @@ class Sessions:
     def __init__(self, browser: Browser, idle_max: int) -> None:
         self._browser = browser
         self._idle_max = idle_max
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks = BackgroundTasks(ignore_error)  # Nobody may ever need their results.
         self._by_owner: dict[str, _Session] = {}
         """Least recently used first."""
         self._unused: _Session | None = self._new_session()
 
     async def close(self) -> None:
         """Stop the background work. The contexts end with the browser."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
 
     @contextlib.asynccontextmanager
     async def page(self, owner: str, block: Collection[str]) -> AsyncIterator[Page]:
@@ -67,7 +65,7 @@ class Sessions:
         closing: list[Page | BrowserContext] = [page] if session.callers else [*page.context.pages]  # With pop-ups.
         self._unused = self._unused or self._new_session()
         if not session.callers and session.visits > 1:  # A user who returned once will probably return again.
-            session.blank_page = self._spawn(_new_page(session))
+            session.blank_page = self._tasks.spawn(_new_page(session))
         idle = [name for name, each in self._by_owner.items() if not each.callers]
         closing += [self._by_owner.pop(name).context.result() for name in idle[: -self._idle_max]]
         async with asyncio.timeout(CLOSE_TIMEOUT_S):
@@ -80,15 +78,9 @@ class Sessions:
             context.on("close", lambda _: setattr(session, "is_closed", True))
             return context
 
-        session = _Session(self._spawn(new_context()))
-        session.blank_page = self._spawn(_new_page(session))
+        session = _Session(self._tasks.spawn(new_context()))
+        session.blank_page = self._tasks.spawn(_new_page(session))
         return session
-
-    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        self._tasks.add(task := asyncio.create_task(work))
-        task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # Nobody may ever need the result.
-        return task
 
 
 async def _new_page(session: _Session) -> Page:

@@ -12,7 +12,7 @@ import asyncio
 import logging
 import random
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, field
@@ -27,6 +27,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import BackendUnavailable, CoordinatorError, NotPrimary, OutcomeUnknown, Overloaded
 from coordinator.common.model.options import DAY_S
+from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.grpc_errors import encode_error, log_internal_error
 from coordinator.features.tasks import model
@@ -124,8 +125,8 @@ class Dispatcher:
         self._listeners: dict[str, list[Listener]] = {}
         self._pumps: dict[str, BacklogPump] = {}
         self._resources = AsyncExitStack()
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._spawn(self._run())
+        self._tasks = BackgroundTasks(self._on_task_error)
+        self._tasks.spawn(self._run())
 
     async def ready(self) -> None:
         """Wait until the stored tasks are loaded. Raises `failure`."""
@@ -153,13 +154,12 @@ class Dispatcher:
             stream.outbox.put_nowait(copy(self.failure))
         for listener in {listener for listeners in self._listeners.values() for listener in listeners}:
             listener(None)
-        for task in self._tasks:
-            task.cancel()
+        self._tasks.cancel()
 
     async def close(self) -> None:
         """Stop and release the backend connections."""
         self.stop(NotPrimary("the worker is shutting down"))
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.wait()
         await self._resources.aclose()
 
     # Requests
@@ -304,7 +304,7 @@ class Dispatcher:
         for queue in brokered:
             make = partial(brokers.make_backlog, urls[queue], self._config.name, self.partition, queue)
             self._pumps[queue] = BacklogPump(queue, self.machine, make, partial(self._on_delivery, queue))
-            self._spawn(self._pumps[queue].run())
+            self._tasks.spawn(self._pumps[queue].run())
         for pump in self._pumps.values():
             await pump.has_tried.wait()
 
@@ -318,7 +318,7 @@ class Dispatcher:
             await store.open(fence)
         except BackendUnavailable as error:
             _log.warning("dispatcher %s: %s", self.partition, error)
-            self._spawn(self._probe(url, fence))
+            self._tasks.spawn(self._probe(url, fence))
             return str(error)
         return store
 
@@ -426,7 +426,7 @@ class Dispatcher:
         for entry in turn.publishes:
             self._pumps[entry.queue].publish(entry)
         for task in turn.forwards:
-            self._spawn(self._forward(task))
+            self._tasks.spawn(self._forward(task))
         self._observe(turn)
         self._meter.observe(turn, self.clock.monotonic())
 
@@ -473,16 +473,9 @@ class Dispatcher:
             raise outcome
         return outcome
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            where = f"dispatcher {self.partition}"
-            self.stop(error if isinstance(error, CoordinatorError) else log_internal_error(error, where))
+    def _on_task_error(self, name: str, error: BaseException) -> None:
+        where = f"dispatcher {self.partition}"
+        self.stop(error if isinstance(error, CoordinatorError) else log_internal_error(error, where))
 
 
 def _apply(event: _Event) -> Any:

@@ -15,6 +15,7 @@ from coordinator.api.v1.metrics_pb2 import PartitionSamples
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, NotPrimary, TaskNotFound
+from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.ticks import next_tick
 from coordinator.features.quotas.policy_cache import PolicyCache
 from coordinator.features.tasks import model
@@ -56,7 +57,7 @@ class Dispatchers:
         self._clock = clock
         self._running: dict[str, Dispatcher] = {}
         self._loops: list[asyncio.Task[None]] = []
-        self._closing: set[asyncio.Task[None]] = set()
+        self._closing = BackgroundTasks()
 
     def start(self) -> None:
         """Start following the shards and the catalog."""
@@ -125,9 +126,7 @@ class Dispatchers:
         return self._running[partition]
 
     def _retire(self, partition: str) -> None:
-        closing = asyncio.create_task(self._running.pop(partition).close())
-        self._closing.add(closing)
-        closing.add_done_callback(self._closing.discard)
+        self._closing.spawn(self._running.pop(partition).close())
 
     async def _follow_shards(self) -> None:
         while True:

@@ -15,6 +15,7 @@ from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, TimedOut, Unreachable
 from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.ticks import until_tick_s
 from coordinator.features.tasks import model
@@ -65,7 +66,7 @@ class DispatcherStream:
         self._is_status_due = False
         self._pool_pause_s = 0.0
         self._wake = asyncio.Event()
-        self._revoked: set[asyncio.Task[None]] = set()
+        self._revoked = BackgroundTasks()
         self.pool = model.split_partition(hello.partition)[0]
         self.held: dict[tuple[str, int], Attempt] = {}
         self.detached_since_s: float | None = -math.inf
@@ -227,7 +228,6 @@ class DispatcherStream:
             if attempt := self.held.pop((ref.task_id, ref.attempt), None):
                 attempt.stop(task_pb2.ATTEMPT_OUTCOME_LOST, "the dispatcher revoked the attempt")
                 self._revoked.add(attempt.task)
-                attempt.task.add_done_callback(self._revoked.discard)
         # Heartbeats continue while idle, so an assignment never has to extend the lease. One that was delayed in
         # transit therefore cannot commit state after its task has been given to another instance.
         for assignment in frame.assignments:
