@@ -59,7 +59,7 @@ async def serve(
         dashboard.application(), access_log=None, handler_cancellation=True, shutdown_timeout=STOP_TIMEOUT_S
     )
     await runner.setup()
-    verifying = asyncio.create_task(verifier.run())
+    verifier.start_polling()
     try:
         try:
             await web.TCPSite(runner, host, port).start()
@@ -70,8 +70,7 @@ async def serve(
         yield join_address(host, runner.addresses[0][1])
     finally:
         await runner.cleanup()
-        verifying.cancel()
-        await asyncio.gather(verifying, cache.close(), return_exceptions=True)
+        await asyncio.gather(verifier.close(), cache.close())
 
 
 class _Dashboard:

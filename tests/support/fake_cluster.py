@@ -32,11 +32,8 @@ class World:
     def answer(self, request: Any) -> Any:
         if self.error is not None:
             return self.error
-        if isinstance(request, cluster_pb2.ListNodesRequest):
-            nodes = [types_pb2.Node(id=node_id, grpc_address=address) for node_id, address in self.addresses.items()]
-            return cluster_pb2.ListNodesResponse(nodes=[cluster_pb2.NodeView(node=node) for node in nodes])
         self.asked.set()
-        return cluster_pb2.ListShardsResponse(shards=self.shards, generation=self.generation)
+        return cluster_pb2.ListShardsResponse(shards=self.shards, addresses=self.addresses, generation=self.generation)
 
     def move(self, primary: str, shard: int = 0) -> None:
         """Change a shard's primary in the masters' shard map."""

@@ -44,7 +44,7 @@ class LeaderDigests:
         """Return the latest digest of the cache `name`, or b"" if there is none."""
         return self._digests.get(name, b"")
 
-    def next_poll_s(self, name: str, digest: bytes | None, polled_at_s: float, interval_s: float) -> float:
+    def next_poll_s(self, name: str, digest: bytes, polled_at_s: float, interval_s: float) -> float:
         """Return when the cache `name`, which holds `digest`, is due for its next poll."""
         overdue_s = polled_at_s - self._grant_due_s
         due_s = polled_at_s + max(interval_s, min(overdue_s, BACKOFF_S_MAX))
@@ -53,7 +53,7 @@ class LeaderDigests:
         delay_s_max = URGENT_GRANT_DELAY_S_MAX if name in (ACCESS_POLICY, SHARD_MAP) else GRANT_DELAY_S_MAX
         return max(due_s, self._grant_due_s + delay_s_max)
 
-    async def wait_for_poll(self, name: str, digest: bytes | None, interval_s: float, wanted: asyncio.Event) -> None:
+    async def wait_for_poll(self, name: str, digest: bytes, interval_s: float, wanted: asyncio.Event) -> None:
         """After a poll, wait until the next one is due or `wanted` is set."""
         polled_at_s = asyncio.get_running_loop().time()
 

@@ -19,27 +19,19 @@ from dataclasses import dataclass
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.common.model import check_key, key_hash
-from coordinator.common.model.errors import CoordinatorError, IndefiniteError, InvalidRequest, NotPrimary, TimedOut
+from coordinator.common.model.errors import IndefiniteError, InvalidRequest, NotPrimary, TimedOut
 from coordinator.common.rpc.digests import SHARD_MAP
 from coordinator.common.rpc.forks import check_not_forked
-from coordinator.common.rpc.masters import Masters
-from coordinator.common.rpc.retry import may_retry
+from coordinator.common.rpc.masters import Consistency, Masters
+from coordinator.common.rpc.table_cache import TableCache, read_or_stale
 from coordinator.common.runtime.backoff import backoff_s
 
-LEADER_TIMEOUT_S = 0.5
-FETCH_TIMEOUT_S = 2.0
-"""The timeouts for a linearizable fetch and for the stale fetch that follows if it fails."""
 FETCH_PAUSE_S = 0.05
 SHARDS_PER_PAUSE_S = 20_000
 """Fetches are at least 50 ms apart, plus 50 ms per 1,000 shards (about 100 kB)."""
 SLOW_FETCH_S = 1.0
 BACKOFF_S_MAX = 5.0
 """From the second slow fetch in a row, the next one is put off by a time that doubles from SLOW_FETCH_S to this."""
-
-
-def stale_timeout_s(masters: Masters, *, is_first: bool) -> float:
-    """Return the timeout of a cache's stale fetch. The first gets the client's, because its callers fail with it."""
-    return max(FETCH_TIMEOUT_S, masters.timeout_s) if is_first else FETCH_TIMEOUT_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,26 +109,19 @@ class ShardTable:
         self._redirects.clear()
 
 
-class ShardMap:
+class ShardMap(TableCache):
     """Holds and refreshes the current table. Bound to one event loop."""
 
     def __init__(self, masters: Masters) -> None:
+        super().__init__(SHARD_MAP, masters.digests, pause_s=FETCH_PAUSE_S)
         self._masters = masters
         self._table: ShardTable | None = None
-        self._fetch: asyncio.Task[ShardTable] | None = None
-        self._fetched_at_s = -1e9
         self._slow_fetches = 0
         self._backoff_until_s = -1e9
         self._digest_at_fetch = b""
         """A change that the leader announces later ends the backoff."""
         self.fetches = 0
         """The number of fetches so far."""
-
-    async def close(self) -> None:
-        """Cancel any fetch in progress."""
-        if self._fetch is not None:
-            self._fetch.cancel()
-            await asyncio.gather(self._fetch, return_exceptions=True)
 
     async def table(self, timeout_s: float) -> ShardTable:
         """Return the cached table, fetching it on first use. Raises the same errors as `Masters.call`."""
@@ -145,20 +130,19 @@ class ShardMap:
 
     async def poll(self, timeout_s: float) -> ShardTable:
         """Like `refresh`, for callers that are only waiting and have no evidence that the table is stale."""
-        digests = self._masters.digests
-        if self._table is not None and (digest := digests.announced(SHARD_MAP)):
-            is_current = self._table.generation >= int.from_bytes(digest)
-            due_s = digests.next_poll_s(SHARD_MAP, digest if is_current else None, self._fetched_at_s, 0)
-            if asyncio.get_running_loop().time() < due_s:
+        if self._table is not None:
+            digest = self._digests.announced(SHARD_MAP)
+            self._digest = digest if self._table.generation >= int.from_bytes(digest) else b""
+            if not self.is_due():
                 return self._table
         return await self.refresh(timeout_s)
 
     async def refresh(self, timeout_s: float) -> ShardTable:
         """Fetch a new table, or wait for the fetch in progress. While backing off, return the cached table."""
-        fetch = self.start_refresh()
+        fetch = self.start_fetch()
         try:
             async with asyncio.timeout(max(timeout_s, 0.001)):
-                return await asyncio.shield(fetch)
+                await asyncio.shield(fetch)
         except TimeoutError:
             masters = ", ".join(self._masters.addresses)
             raise TimedOut(f"timed out after {timeout_s:g} s fetching the shard map from {masters}") from None
@@ -167,37 +151,24 @@ class ShardMap:
             if not fetch.cancelled() or (task is not None and task.cancelling()):
                 raise
             raise IndefiniteError("the client was closed") from None
+        assert self._table is not None
+        return self._table
 
-    def start_refresh(self) -> asyncio.Task[ShardTable]:
-        """Start a fetch unless one is in progress."""
-        if self._fetch is None or self._fetch.done():
-            self._fetch = asyncio.create_task(self._refresh())
-            self._fetch.add_done_callback(_consume_exception)
-        return self._fetch
+    async def _fetch(self) -> None:
+        digest = self._digests.announced(SHARD_MAP)
+        is_backing_off = asyncio.get_running_loop().time() < self._backoff_until_s and digest == self._digest_at_fetch
+        if self._table is None or not is_backing_off:
+            self._digest_at_fetch = digest
+            await super()._fetch()
 
-    async def _refresh(self) -> ShardTable:
-        loop = asyncio.get_running_loop()
-        digest = self._masters.digests.announced(SHARD_MAP)
-        if self._table is not None and loop.time() < self._backoff_until_s and digest == self._digest_at_fetch:
-            return self._table
-        self._digest_at_fetch = digest
-        shards = 0 if self._table is None else len(self._table)
-        pause_s = self._fetched_at_s + FETCH_PAUSE_S + shards / SHARDS_PER_PAUSE_S - loop.time()
-        if pause_s > 0:
-            await asyncio.sleep(pause_s)
-        self._fetched_at_s = loop.time()
+    async def _update(self) -> None:
         try:
-            table = await self._fetch_table(cluster_pb2.CONSISTENCY_LINEARIZABLE, LEADER_TIMEOUT_S)
-        except CoordinatorError as error:
-            if not may_retry(error):
-                raise
-            timeout_s = stale_timeout_s(self._masters, is_first=self._table is None)
-            table = await self._fetch_table(cluster_pb2.CONSISTENCY_STALE, timeout_s)
+            table, _ = await read_or_stale(self._masters, self._read, is_first=self._table is None)
         finally:
-            self._update_backoff(loop.time())
+            self._update_backoff(asyncio.get_running_loop().time())
         if self._table is None or table.generation >= self._table.generation:
             self._table = table
-        return self._table
+            self._pause_s = FETCH_PAUSE_S + len(table) / SHARDS_PER_PAUSE_S
 
     def _update_backoff(self, now_s: float) -> None:
         self._slow_fetches = self._slow_fetches + 1 if now_s - self._fetched_at_s > SLOW_FETCH_S else 0
@@ -205,19 +176,8 @@ class ShardMap:
             delay_s = backoff_s(self._slow_fetches - 1, SLOW_FETCH_S, BACKOFF_S_MAX)
             self._backoff_until_s = now_s + delay_s * random.uniform(0.5, 1.0)
 
-    async def _fetch_table(self, consistency: cluster_pb2.Consistency.ValueType, timeout_s: float) -> ShardTable:
+    async def _read(self, consistency: Consistency, timeout_s: float) -> ShardTable:
         self.fetches += 1
         request = cluster_pb2.ListShardsRequest(consistency=consistency, with_addresses=True)
         shards = await self._masters.call(lambda link: link.cluster.ListShards, request, timeout_s)
-        addresses = dict(shards.addresses)
-        if shards.shards and not addresses:  # A master that has not been upgraded yet.
-            listing = cluster_pb2.ListNodesRequest(consistency=consistency)
-            nodes = await self._masters.call(lambda link: link.cluster.ListNodes, listing, timeout_s)
-            addresses = {view.node.id: view.node.grpc_address for view in nodes.nodes}
-        return ShardTable(shards.shards, addresses, shards.generation)
-
-
-def _consume_exception(fetch: asyncio.Task[ShardTable]) -> None:
-    """Retrieve the exception so that asyncio does not log it when all waiters have left."""
-    if not fetch.cancelled():
-        fetch.exception()
+        return ShardTable(shards.shards, shards.addresses, shards.generation)

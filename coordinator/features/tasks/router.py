@@ -308,7 +308,7 @@ class TaskRouter:
         deadline = self._calls.clock(self._timeout_s)
         table = await self._calls.map.table(self._timeout_s)
         if isinstance(failure, errors.NotPrimary) and failure.primary_address:
-            self._calls.map.start_refresh()
+            self._calls.map.start_fetch()
             return await self._calls.connect(failure.primary_address, deadline)
         if failure is not None:
             table = await self._calls.refresh_or_keep(deadline, table)

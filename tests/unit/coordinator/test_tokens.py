@@ -51,10 +51,9 @@ class Tokens(SystemClock):
 @pytest.fixture
 async def tokens() -> AsyncIterator[Tokens]:
     tokens = Tokens()
-    polling = asyncio.create_task(tokens.verifier.run())
+    tokens.verifier.start_polling()
     yield tokens
-    polling.cancel()
-    await asyncio.wait([polling])
+    await tokens.verifier.close()
 
 
 @pytest.mark.parametrize(

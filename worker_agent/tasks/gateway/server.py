@@ -82,7 +82,7 @@ class Gateway:
                 f"gateway address {address} cannot be used ({error.strerror or error}); "
                 "free the port or configure another gateway_address or gateway_bind"
             ) from None
-        self._token_sync = asyncio.create_task(self._verifier.run())
+        self._verifier.start_polling()
         return join_address(host, self._runner.addresses[0][1])
 
     async def close(self) -> None:
@@ -95,8 +95,7 @@ class Gateway:
         release = asyncio.get_running_loop().call_later(self._settings.stop_grace_s, self._routes.release_waiters)
         await self._runner.cleanup()
         release.cancel()
-        self._token_sync.cancel()
-        await asyncio.wait([self._token_sync])
+        await self._verifier.close()
 
     @property
     def _is_leaving(self) -> bool:

@@ -210,7 +210,7 @@ class StateCalls:
 
     def _redirect(self, table: ShardTable, shard_id: int, address: str) -> None:
         if not table.redirect(shard_id, address):
-            self.map.start_refresh()
+            self.map.start_fetch()
 
     def clock(self, timeout_s: float) -> Deadline:
         """Start the deadline for a new call."""
@@ -283,7 +283,7 @@ class StateCalls:
     async def wait(self, clock: Deadline, *, at_once: bool, is_free: bool = False) -> bool:
         """Wait before a retry. Return False if no time is left or the client is closed."""
         if at_once and not self._is_closed:
-            self.map.start_refresh()
+            self.map.start_fetch()
         if self._is_closed or not await clock.pause(self._budget, at_once=at_once, is_free=is_free):
             return False
         return not self._is_closed

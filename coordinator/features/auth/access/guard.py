@@ -23,6 +23,8 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.digests import ACCESS_POLICY
 from coordinator.common.rpc.masters import Masters
+from coordinator.common.rpc.table_cache import TableCache
+from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.files import read_if_exists, write_durably
 from coordinator.common.runtime.grpc_handlers import Context
@@ -53,7 +55,7 @@ Fetch = Callable[[api.GetAccessPolicyRequest], Awaitable[api.GetAccessPolicyResp
 _log = logging.getLogger(__name__)
 
 
-class Guard(DaemonAccessServiceServicer):
+class Guard(TableCache, DaemonAccessServiceServicer):
     """Owns a daemon's interceptor and audit log, and serves DaemonAccessService.
 
     Args:
@@ -78,21 +80,18 @@ class Guard(DaemonAccessServiceServicer):
         self._credentials = credentials
         self._masters = masters or Masters(addresses, timeout_s=FETCH_TIMEOUT_S, credentials=credentials)
         self._owns_masters = masters is None
-        self._fetch = fetch or partial(fetch_policy, self._masters, timeout_s=FETCH_TIMEOUT_S)
+        super().__init__(ACCESS_POLICY, self._masters.digests, interval_s=POLL_S, pause_s=FETCH_PAUSE_S)
+        self._get_policy = fetch or partial(fetch_policy, self._masters, timeout_s=FETCH_TIMEOUT_S)
         self._cluster_id = cluster_id
         self._audit = AuditLog(directory / "audit", daemon_id)
         self._path = directory / POLICY_FILE
         self._saved_digest = b""
         self._installed_bundle = b""
-        self._is_current = True
-        """Whether the last fetch succeeded."""
-        self._fetch_wanted = asyncio.Event()
-        self._next_fetch_done = asyncio.Event()
         self._policy_changed = asyncio.Event()
         self._renewal_backoff = Backoff(POLL_S, RENEWAL_RETRY_S_MAX)
         self._renew_at_s = 0.0
-        self._problems: dict[str, str] = {}
-        self._tasks: list[asyncio.Task[None]] = []
+        self._file_problems: dict[str, str] = {}
+        self._tasks = BackgroundTasks()
 
     async def start(self) -> None:
         """Load the saved policy and start the background tasks. Call it before accepting connections."""
@@ -108,13 +107,12 @@ class Guard(DaemonAccessServiceServicer):
             credentials.policy = Policy(saved)
         except DecodeError:
             _log.error("%s is corrupt; revocations are not enforced until the masters answer", self._path)
-        self._tasks = [asyncio.create_task(run(credentials)) for run in (self._follow_policy, self._maintain_files)]
+        self.start_polling()
+        self._tasks.spawn(self._maintain_files(credentials))
 
     async def stop(self) -> None:
         """Stop the background tasks and flush the audit log."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await asyncio.gather(self.close(), self._tasks.close())
         if self._owns_masters:
             await self._masters.close()
         await self._audit.close()
@@ -134,7 +132,7 @@ class Guard(DaemonAccessServiceServicer):
             certificate=credentials.loaded.leaf.certificate.public_bytes(Encoding.PEM),
             trust_bundle=credentials.loaded.bundle,
             revoked_unix_ms=credentials.policy.revoked_ms,
-            problem="; ".join(self._problems.values()),
+            problem="; ".join(self._file_problems.values()),
             has_ca_key=await in_thread(certificates.ca_files(credentials.files.ca.parent)[1].exists),
         )
 
@@ -148,43 +146,39 @@ class Guard(DaemonAccessServiceServicer):
 
     async def _refresh_policy(self) -> bool:
         """Wait for a linearizable fetch that starts after this call, and return whether it succeeded."""
-        self._fetch_wanted.set()
-        return self._is_current and await _wait(self._next_fetch_done, REFRESH_WAIT_S) and self._is_current
+        done = self.refresh_soon()
+        return self._problem is None and await _wait(done, REFRESH_WAIT_S) and self._problem is None
 
-    async def _follow_policy(self, credentials: Credentials) -> None:
-        while True:
-            done, self._next_fetch_done = self._next_fetch_done, asyncio.Event()
-            is_wanted, started_s = self._fetch_wanted.is_set(), time.monotonic()
-            self._fetch_wanted.clear()
-            before = credentials.policy
-            try:
-                self._is_current = await self._update_policy(credentials, is_wanted)
-            except CoordinatorError as error:
-                _log.debug("cannot fetch the access policy: %s", error)
-                self._is_current = False
-            self.interceptor.end_refused_streams(started_s if self._is_current else 0.0)
-            done.set()
-            await asyncio.sleep(FETCH_PAUSE_S)
-            # Poll once more after a change, to check the membership of streams that opened during the fetch.
-            digest = before.message.digest if self._is_current and credentials.policy is before else None
-            await self._masters.digests.wait_for_poll(ACCESS_POLICY, digest, POLL_S, self._fetch_wanted)
+    async def _update(self) -> None:
+        assert self._credentials is not None
+        before, started_s = self._credentials.policy, time.monotonic()
+        self._digest = b""
+        try:
+            await self._update_policy(self._credentials, is_linearizable=self._is_requested)
+        except CoordinatorError as error:
+            _log.debug("cannot fetch the access policy: %s", error)
+            self.interceptor.end_refused_streams()
+            raise
+        self.interceptor.end_refused_streams(started_s)
+        # After a change, poll once more to check the membership of streams that opened during the fetch.
+        if self._credentials.policy is before:
+            self._digest = before.message.digest
 
-    async def _update_policy(self, credentials: Credentials, is_linearizable: bool) -> bool:
+    async def _update_policy(self, credentials: Credentials, is_linearizable: bool) -> None:
         known = credentials.policy.message
-        response = await self._fetch(
+        response = await self._get_policy(
             api.GetAccessPolicyRequest(
                 known_digest=known.digest, known_index=known.index, is_linearizable=is_linearizable
             )
         )
         if response.HasField("policy"):
             if self._cluster_id() not in ("", response.policy.cluster_id):
-                return False
+                raise CoordinatorError(f"the masters belong to another cluster, {response.policy.cluster_id}")
             if response.policy.trust_bundle != known.trust_bundle:
                 self._renew_at_s = 0.0
                 self._renewal_backoff.reset()
             credentials.policy = Policy(response.policy)
             self._policy_changed.set()
-        return True
 
     # Files
 
@@ -195,22 +189,22 @@ class Guard(DaemonAccessServiceServicer):
             await self._attempt("update the trusted CAs", self._install_bundle(credentials))
             await self._attempt("load the certificate files", self.reload())
             if not _needs_renewal(credentials):
-                self._problems.pop("renew the certificate", None)
+                self._file_problems.pop("renew the certificate", None)
                 self._renewal_backoff.reset()
             elif time.monotonic() >= self._renew_at_s:
                 self._renew_at_s = time.monotonic() + self._renewal_backoff.next_s()
                 await self._attempt("renew the certificate", self._renew(credentials))
-            await _wait(self._policy_changed, POLL_S if self._problems else until_tick_s(FILES_POLL_S))
+            await _wait(self._policy_changed, POLL_S if self._file_problems else until_tick_s(FILES_POLL_S))
 
     async def _attempt(self, action: str, work: Awaitable[None]) -> None:
         try:
             await work
         except (CoordinatorError, OSError) as error:
-            if (problem := f"cannot {action}: {error}") != self._problems.get(action):
+            if (problem := f"cannot {action}: {error}") != self._file_problems.get(action):
                 _log.warning("%s", problem)
-            self._problems[action] = problem
+            self._file_problems[action] = problem
         else:
-            self._problems.pop(action, None)
+            self._file_problems.pop(action, None)
 
     async def _save_policy(self, credentials: Credentials) -> None:
         if (policy := credentials.policy.message).digest not in (b"", self._saved_digest):

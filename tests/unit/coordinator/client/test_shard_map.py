@@ -7,7 +7,7 @@ import pytest
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.common.rpc import shard_map
+from coordinator.common.rpc import shard_map, table_cache
 from coordinator.common.rpc.digests import SHARD_MAP
 from coordinator.common.rpc.masters import Masters
 from coordinator.common.rpc.shard_map import ShardMap
@@ -58,8 +58,9 @@ async def test_refreshes_back_off_from_slow_masters(
         master.script = always(None)
         with monkeypatch.context() as patch:
             patch.setattr(shard_map, "backoff_s", lambda *_: backoff_s)
-            for name in ("LEADER_TIMEOUT_S", "FETCH_TIMEOUT_S", "SLOW_FETCH_S"):
-                patch.setattr(shard_map, name, 0.02)
+            patch.setattr(shard_map, "SLOW_FETCH_S", 0.02)
+            for name in ("LEADER_TIMEOUT_S", "STALE_TIMEOUT_S"):
+                patch.setattr(table_cache, name, 0.02)
             for _attempt in range(2):
                 with pytest.raises(CoordinatorError):
                     await cache.refresh(TIMEOUT_S)

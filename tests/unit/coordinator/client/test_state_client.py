@@ -37,7 +37,7 @@ from coordinator.common.model.errors import (
     Refused,
     VersionConflict,
 )
-from coordinator.common.rpc import shard_map
+from coordinator.common.rpc import table_cache
 from coordinator.common.rpc.retry import RetryBudget
 from coordinator.common.rpc.shard_map import ShardTable
 from coordinator.common.rpc.state import calls as state_calls
@@ -319,8 +319,8 @@ async def test_without_masters_the_last_map_serves() -> None:
 @pytest.mark.parametrize("error", [errors.Expired("too late"), errors.Overloaded("busy"), errors.NoLeader("none")])
 async def test_the_first_call_outlasts_busy_masters(error: CoordinatorError, monkeypatch: pytest.MonkeyPatch) -> None:
     """The short timeouts of a map fetch do not fail a call that has time left."""
-    monkeypatch.setattr(shard_map, "LEADER_TIMEOUT_S", 0.02)
-    monkeypatch.setattr(shard_map, "FETCH_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(table_cache, "LEADER_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(table_cache, "STALE_TIMEOUT_S", 0.02)
     async with cluster(one_shard()) as c:
         c.world.error = error
         asyncio.get_running_loop().call_later(0.2, setattr, c.world, "error", None)
