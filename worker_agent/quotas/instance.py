@@ -69,7 +69,7 @@ class InstanceQuotas:
             return self._accept(await self._client.reserve(user, tokens, instance=self._id, ttl_s=self._ttl_s))
         except (QuotaExceeded, QuotaTooSmall):
             raise
-        except CoordinatorError as error:  # This includes a worker that has not been upgraded yet.
+        except CoordinatorError as error:
             raise QuotaExceeded(f"the quota ledger is unavailable: {error}") from None
 
     def settle(self, reservation_id: str, tokens: float) -> None:

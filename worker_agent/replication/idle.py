@@ -4,8 +4,7 @@ A primary is idle once all its followers have acknowledged that its whole log is
 sends no heartbeats. Instead, each RenewLeases message names its epoch and last sequence. A backup grants the lease only
 if a heartbeat with those values would have changed nothing else, so the safety argument in replica.py is unchanged.
 
-A refused or unanswered renewal wakes the primary, which resumes its own heartbeats and lag detection. Each new stream
-starts with an empty renewal. An older worker refuses that as an unknown shard, and keeps getting heartbeats.
+A refused or unanswered renewal wakes the primary, which resumes its own heartbeats and lag detection.
 """
 
 from __future__ import annotations
@@ -38,12 +37,12 @@ class IdleShards:
         self._send = send
         self._idle: dict[int, Primary] = {}
         self._heard_at_us: dict[str, int] = {}
-        """The peers that support renewals, with the time of their latest response on their own clocks."""
+        """The time of each peer's latest response, on its own clock."""
 
     def update(self, now: Monotonic, shard_id: int, replica: Replica | None) -> bool:
         """Return True if a replica needs no timer. Call after each of its steps."""
         primary = replica.idle_primary(now) if replica is not None else None
-        if primary is not None and primary.streams.followers.keys() <= self._heard_at_us.keys():
+        if primary is not None:
             self._idle[shard_id] = primary
             return True
         self._idle.pop(shard_id, None)
@@ -73,9 +72,8 @@ class IdleShards:
             self._send(node_id, ShardMessage(renew_leases=request), False)
 
     def on_connected(self, node_id: str) -> None:
-        """Ask whether the peer on a new stream supports renewals."""
+        """Forget the peer's clock reading, because the peer on a new stream may have another clock."""
         self._heard_at_us.pop(node_id, None)
-        self._send(node_id, ShardMessage(renew_leases=RenewLeases()), False)
 
     def on_message(self, now: Monotonic, node_id: str, message: ShardMessage, is_response: bool) -> None:
         """Handle a message that has no shard id."""

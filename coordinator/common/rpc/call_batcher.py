@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, TypeVar
 
-import grpc
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message_factory import GetMessageClass
 from grpc import aio
@@ -33,8 +32,7 @@ Response = TypeVar("Response")
 @dataclass(slots=True)
 class _Call:
     request: bytes
-    result: asyncio.Future[cluster_pb2.CallResult | None] = field(default_factory=asyncio.Future)
-    """None if the call was not executed and must be sent individually."""
+    result: asyncio.Future[cluster_pb2.CallResult] = field(default_factory=asyncio.Future)
 
 
 class CallBatcher:
@@ -42,7 +40,6 @@ class CallBatcher:
 
     def __init__(self, channel: aio.Channel) -> None:
         self._stub = cluster_pb2_grpc.BatchServiceStub(channel)
-        self._is_supported = True
         self._in_progress = 0
         self._queued: dict[tuple[str, float], list[_Call]] = {}
         self._sending = BackgroundTasks()
@@ -51,14 +48,13 @@ class CallBatcher:
         """Return the result of `unary(request)`. Raises AioRpcError or CoordinatorError."""
         method, response_type = _batchable_method(request.DESCRIPTOR)
         options = attribution.call_options()  # A batch has no metadata per call.
-        if options or not method or not self._is_supported or request.ByteSize() > REQUEST_BYTES_MAX:
+        if options or not method or request.ByteSize() > REQUEST_BYTES_MAX:
             return await unary(request, timeout=timeout_s, **options)
         self._in_progress += 1
         try:
-            is_batched = self._in_progress > UNBATCHED_CALLS_MAX
-            result = await self._enqueue(method, request, timeout_s) if is_batched else None
-            if result is None:
+            if self._in_progress <= UNBATCHED_CALLS_MAX:
                 return await unary(request, timeout=timeout_s)
+            result = await self._enqueue(method, request, timeout_s)
         finally:
             self._in_progress -= 1
         if result.HasField("error"):
@@ -66,7 +62,7 @@ class CallBatcher:
         response: Response = response_type.FromString(result.response)
         return response
 
-    def _enqueue(self, method: str, request: Any, timeout_s: float) -> Awaitable[cluster_pb2.CallResult | None]:
+    def _enqueue(self, method: str, request: Any, timeout_s: float) -> Awaitable[cluster_pb2.CallResult]:
         key = (method, round(timeout_s, 2))
         calls = self._queued.get(key)
         if calls is None or len(calls) == BATCH_CALLS_MAX:
@@ -79,7 +75,9 @@ class CallBatcher:
         self._queued.pop((method, timeout_s), None)
         calls = [call for call in calls if not call.result.cancelled()]
         try:
-            for call, result in zip(calls, await self._exchange(method, timeout_s, calls), strict=True):
+            request = cluster_pb2.CallBatchRequest(method=method, requests=[call.request for call in calls])
+            response = await self._stub.CallBatch(request, timeout=timeout_s)
+            for call, result in zip(calls, response.results, strict=True):
                 if not call.result.done():
                     call.result.set_result(result)
         except Exception as error:
@@ -89,16 +87,6 @@ class CallBatcher:
         finally:
             for call in calls:
                 call.result.cancel()  # Only if the channel was closed, which cancels a unary call too.
-
-    async def _exchange(self, method: str, timeout_s: float, calls: list[_Call]) -> list[cluster_pb2.CallResult | None]:
-        request = cluster_pb2.CallBatchRequest(method=method, requests=[call.request for call in calls])
-        try:
-            return list((await self._stub.CallBatch(request, timeout=timeout_s)).results)
-        except aio.AioRpcError as error:
-            if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
-                raise
-            self._is_supported = False  # A master that has not been upgraded yet.
-            return [None] * len(calls)
 
 
 @cache

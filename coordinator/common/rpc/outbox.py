@@ -5,7 +5,7 @@ could queue for seconds at a busy reader. Parts are therefore numbered and ackno
 unacknowledged. Messages that arrive meanwhile join the next part.
 
 Acks are piggybacked on the reader's own messages. A standalone ack is sent just before the writer would block. It does
-not count against the window, so the two sides cannot deadlock. The window applies only after the first ack.
+not count against the window, so the two sides cannot deadlock.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class Outbox(Generic[Sent]):
 
     @property
     def _has_room(self) -> bool:
-        return not self._acked_part or self._sent_part - self._acked_part < UNREAD_MAX
+        return self._sent_part - self._acked_part < UNREAD_MAX
 
     @property
     def _is_ack_due(self) -> bool:

@@ -11,6 +11,7 @@ import pytest
 
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.core.machine.machine import supported_version
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.quickstart import wait_serving
@@ -19,8 +20,9 @@ from tools.dev.environment import ROOT
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
 
-PREVIOUS_COMMIT = "ee304d3"
-PREVIOUS_CLUSTER_VERSION = 1
+PREVIOUS_COMMIT = "c056980"
+"""Replace this with the tag of the last release once there is one."""
+PREVIOUS_CLUSTER_VERSION = 2
 
 
 @pytest.fixture
@@ -81,7 +83,7 @@ def test_no_request_fails_during_an_upgrade(previous: Path, tmp_path: Path, monk
                 client.masters.transfer(master_id)
                 assert client.status().cluster_version == PREVIOUS_CLUSTER_VERSION
                 upgrade(master_id)
-            wait_until(lambda: client.status().cluster_version > PREVIOUS_CLUSTER_VERSION, 30, "the version is raised")
+            wait_until(lambda: client.status().cluster_version == supported_version(), 30, "the version is current")
             for worker_id in cluster.worker_ids:
                 upgrade(worker_id)
         assert client.join_tokens.create()

@@ -10,9 +10,9 @@ from coordinator.common.rpc.digests import TOKENS, LeaderDigests
 FOREVER_S = 3_600.0
 
 
-@pytest.mark.parametrize("ending", ["change", "older master", "request", "silence"])
+@pytest.mark.parametrize("ending", ["change", "request", "silence"])
 async def test_a_confirmed_cache_waits_until_something_happens(ending: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A poll that is due waits for a different or missing digest, an explicit request, or the end of the grants."""
+    """A poll that is due waits for a different digest, an explicit request, or the end of the grants."""
     monkeypatch.setattr(digests, "GRANT_DELAY_S_MAX", 0.01)
     leader, wanted = LeaderDigests(), asyncio.Event()
     leader.announce({TOKENS: b"1"}, FOREVER_S)
@@ -21,8 +21,6 @@ async def test_a_confirmed_cache_waits_until_something_happens(ending: str, monk
     match ending:
         case "change":
             leader.announce({TOKENS: b"2"}, FOREVER_S)
-        case "older master":
-            leader.announce({}, FOREVER_S)
         case "request":
             wanted.set()
         case "silence":

@@ -107,19 +107,18 @@ async def test_messages_that_were_read_hold_nothing_up() -> None:
 
 
 async def test_an_outbox_waits_for_acks_but_not_to_give_one() -> None:
-    """An older reader that never acks is not waited for; after the first ack, parts wait but acks are still sent."""
+    """While the window is full, parts wait but acks are still sent."""
     outbox: Outbox[state_pb2.Item] = Outbox()
     item = state_pb2.Item(key="a")
-    for _ in range(2 * UNREAD_MAX):
+    for _ in range(UNREAD_MAX):
         outbox.put(item)
         assert await outbox.take() == [item]
         outbox.number_part()
-    outbox.record_ack(UNREAD_MAX)
     outbox.put(item)
     outbox.note_read(UNREAD_MAX)
     assert (await outbox.take(), outbox.take_ack()) == ([], UNREAD_MAX)
     outbox.put(item)
-    outbox.record_ack(UNREAD_MAX + 1)
+    outbox.record_ack(1)
     assert await outbox.take() == [item, item]
 
 

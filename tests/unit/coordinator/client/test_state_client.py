@@ -225,7 +225,7 @@ async def test_who_waits_for_the_masters_hears_that_the_client_was_closed() -> N
             is_asked.set()
             await asyncio.get_running_loop().create_future()
 
-        c.client._calls.map._refresh = never  # type: ignore[method-assign, assignment]
+        c.client._calls.map._fetch = never  # type: ignore[method-assign]
         reading = asyncio.create_task(c.client.get(ANN, "a"))
         await is_asked.wait()
         await c.connection.close()

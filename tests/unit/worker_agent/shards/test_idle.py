@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.v1.replication_pb2 import Effects, Refuse, ShardMessage
+from coordinator.api.v1.replication_pb2 import Effects, ShardMessage
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import SystemClock
 from worker_agent.replication.interface import ReplicaRole, ReplicaSettings, ShardView
@@ -24,7 +24,7 @@ class Pair:
 
     def __init__(self, directory: Path) -> None:
         self.requests: list[str | None] = []
-        self.is_backup_old = self.is_cut = False
+        self.is_cut = False
         self._sent = asyncio.Event()
         self.primary, self.backup = (
             Shards(name, directory / name, SystemClock(), StateSettings(), SETTINGS, lambda now: True, lambda _: None)
@@ -54,9 +54,7 @@ class Pair:
             call_soon(self.primary.on_message, "w2", message, True)
             return
         self.requests.append(message.WhichOneof("message"))
-        if self.is_backup_old and not message.shard_id:
-            self.send("w1", ShardMessage(refuse=Refuse(reason="no store")), is_response=True)
-        elif not self.is_cut:
+        if not self.is_cut:
             call_soon(self.backup.on_message, "w1", message, False)
 
     async def until(self, condition: Callable[[], bool]) -> None:
@@ -105,11 +103,3 @@ async def test_dropped_replica_grants_no_lease(pair: Pair) -> None:
     await pair.until_idle()
     pair.backup.follow([shard.view for shard in pair.backup.shards[1:]], {}, 0)
     await pair.until(lambda: [shard.may_read() for shard in pair.primary.shards] == [False, True, True, True])
-
-
-async def test_older_backup_keeps_getting_heartbeats(pair: Pair) -> None:
-    """A worker that does not know renewals is asked only once."""
-    pair.is_backup_old = True
-    await pair.start()
-    await pair.until(lambda: pair.requests.count("append") > 5 * len(VIEWS))
-    assert pair.requests.count("renew_leases") == 1
