@@ -16,7 +16,7 @@ from coordinator.common.rpc.errors import error_of_detail
 from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import TaskSettings
 from tests.support.fake_state import FakeHost, FakeShard, Rows
-from worker_agent.tasks.backends.embedded import EmbeddedStore
+from worker_agent.state.embedded import EmbeddedStore
 from worker_agent.tasks.dispatcher import queries
 from worker_agent.tasks.dispatcher.driver import Attachment, Dispatcher
 

@@ -50,12 +50,12 @@ from worker_agent.cron.command import (
 )
 from worker_agent.cron.journal import Begin, CommitQueue, LaunchJournal
 from worker_agent.cron.output import LaunchKey, LaunchOutputs, RunOutput
+from worker_agent.cron.program_check import ProgramCheck, ProgramChecker
 from worker_agent.cron.results import NEVER_RAN, ResultReporter
 from worker_agent.cron.task_launch import TaskLaunch
 from worker_agent.process.child import OutOfResources, RunProcess
 from worker_agent.process.exec_limited import NOT_STARTED_STATUS
 from worker_agent.process.finder import OrphanSweeper, RunFinder, kill_runs
-from worker_agent.process.program_check import ProgramCheck, ProgramChecker
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.session.machine import NO_LEASE
 

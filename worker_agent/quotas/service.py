@@ -28,8 +28,8 @@ from coordinator.common.runtime.grpc_handlers import Context
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import LEDGER_KEY, OPERATIONS_MAX
 from worker_agent.quotas.ledger import ACCOUNTS, STATE, Ledger
+from worker_agent.state.embedded import EmbeddedStore, locate_primary
 from worker_agent.state.interface import ShardHost
-from worker_agent.tasks.backends.embedded import EmbeddedStore, locate_primary
 
 CALLS_MAX = 2_000
 PAGE_ROWS = 200

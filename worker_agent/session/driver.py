@@ -20,14 +20,12 @@ from coordinator.common.rpc.digests import LeaderDigests
 from coordinator.common.runtime.files import write_durably
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls.credentials import Credentials
-from worker_agent.cron.command import token_of
 from worker_agent.replication.interface import ShardView
 from worker_agent.session import interface
 from worker_agent.session.assignments import AssignmentTracker, Persist
 from worker_agent.session.interface import Phase
 from worker_agent.session.machine import NO_LEASE, WorkerSession
 from worker_agent.session.stream import MasterStream
-from worker_agent.telemetry.reporter import MetricsReporter
 
 START_REPORT_DELAY_S = 0.05
 """Delay before a RUNNING report. A shorter run sends only its result, which includes the start time."""
@@ -94,6 +92,18 @@ class ReplicaHost(Protocol):
         ...
 
 
+class HeartbeatObserver(Protocol):
+    """The metrics reporter interface that the driver uses."""
+
+    def on_heartbeat(self, heartbeat: session_pb2.Heartbeat) -> None:
+        """Add samples to a heartbeat that is about to be sent."""
+        ...
+
+    def on_lease_grant(self, sequence: int) -> None:
+        """Record that the leader has answered a heartbeat."""
+        ...
+
+
 class SessionDriver:
     """Runs the session. `ended` resolves when it ends permanently, and fails only on an internal error."""
 
@@ -108,7 +118,7 @@ class SessionDriver:
         clock: Clock,
         assignment_path: Path,
         metrics: Callable[[], session_pb2.NodeMetrics],
-        reporter: MetricsReporter,
+        reporter: HeartbeatObserver,
         digests: LeaderDigests,
         credentials: Credentials | None,
     ) -> None:
@@ -142,7 +152,7 @@ class SessionDriver:
         self._logged_problem = ""
         self._logged_refusal = ""
         self._reports: dict[int, session_pb2.ReplicaReport] = {}
-        self._starts: dict[str, asyncio.TimerHandle] = {}
+        self._starts: dict[tuple[str, int, int], asyncio.TimerHandle] = {}
         """Timers of delayed RUNNING reports, by token."""
 
     @property
@@ -166,7 +176,7 @@ class SessionDriver:
 
     def report_launch(self, report: session_pb2.LaunchReport) -> None:
         """Send a launch report if a session is open. RUNNING reports are delayed by START_REPORT_DELAY_S."""
-        token = token_of(report)
+        token = report.job_id, report.scheduled_at_unix_ms, report.attempt
         if (start := self._starts.pop(token, None)) is not None:
             start.cancel()
         if report.state == types_pb2.LAUNCH_STATE_RUNNING:
@@ -174,7 +184,7 @@ class SessionDriver:
         else:
             self._feed(interface.ReportsReady(launches=(report,)))
 
-    def _report_start(self, token: str, report: session_pb2.LaunchReport) -> None:
+    def _report_start(self, token: tuple[str, int, int], report: session_pb2.LaunchReport) -> None:
         del self._starts[token]
         self._feed(interface.ReportsReady(launches=(report,)))
 

@@ -8,6 +8,8 @@ of runnable tasks. If a queue has a backlog, its tasks are claimed only after th
     redis       Redis       a list, for the critical queue
     rabbitmq    shard rows  a durable priority queue
 
+The store for shard rows is in worker_agent/state/embedded.py.
+
 Each object serves one partition over one connection, and never retries or reconnects. A method that fails, or gets no
 answer within `TIMEOUT_S`, raises BackendUnavailable with a message that has no password. The dispatcher then closes
 the object and opens a new one.

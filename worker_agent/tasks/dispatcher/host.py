@@ -19,9 +19,9 @@ from coordinator.common.runtime.ticks import next_tick
 from coordinator.features.quotas.policy_cache import PolicyCache
 from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter
+from worker_agent.state.embedded import EmbeddedStore, locate_primary
 from worker_agent.state.interface import ShardHost
 from worker_agent.tasks.backends.brokers import load_client
-from worker_agent.tasks.backends.embedded import EmbeddedStore, locate_primary
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.metrics import TaskMetrics
 

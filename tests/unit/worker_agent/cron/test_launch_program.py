@@ -14,8 +14,9 @@ import pytest
 
 from coordinator.api.v1 import session_pb2
 from tests.unit.worker_agent.cron.test_launcher import SUCCEEDED, WAIT_S, Desk, has_declined, order_of
-from worker_agent.process import finder, program_check
-from worker_agent.process.program_check import find, read_program
+from worker_agent.cron import program_check
+from worker_agent.cron.program_check import find, read_program
+from worker_agent.process import finder
 
 HOLD = """
 import fcntl, os, signal, sys

@@ -19,7 +19,7 @@ from coordinator.features.tasks.model import marker_key, partition_key
 from coordinator.features.tasks.settings import QueueSettings, TaskSettings
 from tests.support.dispatcher import CATALOG, PARTITION, LocalPool, submission
 from worker_agent.state import bulk, writes
-from worker_agent.tasks.backends.embedded import EmbeddedStore
+from worker_agent.state.embedded import EmbeddedStore
 from worker_agent.tasks.dispatcher import queries
 from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, FAILED, RUNNING, SUCCEEDED, WAITING
 

@@ -1,4 +1,4 @@
-"""The embedded backend: rows under a system key, replicated like any user's state.
+"""Rows under a system key, replicated like any user's state, for the embedded queue backend and the quota ledger.
 
 A commit is one unconditional log record. The shard's epoch keeps a former primary from writing. The fence row covers
 the remaining case, in which the shard moved away and back and another writer was active in between. The shard is looked
