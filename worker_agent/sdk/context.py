@@ -7,14 +7,15 @@ import hashlib
 import json
 import logging
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from functools import cached_property
-from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar, overload
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
 from coordinator.features.tasks.model import STEPS_BYTES_MAX, parse_priority
+from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.browser.api import BlockingBrowser, Browser
 from worker_agent.sdk.browser.pool import BrowserPool
 from worker_agent.sdk.cache.api import Cache
@@ -249,64 +250,43 @@ def _digest(text: str) -> str:
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 
 
-def _blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
-    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return asyncio.run_coroutine_threadsafe(method(self._target, *args, **kwargs), self._loop).result()
-
-    call.__doc__ = method.__doc__
-    return call
-
-
-class BlockingState:
+class BlockingState(BlockingView[State]):
     """The blocking form of `State`."""
 
-    def __init__(self, state: State) -> None:
-        self._target = state
-        self._loop = asyncio.get_running_loop()
-
-    get = _blocking(State.get)
-    put = _blocking(State.put)
-    delete = _blocking(State.delete)
+    get = blocking(State.get)
+    put = blocking(State.put)
+    delete = blocking(State.delete)
 
 
-class BlockingCache:
+class BlockingCache(BlockingView[Cache]):
     """The blocking form of `Cache`."""
-
-    def __init__(self, cache: Cache, loop: asyncio.AbstractEventLoop) -> None:
-        self._target = cache
-        self._loop = loop
 
     @property
     def private(self) -> BlockingCache:
         """See `Cache.private`."""
         return BlockingCache(self._target.private, self._loop)
 
-    get = _blocking(Cache.get)
-    get_or_load = _blocking(Cache.get_or_load)
-    set = _blocking(Cache.set)
-    delete = _blocking(Cache.delete)
+    get = blocking(Cache.get)
+    get_or_load = blocking(Cache.get_or_load)
+    set = blocking(Cache.set)
+    delete = blocking(Cache.delete)
 
 
-class BlockingLlm:
+class BlockingLlm(BlockingView[Llm]):
     """The blocking form of `Llm`."""
 
-    def __init__(self, llm: Llm, loop: asyncio.AbstractEventLoop) -> None:
-        self._target = llm
-        self._loop = loop
-
-    chat = _blocking(Llm.chat)
-    complete = _blocking(Llm.complete)
+    chat = blocking(Llm.chat)
+    complete = blocking(Llm.complete)
 
 
-class BlockingContext(_TaskInfo):
+class BlockingContext(_TaskInfo, BlockingView[Context]):
     """The first argument of a plain handler: `Context` without `await`."""
 
     def __init__(self, context: Context) -> None:
-        super().__init__(context._invocation)
-        self._target = context
-        self._loop = asyncio.get_running_loop()
-        self.state = BlockingState(context.state)
-        self.quota = BlockingQuota(context.quota)
+        _TaskInfo.__init__(self, context._invocation)
+        BlockingView.__init__(self, context, asyncio.get_running_loop())
+        self.state = BlockingState(context.state, self._loop)
+        self.quota = BlockingQuota(context.quota, self._loop)
 
     @property
     def cache(self) -> BlockingCache:
@@ -323,8 +303,8 @@ class BlockingContext(_TaskInfo):
         """The language model."""
         return BlockingLlm(self._target.llm, self._loop)
 
-    step: Callable[..., Any] = _blocking(Context.step)
-    emit = _blocking(Context.emit)
-    submit = _blocking(Context.submit)
-    result = _blocking(Context.result)
-    call = _blocking(Context.call)
+    step: Callable[..., Any] = blocking(Context.step)
+    emit = blocking(Context.emit)
+    submit = blocking(Context.submit)
+    result = blocking(Context.result)
+    call = blocking(Context.call)

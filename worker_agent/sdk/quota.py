@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.quotas.model import check_amount
+from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.errors import Throttled
 
 if TYPE_CHECKING:
@@ -50,26 +50,15 @@ class Quota:
         return Reservation(self._runtime, reservation_id)
 
 
-class BlockingReservation:
+class BlockingReservation(BlockingView[Reservation]):
     """The blocking form of `Reservation`."""
 
-    def __init__(self, reservation: Reservation, loop: asyncio.AbstractEventLoop) -> None:
-        self._target = reservation
-        self._loop = loop
-
-    def settle(self, tokens: float) -> None:
-        """See `Reservation.settle`."""
-        asyncio.run_coroutine_threadsafe(self._target.settle(tokens), self._loop).result()
+    settle = blocking(Reservation.settle)
 
 
-class BlockingQuota:
+class BlockingQuota(BlockingView[Quota]):
     """The blocking form of `Quota`."""
-
-    def __init__(self, quota: Quota) -> None:
-        self._target = quota
-        self._loop = asyncio.get_running_loop()
 
     def reserve(self, tokens: float) -> BlockingReservation:
         """See `Quota.reserve`."""
-        reservation = asyncio.run_coroutine_threadsafe(self._target.reserve(tokens), self._loop).result()
-        return BlockingReservation(reservation, self._loop)
+        return BlockingReservation(self._wait(self._target.reserve(tokens)), self._loop)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, TypeVar, get_args
 
 from coordinator.common.config.sdk import ResourceType
 from coordinator.common.model.errors import InvalidRequest
+from worker_agent.sdk.blocking import BlockingView
 
 if TYPE_CHECKING:
     from playwright.async_api import Page
@@ -33,18 +33,14 @@ class Browser:
         return self._pool.page(self._owner, block)
 
 
-class BlockingBrowser:
+class BlockingBrowser(BlockingView[Browser]):
     """`Browser` for plain handlers. Playwright objects belong to the event loop, so a thread cannot hold a page."""
-
-    def __init__(self, browser: Browser, loop: asyncio.AbstractEventLoop) -> None:
-        self._browser = browser
-        self._loop = loop
 
     def run(self, function: Callable[[Page], Awaitable[T]], *, block: Collection[ResourceType] | None = None) -> T:
         """Call an async function with a page, and return its result."""
 
         async def visit() -> T:
-            async with self._browser.page(block=block) as page:
+            async with self._target.page(block=block) as page:
                 return await function(page)
 
-        return asyncio.run_coroutine_threadsafe(visit(), self._loop).result()
+        return self._wait(visit())

@@ -1,0 +1,33 @@
+"""The bridge from a plain handler's thread to the event loop. Every blocking form of `ctx` is built on it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Target = TypeVar("Target")
+
+
+class BlockingView(Generic[Target]):
+    """The blocking form of an async object. Call its methods from any thread but the event loop's."""
+
+    def __init__(self, target: Target, loop: asyncio.AbstractEventLoop) -> None:
+        self._target = target
+        self._loop = loop
+
+    def _wait(self, call: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine on the event loop, with this thread's context variables, and return its result."""
+        return asyncio.run_coroutine_threadsafe(call, self._loop).result()
+
+
+def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
+    """Turn an async method of the target into a method of its `BlockingView`."""
+
+    def call(self: BlockingView[Any], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return self._wait(method(self._target, *args, **kwargs))
+
+    call.__doc__ = method.__doc__
+    return call
