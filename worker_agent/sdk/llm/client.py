@@ -13,18 +13,16 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, cast
 
 from coordinator.common.model.errors import InvalidRequest, TaskCancelled
-from worker_agent.sdk.cache.api import TTL_S_MAX
+from worker_agent.sdk.cache.api import TTL_S_MAX, Cache
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.llm.endpoint import Call, Endpoint
 from worker_agent.sdk.llm.messages import Message, Reply, estimate_tokens, trim_history
 from worker_agent.sdk.metrics import record
 from worker_agent.sdk.payloads import encode
-
-if TYPE_CHECKING:
-    from worker_agent.sdk.context import Context
+from worker_agent.sdk.quota import Quota
 
 Send = Callable[[Call], Awaitable[None]]
 _LIMIT_NAMES = ("max_tokens", "max_completion_tokens")
@@ -38,10 +36,22 @@ _UNSUPPORTED_OPTIONS = {
 """Options of the openai package, with their alternatives. As request fields, most servers would ignore them."""
 
 
+class TaskContext(Protocol):
+    """The part of `Context` that a model call uses."""
+
+    user: str
+    quota: Quota
+
+    @property
+    def cache(self) -> Cache: ...
+    async def emit(self, value: Any) -> None: ...
+    async def step(self, name: str, function: Callable[[], Awaitable[dict[str, Any]]], /) -> dict[str, Any]: ...
+
+
 class Llm:
     """Calls a language model. Each call is a checkpointed step and is charged to the user's quota."""
 
-    def __init__(self, context: Context, endpoint: Endpoint) -> None:
+    def __init__(self, context: TaskContext, endpoint: Endpoint) -> None:
         self._context = context
         self._endpoint = endpoint
         self._unfinished: set[asyncio.Event] = set()

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, EmittedOutput, StepCheckpoint, TaskAssignment
@@ -31,9 +31,6 @@ from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.state import TaskState
 from worker_agent.tasks.executor.supervisor import Supervisor
 
-if TYPE_CHECKING:
-    from worker_agent.tasks.executor.stream import DispatcherStream
-
 Outcome: TypeAlias = task_pb2.AttemptOutcome.ValueType
 Report = StepCheckpoint | EmittedOutput | AttemptResult
 
@@ -41,6 +38,17 @@ RELEASE_DELAY_S = 1.0
 """Delay before a task is tried again after this instance could not start it."""
 
 _log = logging.getLogger(__name__)
+
+
+class Stream(Protocol):
+    """The part of `DispatcherStream` that its attempts use."""
+
+    pool: str
+    flushed: asyncio.Event
+
+    def holds(self, attempt: Attempt) -> bool: ...
+    def send(self, report: Report) -> None: ...
+    def send_status(self) -> None: ...
 
 
 class Services(NamedTuple):
@@ -52,14 +60,14 @@ class Services(NamedTuple):
     cache: CacheVersions
     output_bytes_max: int
     quotas: InstanceQuotas
-    pause_pool: Callable[[DispatcherStream, float], None]
+    pause_pool: Callable[[Stream, float], None]
     """Passes a pool's throttle from one partition to the others."""
 
 
 class Attempt:
     """Runs an assignment, and implements the SDK's `Runtime` for its handler."""
 
-    def __init__(self, assignment: TaskAssignment, stream: DispatcherStream, services: Services) -> None:
+    def __init__(self, assignment: TaskAssignment, stream: Stream, services: Services) -> None:
         self._assignment = assignment
         self._stream = stream
         self._services = services

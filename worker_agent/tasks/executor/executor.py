@@ -27,7 +27,7 @@ from coordinator.features.tasks import model
 from worker_agent.quotas.instance import InstanceQuotas
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.resources import SdkSettings
-from worker_agent.tasks.executor.attempt import Services
+from worker_agent.tasks.executor.attempt import Services, Stream
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.process import CANCEL_GRACE_S
@@ -249,7 +249,7 @@ class Executor:
         for stream in self._streams:
             stream.send_status()
 
-    def _pause_pool(self, source: DispatcherStream, delay_s: float) -> None:
+    def _pause_pool(self, source: Stream, delay_s: float) -> None:
         for stream in self._streams:
             if stream.pool == source.pool and stream is not source:
                 stream.pause_pool(delay_s)

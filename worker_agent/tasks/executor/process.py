@@ -14,7 +14,7 @@ import secrets
 import sys
 from collections.abc import Callable
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import psutil
 
@@ -32,9 +32,6 @@ from worker_agent.sdk.resources import SdkSettings
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed
 from worker_agent.telemetry.recorded import RecordedMetrics
 
-if TYPE_CHECKING:
-    from worker_agent.tasks.executor.attempt import Attempt
-
 IMPORT_TIMEOUT_S = 120.0
 CANCEL_GRACE_S = 2.0
 """How long a cancelled handler may take to stop."""
@@ -50,6 +47,15 @@ OUTPUT_PAUSE_S = 0.02
 """Pause after each read of the process's output, so that a flood cannot occupy the worker's event loop."""
 
 _log = logging.getLogger(__name__)
+
+
+class RunningAttempt(Protocol):
+    """The part of `Attempt` that its process and the supervisor use."""
+
+    log: str
+    awaited_children: int
+
+    async def serve(self, method: str, *arguments: Any) -> Any: ...
 
 
 class HandlerProcess:
@@ -80,7 +86,7 @@ class HandlerProcess:
         self._background: list[asyncio.Task[Any]] = []
         self._confinement: tuple[float | None, float | None] = (None, None)
         self._is_started = False
-        self.attempts: dict[int, Attempt] = {}
+        self.attempts: dict[int, RunningAttempt] = {}
         self.retired = asyncio.Event()
         self.has_worked = False
         """Whether it has been given any attempt."""
@@ -122,7 +128,9 @@ class HandlerProcess:
             raise ChannelClosed
         return self._channel.call(method, *arguments)
 
-    async def run(self, attempt: Attempt, invocation: Invocation) -> tuple[dict[str, Any], dict[str, str | None]]:
+    async def run(
+        self, attempt: RunningAttempt, invocation: Invocation
+    ) -> tuple[dict[str, Any], dict[str, str | None]]:
         """Return the fields of an attempt's result and its state changes. Cancellation stops the handler.
 
         Raises:
