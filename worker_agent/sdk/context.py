@@ -10,7 +10,7 @@ import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from functools import cached_property
-from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, NamedTuple, ParamSpec, TypeVar, overload
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
@@ -19,13 +19,26 @@ from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.browser.api import BlockingBrowser, Browser
 from worker_agent.sdk.browser.pool import BrowserPool
 from worker_agent.sdk.cache.api import Cache
-from worker_agent.sdk.cache.tiered import TieredCache, Versions
+from worker_agent.sdk.cache.tiered import TieredCache
+from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.client import Llm
 from worker_agent.sdk.llm.endpoint import Endpoint
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.quota import BlockingQuota, Quota
 from worker_agent.sdk.resources import Resources
+from worker_agent.sdk.runtime import (
+    CacheInvalidate,
+    CacheVersion,
+    Emit,
+    Invocation,
+    ReadState,
+    Result,
+    Runtime,
+    SaveStep,
+    Submission,
+    Submit,
+)
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -33,42 +46,16 @@ T = TypeVar("T")
 _current_step: ContextVar[str] = ContextVar("step", default="")
 
 
-class Invocation(NamedTuple):
-    """One attempt of a task, as sent to a handler process."""
+class _CacheVersions(NamedTuple):
+    """Implements the cache's `Versions` with requests."""
 
-    task_id: str
-    attempt: int
-    name: str
-    user: str
-    arguments: str
-    idempotency_key: str
-    steps: dict[str, str]
-    trace_context: dict[str, str]
+    runtime: Runtime
 
+    async def cache_version(self, key: str) -> tuple[int | None, CacheTuning]:
+        return await self.runtime.call(CacheVersion(key))
 
-class Runtime(Versions, Protocol):
-    """The effects of one attempt, provided by the executor or by a test. Values are JSON text."""
-
-    async def read_state(self, key: str) -> str | None:
-        """Return the committed value of one of the user's keys."""
-
-    async def save_step(self, name: str, value: str) -> None:
-        """Store a step's result durably."""
-
-    async def emit(self, value: str) -> None:
-        """Stream a value to the caller."""
-
-    async def reserve_tokens(self, tokens: float) -> tuple[str, float, str]:
-        """Return a reservation id. If throttled, return an empty id, the seconds to wait and the reason."""
-
-    async def settle_tokens(self, reservation_id: str, tokens: float) -> None:
-        """Close a reservation and charge the actual amount."""
-
-    async def submit(self, fields: dict[str, Any]) -> str:
-        """Submit a child task, given the fields of a TaskSubmission, and return its id."""
-
-    async def result(self, task_id: str) -> Any:
-        """Wait for a task and return its decoded result."""
+    async def cache_invalidate(self, key: str) -> tuple[int, CacheTuning]:
+        return await self.runtime.call(CacheInvalidate(key))
 
 
 class State:
@@ -84,7 +71,7 @@ class State:
     async def get(self, key: str, default: Any = None) -> Any:
         """Return a copy of a value, including this task's own changes, or `default` if the key does not exist."""
         self._check(key)
-        text = self.writes[key] if key in self.writes else await self._runtime.read_state(key)
+        text = self.writes[key] if key in self.writes else await self._runtime.call(ReadState(key))
         try:
             return default if text is None else json.loads(text)
         except ValueError as error:
@@ -162,12 +149,12 @@ class Context(_TaskInfo):
             self._steps_bytes += len(name.encode())
             text = encode(value, f"the result of step {name!r}", max(0, STEPS_BYTES_MAX - self._steps_bytes))
             self._steps_bytes += len(text.encode())
-            await self._runtime.save_step(name, text)
+            await self._runtime.call(SaveStep(name, text))
         return json.loads(text)
 
     async def emit(self, value: Any) -> None:
         """Stream a value to the caller. A new attempt starts its output again."""
-        await self._runtime.emit(encode(value, "the emitted value", self._payload_bytes_max))
+        await self._runtime.call(Emit(encode(value, "the emitted value", self._payload_bytes_max)))
 
     async def submit(
         self,
@@ -192,24 +179,23 @@ class Context(_TaskInfo):
             from opentelemetry import propagate
 
             propagate.inject(trace_context)
-        return await self._runtime.submit(
-            {
-                "name": str(name),
-                "arguments": text,
-                "user": user,
-                "priority": parse_priority(priority),
-                "delay_s": float(delay_s),
-                "deadline_s": float(deadline_s),
-                "timeout_s": float(timeout_s),
-                "idempotency_key": _digest(f"{self.idempotency_key}/{identity}"),
-                "parent_id": self.task_id,
-                "trace_context": trace_context,
-            }
+        submission = Submission(
+            name=str(name),
+            arguments=text,
+            user=user,
+            priority=parse_priority(priority),
+            delay_s=float(delay_s),
+            deadline_s=float(deadline_s),
+            timeout_s=float(timeout_s),
+            idempotency_key=_digest(f"{self.idempotency_key}/{identity}"),
+            parent_id=self.task_id,
+            trace_context=trace_context,
         )
+        return await self._runtime.call(Submit(submission))
 
     async def result(self, task_id: str) -> Any:
         """Wait for a task's result without occupying a slot. Raises TaskFailed, TaskCancelled or TaskExpired."""
-        return await self._runtime.result(str(task_id))
+        return await self._runtime.call(Result(str(task_id)))
 
     async def call(self, /, name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> Any:
         """Submit a child task and wait for its result. Takes the options of `submit`."""
@@ -219,7 +205,7 @@ class Context(_TaskInfo):
     def cache(self) -> Cache:
         """The tiered cache."""
         tiers = self._resources.get(TieredCache)
-        return Cache(tiers, self._runtime, self._resources.settings, self.user, self._run_loader)
+        return Cache(tiers, _CacheVersions(self._runtime), self._resources.settings, self.user, self._run_loader)
 
     @property
     def browser(self) -> Browser:

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.quotas.model import check_amount
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.errors import Throttled
-
-if TYPE_CHECKING:
-    from worker_agent.sdk.context import Runtime
+from worker_agent.sdk.runtime import (
+    ReserveTokens,
+    Runtime,
+    SettleTokens,
+)
 
 
 class Reservation:
@@ -27,7 +27,7 @@ class Reservation:
         if self._is_settled:
             raise InvalidRequest("the reservation is already settled; reserve again for another call")
         self._is_settled = True
-        await self._runtime.settle_tokens(self._id, tokens)
+        await self._runtime.call(SettleTokens(self._id, tokens))
 
 
 class Quota:
@@ -44,7 +44,7 @@ class Quota:
             QuotaTooSmall: The estimate exceeds what a limit can ever allow.
         """
         check_amount("tokens", tokens)
-        reservation_id, delay_s, reason = await self._runtime.reserve_tokens(tokens)
+        reservation_id, delay_s, reason = await self._runtime.call(ReserveTokens(tokens))
         if not reservation_id:
             raise Throttled(delay_s, reason)
         return Reservation(self._runtime, reservation_id)

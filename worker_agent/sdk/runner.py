@@ -10,10 +10,14 @@ from contextlib import AsyncExitStack, contextmanager, nullcontext
 from worker_agent.sdk.app import App
 from worker_agent.sdk.batching import Batcher
 from worker_agent.sdk.browser.pool import BrowserPool
-from worker_agent.sdk.context import Context, Invocation, Runtime
+from worker_agent.sdk.context import Context
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.resources import Resources, SdkSettings
+from worker_agent.sdk.runtime import (
+    Invocation,
+    Runtime,
+)
 
 
 def describe_error(error: BaseException) -> str:

@@ -14,16 +14,31 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, assert_never, cast
 
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest, TaskFailed, UnknownTask
 from worker_agent.sdk.app import App
 from worker_agent.sdk.cache.tuning import CacheTuning
-from worker_agent.sdk.context import Invocation
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
+from worker_agent.sdk.runtime import (
+    CacheInvalidate,
+    CacheVersion,
+    Emit,
+    Invocation,
+    R,
+    ReadState,
+    Request,
+    ReserveTokens,
+    Response,
+    Result,
+    RuntimeRequest,
+    SaveStep,
+    SettleTokens,
+    Submit,
+)
 
 
 class AppTester:
@@ -114,38 +129,38 @@ class _MemoryRuntime:
     invocation: Invocation
     estimates: dict[str, float] = field(default_factory=dict)
 
-    async def read_state(self, key: str) -> str | None:
-        state = self.tester.state[self.invocation.user]
-        return json.dumps(state[key]) if key in state else None
+    async def call(self, request: Request[R]) -> R:
+        return cast(R, await self._serve(cast(RuntimeRequest, request)))
 
-    async def cache_version(self, key: str) -> tuple[int, CacheTuning]:
-        return self.tester.cache_versions.get(key, 0), self.tester.cache_tuning
-
-    async def cache_invalidate(self, key: str) -> tuple[int, CacheTuning]:
-        self.tester.cache_versions[key] = secrets.randbits(64)
-        return await self.cache_version(key)
-
-    async def save_step(self, name: str, value: str) -> None:
-        self.invocation.steps[name] = value
-
-    async def emit(self, value: str) -> None:
-        self.tester.output.append(json.loads(value))
-
-    async def reserve_tokens(self, tokens: float) -> tuple[str, float, str]:
-        user = self.invocation.user
-        if self.tester.tokens_used[user] + tokens > self.tester.token_budgets.get(user, math.inf):
-            return "", 1.0, f"the token budget of user {user!r} is used up"
-        self.tester.tokens_used[user] += tokens
-        self.estimates[reservation_id := secrets.token_hex(12)] = tokens
-        return reservation_id, 0, ""
-
-    async def settle_tokens(self, reservation_id: str, tokens: float) -> None:
-        self.tester.tokens_used[self.invocation.user] += tokens - self.estimates.pop(reservation_id)
-
-    async def submit(self, fields: dict[str, Any]) -> str:
-        task_id: str = fields["idempotency_key"]
-        self.tester.children[task_id] = (fields["name"], json.loads(fields["arguments"]), fields["user"])
-        return task_id
-
-    async def result(self, task_id: str) -> Any:
-        return await self.tester.result(task_id)
+    async def _serve(self, request: RuntimeRequest) -> Response:
+        tester, user = self.tester, self.invocation.user
+        match request:
+            case ReadState(key):
+                return request.respond(json.dumps(tester.state[user][key]) if key in tester.state[user] else None)
+            case CacheVersion(key):
+                return request.respond((tester.cache_versions.get(key, 0), tester.cache_tuning))
+            case CacheInvalidate(key):
+                tester.cache_versions[key] = secrets.randbits(64)
+                return request.respond((tester.cache_versions[key], tester.cache_tuning))
+            case SaveStep(name, value):
+                self.invocation.steps[name] = value
+                return request.respond(None)
+            case Emit(value):
+                tester.output.append(json.loads(value))
+                return request.respond(None)
+            case ReserveTokens(tokens):
+                if tester.tokens_used[user] + tokens > tester.token_budgets.get(user, math.inf):
+                    return request.respond(("", 1.0, f"the token budget of user {user!r} is used up"))
+                tester.tokens_used[user] += tokens
+                self.estimates[reservation_id := secrets.token_hex(12)] = tokens
+                return request.respond((reservation_id, 0, ""))
+            case SettleTokens(reservation_id, tokens):
+                tester.tokens_used[user] += tokens - self.estimates.pop(reservation_id)
+                return request.respond(None)
+            case Submit(child):
+                tester.children[child.idempotency_key] = (child.name, json.loads(child.arguments), child.user)
+                return request.respond(child.idempotency_key)
+            case Result(task_id):
+                return request.respond(await tester.result(task_id))
+            case _:
+                assert_never(request)

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 from cachetools import LRUCache
 
@@ -38,12 +38,12 @@ _LEVELS = {"memory": 1, "redis": 2, "postgres": 3, "disk": 3}
 
 
 class Versions(Protocol):
-    """Access to the versions of keys. Each reply also carries the fields of the worker's `CacheTuning`."""
+    """Access to the versions of keys. Each reply also carries the worker's `CacheTuning`."""
 
-    async def cache_version(self, key: str) -> tuple[int | None, Sequence[Any]]:
+    async def cache_version(self, key: str) -> tuple[int | None, CacheTuning]:
         """Return a key's version, or None if it is unavailable."""
 
-    async def cache_invalidate(self, key: str) -> tuple[int, Sequence[Any]]:
+    async def cache_invalidate(self, key: str) -> tuple[int, CacheTuning]:
         """Give a key a version that it never had, and return it. Raises CoordinatorError."""
 
 
@@ -212,8 +212,8 @@ class TieredCache:
     def _is_valid(self, entry: Entry, version: int | None) -> bool:
         return entry.version == version and entry.expires_ms > self._clock.wall_ms()
 
-    def _tune(self, fields: Sequence[Any]) -> None:
-        self._tuning = CacheTuning(*fields)
+    def _tune(self, tuning: CacheTuning) -> None:
+        self._tuning = tuning
         size = self._settings.memory_entries_max * max(1, self._tuning.memory_factor)
         if size != self._memory.maxsize:
             old, self._memory = self._memory, LRUCache(size, _weight)

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias, assert_never
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, EmittedOutput, StepCheckpoint, TaskAssignment
@@ -24,8 +24,20 @@ from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter, task_result
 from worker_agent.quotas.attempt import AttemptQuotas
 from worker_agent.quotas.instance import InstanceFull, InstanceQuotas
-from worker_agent.sdk.cache.tuning import CacheTuning
-from worker_agent.sdk.context import Invocation
+from worker_agent.sdk.runtime import (
+    CacheInvalidate,
+    CacheVersion,
+    Emit,
+    Invocation,
+    ReadState,
+    ReserveTokens,
+    Response,
+    Result,
+    RuntimeRequest,
+    SaveStep,
+    SettleTokens,
+    Submit,
+)
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.state import TaskState
@@ -65,7 +77,7 @@ class Services(NamedTuple):
 
 
 class Attempt:
-    """Runs an assignment, and implements the SDK's `Runtime` for its handler."""
+    """Runs an assignment, and serves the requests of its handler."""
 
     def __init__(self, assignment: TaskAssignment, stream: Stream, services: Services) -> None:
         self._assignment = assignment
@@ -162,7 +174,7 @@ class Attempt:
             return AttemptResult(outcome=outcome, error=str(error), retry_after_s=RELEASE_DELAY_S)
         timer = asyncio.get_running_loop().call_later(assignment.timeout_s, self._time_out)
         try:
-            fields, writes = await process.run(self, self._invocation())
+            handled, writes = await process.run(self, self._invocation())
         except ChannelClosed:
             self._is_interruptible = False
             await asyncio.wait([process.ended])
@@ -171,7 +183,7 @@ class Attempt:
         finally:
             timer.cancel()
         self._is_interruptible = False
-        result = AttemptResult(**fields)
+        result = AttemptResult(**vars(handled))
         self.log = result.log
         if writes:
             result.result = await state.commit(
@@ -199,41 +211,62 @@ class Attempt:
         for call in self._calls:
             call.cancel()
 
-    # Calls from the handler. See `Runtime` for their meaning.
+    # Requests from the handler. See sdk/runtime.py for their meaning.
 
-    async def serve(self, method: str, *arguments: Any) -> Any:
-        """Run a `Runtime` method in the current task, which is cancelled if the attempt ends first."""
+    async def serve(self, request: RuntimeRequest) -> Response:
+        """Serve a request in the current task, which is cancelled if the attempt ends first."""
         if self._stopped is not None:
             raise TaskCancelled(self._stopped.error)
         call = asyncio.current_task()
         assert call is not None
         self._calls.add(call)
         try:
-            return await getattr(self, f"_serve_{method}")(*arguments)
+            return await self._dispatch(request)
         finally:
             self._calls.remove(call)
 
-    async def _serve_read_state(self, key: str) -> str | None:
+    async def _dispatch(self, request: RuntimeRequest) -> Response:
+        cache = self._services.cache
+        match request:
+            case ReadState(key):
+                return request.respond(await self._read_state(key))
+            case CacheVersion(key):
+                return request.respond((await cache.read(key), cache.tuning))
+            case CacheInvalidate(key):
+                return request.respond((await cache.invalidate(key), cache.tuning))
+            case SaveStep(name, value):
+                await self._save_step(name, value)
+                return request.respond(None)
+            case Emit(value):
+                await self._emit(value)
+                return request.respond(None)
+            case ReserveTokens(tokens):
+                return request.respond(await self._reserve_tokens(tokens))
+            case SettleTokens(reservation_id, tokens):
+                self.quotas.settle_tokens(reservation_id, tokens)
+                return request.respond(None)
+            case Submit(submission):
+                return request.respond(await self._submit(task_pb2.TaskSubmission(**vars(submission))))
+            case Result(task_id):
+                return request.respond(await self._wait_for_child(task_id))
+            case _:
+                assert_never(request)
+
+    async def _read_state(self, key: str) -> str | None:
         if key not in self._reads:
             # Concurrent reads must all return the version that the commit checks.
             self._reads.setdefault(key, await self._services.state.read(self._assignment.user, key))
         item = self._reads[key]
         return item.value.decode(errors="surrogateescape") if item.version else None
 
-    async def _serve_cache_version(self, key: str) -> tuple[int | None, CacheTuning]:
-        return await self._services.cache.read(key), self._services.cache.tuning
-
-    async def _serve_cache_invalidate(self, key: str) -> tuple[int, CacheTuning]:
-        return await self._services.cache.invalidate(key), self._services.cache.tuning
-
-    async def _serve_save_step(self, name: str, value: str) -> None:
+    async def _save_step(self, name: str, value: str) -> None:
         step = StepCheckpoint(task_id=self.key[0], attempt=self.key[1], name=name, value=value)
         acked = asyncio.Event()
         self._unacked_steps[name] = step, acked
         self._stream.send(step)
         await acked.wait()
 
-    async def _serve_emit(self, value: str) -> None:
+    async def _emit(self, value: str) -> None:
         index = self._output[-1].index + 1 if self._output else 1
         output = EmittedOutput(task_id=self.key[0], attempt=self.key[1], index=index, value=value)
         self._output.append(output)
@@ -243,17 +276,14 @@ class Attempt:
         self._stream.send(output)
         await self._stream.flushed.wait()
 
-    async def _serve_reserve_tokens(self, tokens: float) -> tuple[str, float, str]:
+    async def _reserve_tokens(self, tokens: float) -> tuple[str, float, str]:
         try:
             return await self.quotas.reserve_tokens(tokens), 0, ""
         except QuotaExceeded as error:
             return "", error.retry_after_s, str(error)
 
-    async def _serve_settle_tokens(self, reservation_id: str, tokens: float) -> None:
-        self.quotas.settle_tokens(reservation_id, tokens)
-
-    async def _serve_submit(self, fields: dict[str, Any]) -> str:
-        router, submission = self._services.router, task_pb2.TaskSubmission(**fields)
+    async def _submit(self, submission: task_pb2.TaskSubmission) -> str:
+        router = self._services.router
         task_id = (await router.submit(submission)).id
         parent, child = (
             model.find_definition(router.catalog.current, name) for name in (self._assignment.name, submission.name)
@@ -262,7 +292,7 @@ class Attempt:
             self._serial_children.add(task_id)
         return task_id
 
-    async def _serve_result(self, task_id: str) -> Any:
+    async def _wait_for_child(self, task_id: str) -> Any:
         if task_id in self._serial_children:
             raise InvalidRequest(
                 f"serial task {task_id} cannot start until this one ends; do not wait for it, or use another pool"

@@ -2,6 +2,10 @@
 
 A frame is a 4-byte length and a JSON array of the messages from one event-loop turn. A message is
 [number, method, arguments] for a call, [number, "return", value] or [number, "raise", [type, message]] for its reply.
+
+A call is a `Request`. Its method is the class name in snake case, and its arguments are the fields in order. Both ends
+validate what they receive against the declared types, so a message can only create a request from the receiver's list.
+After an upgrade in place, a running worker starts handler processes from the new code, so keep the format compatible.
 """
 
 from __future__ import annotations
@@ -10,17 +14,68 @@ import asyncio
 import contextlib
 import itertools
 import json
+import re
 from collections.abc import Awaitable, Callable
-from typing import Any
+from functools import cache
+from typing import Any, Generic, TypeVar, get_args
+
+from pydantic import TypeAdapter
+from pydantic_core import ArgsKwargs
 
 from coordinator.common.model import errors
 from coordinator.features.tasks.model import BATCH_BYTES
+from worker_agent.sdk.runtime import (
+    R,
+    Request,
+    Response,
+)
 
 ENDPOINT_VARIABLE = "TASK_EXECUTOR_ENDPOINT"
 """Holds "PORT:TOKEN". The handler process connects on loopback, which works on every platform, and sends the token."""
 FRAME_BYTES_MAX = 64 << 20
 
-_encode = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
+Q = TypeVar("Q")
+
+_ERRORS = {
+    name: kind
+    for name, kind in vars(errors).items()
+    if isinstance(kind, type) and issubclass(kind, errors.CoordinatorError)
+}
+
+
+def _as_object(value: Any) -> dict[str, Any]:
+    if not hasattr(value, "__dataclass_fields__"):
+        raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
+    return {name: getattr(value, name) for name in value.__dataclass_fields__}
+
+
+_encode = json.JSONEncoder(separators=(",", ":"), check_circular=False, default=_as_object).encode
+
+
+@cache
+def _method(kind: type) -> str:
+    return re.sub(r"\B(?=[A-Z])", "_", kind.__name__).lower()
+
+
+@cache
+def _result_validator(kind: Any) -> Callable[[object], Any]:
+    (result_type,) = get_args(kind.__orig_bases__[0])
+    return TypeAdapter(result_type).validator.validate_python
+
+
+class RequestDecoder(Generic[Q]):
+    """Turns incoming calls into the requests that one end serves."""
+
+    def __init__(self, union: object) -> None:
+        """Accept the members of `union`, which must be Q."""
+        self._validators = {_method(kind): TypeAdapter(kind).validator for kind in get_args(union)}
+
+    def decode(self, method: str, arguments: list[object]) -> Q:
+        """Return the request of a call. Raises ValueError for an unknown method or invalid arguments."""
+        if method not in self._validators:
+            raise ValueError(f"unknown method {method!r}; restart the worker if its code was upgraded")
+        request: Q = self._validators[method].validate_python(ArgsKwargs(tuple(arguments)))
+        return request
 
 
 class ChannelClosed(Exception):
@@ -28,29 +83,33 @@ class ChannelClosed(Exception):
 
 
 class Channel:
-    """One end of the connection. Each incoming call runs `serve(method, *arguments)` in its own task, in order."""
+    """One end of the connection. Each incoming call runs `serve(method, arguments)` in its own task, in order."""
 
     def __init__(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, serve: Callable[..., Awaitable[Any]]
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        serve: Callable[[str, list[Any]], Awaitable[Response]],
     ) -> None:
         self._reader = reader
         self._writer = writer
         self._serve = serve
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count()
-        self._replies: dict[int, asyncio.Future[Any]] = {}
+        self._replies: dict[int, tuple[type, asyncio.Future[Any]]] = {}
         self._serving: dict[int, asyncio.Task[None]] = {}
         self._unsent: list[str] = []
         self._unsent_bytes = 0
 
-    def call(self, method: str, *arguments: Any) -> asyncio.Future[Any]:
-        """Call the other end. The future raises its CoordinatorError, or ChannelClosed."""
-        reply = self._loop.create_future()
+    def call(self, request: Request[R], *prefix: int) -> asyncio.Future[R]:
+        """Call the other end. `prefix` precedes the arguments. The future raises CoordinatorError or ChannelClosed."""
+        reply: asyncio.Future[R] = self._loop.create_future()
         if self._writer.is_closing():
             reply.set_exception(ChannelClosed())
         else:
-            self._send(number := next(self._numbers), method, arguments)
-            self._replies[number] = reply
+            kind: type = type(request)
+            self._send(number := next(self._numbers), _method(kind), (*prefix, *vars(request).values()))
+            self._replies[number] = kind, reply
         return reply
 
     async def run(self) -> None:
@@ -64,7 +123,7 @@ class Channel:
             self._writer.transport.abort()
             for task in self._serving.values():
                 task.cancel()
-            for reply in self._replies.values():
+            for _, reply in self._replies.values():
                 if not reply.done():
                     reply.set_exception(ChannelClosed())
                     reply.exception()  # The caller may have stopped waiting; do not log it as unhandled.
@@ -72,16 +131,19 @@ class Channel:
     def _receive(self, number: int, method: str, value: Any) -> None:
         if method not in ("return", "raise"):
             self._serving[number] = self._loop.create_task(self._answer(number, method, value))
-        elif (reply := self._replies.pop(number)).cancelled():
+            return
+        kind, reply = self._replies[number]
+        if reply.cancelled():
             pass
         elif method == "return":
-            reply.set_result(value)
+            reply.set_result(_result_validator(kind)(value))
         else:
             reply.set_exception(_rebuild_error(*value))
+        del self._replies[number]  # Last, so that `run` fails the call if its reply is invalid.
 
     async def _answer(self, number: int, method: str, arguments: list[Any]) -> None:
         try:
-            self._send(number, "return", await self._serve(method, *arguments))
+            self._send(number, "return", await self._serve(method, arguments))
         except asyncio.CancelledError:
             self._send(number, "raise", ("TaskCancelled", "the attempt has ended"))
         except Exception as error:
@@ -111,5 +173,5 @@ class Channel:
 def _rebuild_error(name: str, message: str) -> errors.CoordinatorError:
     if name == "ConfigError":
         return errors.ConfigError([message])
-    kind: type[errors.CoordinatorError] = getattr(errors, name, errors.CoordinatorError)
+    kind = _ERRORS.get(name, errors.CoordinatorError)
     return errors.DefiniteError(message) if kind is errors.Refused else kind(message)

@@ -30,6 +30,10 @@ from worker_agent.sdk.resources import SdkSettings
 from worker_agent.tasks.executor.attempt import Services, Stream
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
+from worker_agent.tasks.executor.commands import (
+    CheckDependencies,
+    Ping,
+)
 from worker_agent.tasks.executor.process import CANCEL_GRACE_S
 from worker_agent.tasks.executor.state import TaskState
 from worker_agent.tasks.executor.stream import DispatcherStream
@@ -154,7 +158,7 @@ class Executor:
         """Make a round trip through each handler process. Raises CoordinatorError if they cannot start."""
         while True:
             with contextlib.suppress(ChannelClosed):
-                await asyncio.gather(*(process.call("ping") for process in await self._supervisor.serving()))
+                await asyncio.gather(*(process.call(Ping()) for process in await self._supervisor.serving()))
                 return
             await asyncio.sleep(0)  # Let the supervisor notice the exit.
 
@@ -163,7 +167,7 @@ class Executor:
         for _ in range(2):  # A task may crash the process during the first try.
             process, *_others = await self._supervisor.serving()
             try:
-                return dict(await process.call("check_dependencies", timeout_s))
+                return await process.call(CheckDependencies(timeout_s))
             except ChannelClosed:
                 await asyncio.wait([process.ended])
         raise CoordinatorError(process.exit_reason)

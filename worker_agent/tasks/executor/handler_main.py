@@ -15,55 +15,96 @@ import os
 import sys
 import traceback
 from pathlib import Path
-from typing import Any
-
-from pydantic import TypeAdapter
+from typing import Any, NamedTuple, assert_never
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
 from coordinator.common.model.errors import ConfigError, InvalidRequest, QuotaTooSmall
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk import metrics
 from worker_agent.sdk.app import App
-from worker_agent.sdk.context import Invocation
 from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled
 from worker_agent.sdk.loader import load_app, locate_error
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
-from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel
+from worker_agent.sdk.runtime import (
+    Invocation,
+    R,
+    Request,
+    Response,
+)
+from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, RequestDecoder
+from worker_agent.tasks.executor.commands import (
+    Cancel,
+    CheckDependencies,
+    Close,
+    CollectMetrics,
+    Command,
+    HandlerResult,
+    Load,
+    Ping,
+    Run,
+    RunResult,
+    Start,
+)
+
+_COMMANDS = RequestDecoder[Command](Command)
 
 
-class _RemoteRuntime:
-    """Forwards the methods of `Runtime` to the executor's `Attempt`."""
+class _RemoteRuntime(NamedTuple):
+    """Forwards a handler's requests to the executor's `Attempt`."""
 
-    def __init__(self, channel: Channel, number: int) -> None:
-        self._channel = channel
-        self._number = number
+    channel: Channel
+    number: int
 
-    def __getattr__(self, method: str) -> Any:
-        return lambda *arguments: self._channel.call(method, self._number, *arguments)
+    def call(self, request: Request[R]) -> asyncio.Future[R]:
+        return self.channel.call(request, self.number)
 
 
 class _Service:
-    """The methods that the executor calls."""
+    """Serves the executor's commands. See commands.py for their meaning."""
 
     def __init__(self, app: App | ConfigError, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.channel = Channel(reader, writer, lambda method, *arguments: getattr(self, method)(*arguments))
+        self.channel = Channel(reader, writer, self._dispatch)
         self._app = app
         self._collections = metrics.CollectionCounter()
         self._running: dict[int, tuple[asyncio.Task[Any], AttemptLog]] = {}
 
-    async def load(self, settings: dict[str, Any]) -> tuple[str, dict[str, Any]]:
-        """Return the app's definitions, as a hex-encoded RegisterAppRequest, and its pools."""
+    async def _dispatch(self, method: str, arguments: list[object]) -> Response:
+        command = _COMMANDS.decode(method, arguments)
+        match command:
+            case Load(settings):
+                return command.respond(self._load(settings))
+            case Start():
+                await self._start()
+                return command.respond(None)
+            case Run(number, invocation):
+                return command.respond(await self._run(number, invocation))
+            case Cancel(number):
+                return command.respond(self._cancel(number))
+            case CollectMetrics():
+                metrics.record("gc_frequency", self._collections.take())
+                return command.respond((metrics.drain(), metrics.gauges()))
+            case Ping():
+                return command.respond(None)
+            case CheckDependencies(timeout_s):
+                return command.respond(await self._runner.check_dependencies(timeout_s))
+            case Close():
+                await self._close()
+                return command.respond(None)
+            case _:
+                assert_never(command)
+
+    def _load(self, settings: SdkSettings) -> tuple[str, dict[str, tuple[int, int]]]:
         if isinstance(app := self._app, ConfigError):
             raise app
-        self._runner = Runner(app, TypeAdapter(SdkSettings).validate_python(settings))
+        self._runner = Runner(app, settings)
         tasks = [handler.definition for handler in app.handlers.values()]
         self._pools = {task.name: task.pool for task in tasks}
         definitions = catalog_pb2.RegisterAppRequest(tasks=tasks, pipelines=app.pipelines.values())
-        return definitions.SerializeToString().hex(), app.pools()
+        return definitions.SerializeToString().hex(), dict(app.pools())
 
-    async def start(self) -> None:
+    async def _start(self) -> None:
         try:
             await self._runner.start()
         except ConfigError:
@@ -74,62 +115,43 @@ class _Service:
             reason = locate_error(error).removesuffix(describe_error(error)) + type(error).__name__
             raise ConfigError([f"a startup hook failed: {reason}; see the worker's log"]) from None
 
-    async def run(self, number: int, invocation: list[Any]) -> tuple[dict[str, Any], dict[str, str | None]]:
-        """Run an attempt. Return the fields of its AttemptResult and its state changes."""
+    async def _run(self, number: int, invocation: Invocation) -> RunResult:
         task, log = asyncio.current_task(), AttemptLog()
         assert task is not None
         self._running[number] = task, log
         current_logs.set((log,))
-        call = Invocation(*invocation)
-        metrics.current_pool.set(self._pools.get(call.name, ""))
+        metrics.current_pool.set(self._pools.get(invocation.name, ""))
         try:
-            result, writes = await self._runner.run(call, _RemoteRuntime(self.channel, number))
+            result, writes = await self._runner.run(invocation, _RemoteRuntime(self.channel, number))
         except BaseException as raised:
             error = _unwrap_quota_error(raised)
             if isinstance(error, Throttled):
-                return {
-                    "outcome": task_pb2.ATTEMPT_OUTCOME_RELEASED,
-                    "error": _valid_unicode(describe_error(error)[:ERROR_CHARS_MAX]),
-                    "log": _valid_unicode(log.text),
-                    "retry_after_s": error.delay_s,
-                    "throttle": dispatch_pb2.THROTTLE_SCOPE_POOL if error.pool else dispatch_pb2.THROTTLE_SCOPE_USER,
-                }, {}
-            log.write(traceback.format_exc())
-            is_permanent = isinstance(error, PermanentError | InvalidRequest)
-            return {
-                "outcome": task_pb2.ATTEMPT_OUTCOME_REJECTED if is_permanent else task_pb2.ATTEMPT_OUTCOME_FAILED,
-                "error": _valid_unicode(describe_error(error)[:ERROR_CHARS_MAX]),
-                "log": _valid_unicode(log.text),
-                "retry_after_s": error.delay_s if isinstance(error, RetryAfter) else 0,
-            }, {}
+                outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
+                throttle = dispatch_pb2.THROTTLE_SCOPE_POOL if error.pool else dispatch_pb2.THROTTLE_SCOPE_USER
+            else:
+                log.write(traceback.format_exc())
+                is_permanent = isinstance(error, PermanentError | InvalidRequest)
+                outcome = task_pb2.ATTEMPT_OUTCOME_REJECTED if is_permanent else task_pb2.ATTEMPT_OUTCOME_FAILED
+                throttle = dispatch_pb2.THROTTLE_SCOPE_UNSPECIFIED
+            return HandlerResult(
+                outcome,
+                error=_valid_unicode(describe_error(error)[:ERROR_CHARS_MAX]),
+                log=_valid_unicode(log.text),
+                retry_after_s=error.delay_s if isinstance(error, RetryAfter) else 0,
+                throttle=throttle,
+            ), {}
         finally:
             del self._running[number]
-        return {
-            "outcome": task_pb2.ATTEMPT_OUTCOME_SUCCEEDED,
-            "result": result,
-            "log": _valid_unicode(log.text),
-        }, writes
+        return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, _valid_unicode(log.text), result), writes
 
-    async def cancel(self, number: int) -> str:
-        """Cancel an attempt and return its log so far."""
+    def _cancel(self, number: int) -> str:
         if number not in self._running:
             return ""
         task, log = self._running[number]
         task.cancel()
         return _valid_unicode(log.text)
 
-    async def collect_metrics(self) -> tuple[object, object]:
-        """Return the events since the last call, and the gauges."""
-        metrics.record("gc_frequency", self._collections.take())
-        return metrics.drain(), metrics.gauges()
-
-    async def ping(self) -> None:
-        """Show that the event loop is running."""
-
-    async def check_dependencies(self, timeout_s: float) -> dict[str, str]:
-        return await self._runner.check_dependencies(timeout_s)
-
-    async def close(self) -> None:
+    async def _close(self) -> None:
         try:
             await self._runner.close()
         except Exception:

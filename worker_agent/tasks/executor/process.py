@@ -13,7 +13,6 @@ import logging
 import secrets
 import sys
 from collections.abc import Callable
-from dataclasses import asdict
 from typing import Any, Protocol
 
 import psutil
@@ -27,9 +26,25 @@ from worker_agent.process.child import RunProcess, describe_exit
 from worker_agent.process.environment import without_secrets
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.quotas.process_limits import limit_process
-from worker_agent.sdk.context import Invocation
 from worker_agent.sdk.resources import SdkSettings
-from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed
+from worker_agent.sdk.runtime import (
+    Invocation,
+    R,
+    Request,
+    Response,
+    RuntimeRequest,
+)
+from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed, RequestDecoder
+from worker_agent.tasks.executor.commands import (
+    Cancel,
+    Close,
+    CollectMetrics,
+    Load,
+    Ping,
+    Run,
+    RunResult,
+    Start,
+)
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 IMPORT_TIMEOUT_S = 120.0
@@ -46,6 +61,7 @@ RETIRE_MEMORY_SHARE = 0.75
 OUTPUT_PAUSE_S = 0.02
 """Pause after each read of the process's output, so that a flood cannot occupy the worker's event loop."""
 
+_REQUESTS = RequestDecoder[RuntimeRequest](RuntimeRequest)
 _log = logging.getLogger(__name__)
 
 
@@ -55,7 +71,7 @@ class RunningAttempt(Protocol):
     log: str
     awaited_children: int
 
-    async def serve(self, method: str, *arguments: Any) -> Any: ...
+    async def serve(self, request: RuntimeRequest) -> Response: ...
 
 
 class HandlerProcess:
@@ -101,20 +117,20 @@ class HandlerProcess:
             await asyncio.wait_for(self._connected.wait(), IMPORT_TIMEOUT_S)
         except TimeoutError:
             self.kill(f"the import took over {IMPORT_TIMEOUT_S:g} s; move slow work to @app.on_startup")
-        definitions, pools = await self._set_up("load", asdict(self._sdk))
+        definitions, pools = await self._set_up(Load(self._sdk))
         return catalog_pb2.RegisterAppRequest.FromString(bytes.fromhex(definitions)), pools
 
     async def start(self) -> None:
         """Wait for the import and run the startup hooks. Raises ConfigError."""
         await self.load()
-        await self._set_up("start")
+        await self._set_up(Start())
         self._is_started = True
         self._background.append(asyncio.create_task(self._monitor()))
         self._background.append(asyncio.create_task(self._poll_metrics()))
 
-    async def _set_up(self, method: str, *arguments: Any) -> Any:
+    async def _set_up(self, command: Request[R]) -> R:
         try:
-            return await self.call(method, *arguments)
+            return await self.call(command)
         except ChannelClosed:
             await asyncio.wait([self.ended])
             raise ConfigError([f"cannot start app {self._settings.app}: {self.exit_reason}"]) from None
@@ -122,22 +138,20 @@ class HandlerProcess:
             self.retire()
             raise
 
-    def call(self, method: str, *arguments: Any) -> asyncio.Future[Any]:
-        """Call a method in handler_main.py. Raises ChannelClosed if the process is gone."""
+    def call(self, command: Request[R]) -> asyncio.Future[R]:
+        """Send a `Command` to handler_main.py. Raises ChannelClosed if the process is gone."""
         if self._channel is None:
             raise ChannelClosed
-        return self._channel.call(method, *arguments)
+        return self._channel.call(command)
 
-    async def run(
-        self, attempt: RunningAttempt, invocation: Invocation
-    ) -> tuple[dict[str, Any], dict[str, str | None]]:
-        """Return the fields of an attempt's result and its state changes. Cancellation stops the handler.
+    async def run(self, attempt: RunningAttempt, invocation: Invocation) -> RunResult:
+        """Return an attempt's result and its state changes. Cancellation stops the handler.
 
         Raises:
             ChannelClosed: The process died. See `exit_reason`.
         """
         number = next(self._numbers)
-        reply: asyncio.Future[tuple[dict[str, Any], dict[str, str | None]]] = self.call("run", number, invocation)
+        reply = self.call(Run(number, invocation))
         self.attempts[number] = attempt
         self.has_worked = True
         try:
@@ -150,13 +164,14 @@ class HandlerProcess:
             if not self.attempts and self.retired.is_set():
                 self._ending.set()
 
-    async def _cancel(self, number: int, reply: asyncio.Future[Any], name: str) -> str:
+    async def _cancel(self, number: int, reply: asyncio.Future[RunResult], name: str) -> str:
         """Stop a handler and return its log."""
-        ack = self.call("cancel", number)
-        await asyncio.wait([reply, ack], timeout=CANCEL_GRACE_S)
-        log = str(ack.result()) if ack.done() and not ack.exception() else ""
+        ack = self.call(Cancel(number))
+        calls: list[asyncio.Future[Any]] = [reply, ack]
+        await asyncio.wait(calls, timeout=CANCEL_GRACE_S)
+        log = ack.result() if ack.done() and not ack.exception() else ""
         if reply.done():
-            return log if reply.exception() else str(reply.result()[0]["log"])
+            return log if reply.exception() else reply.result()[0].log
         if ack.done():
             self.retire(f"task {name} did not stop within {CANCEL_GRACE_S:g} s")
         else:
@@ -226,7 +241,7 @@ class HandlerProcess:
             with contextlib.suppress(ChannelClosed, TimeoutError):
                 async with asyncio.timeout(self._settings.stop_grace_s):
                     await self._collect_metrics()
-                    await self.call("close")
+                    await self.call(Close())
         for task in self._background:
             task.cancel()
         await asyncio.wait([exited], timeout=EXIT_GRACE_S if is_graceful and self._channel else 0)
@@ -249,10 +264,11 @@ class HandlerProcess:
         reading.add_done_callback(self._end)
         self._connected.set()
 
-    async def _serve(self, method: str, number: int, *arguments: Any) -> Any:
+    async def _serve(self, method: str, arguments: list[Any]) -> Response:
+        number, *fields = arguments
         if number not in self.attempts:
             raise TaskCancelled("the attempt has ended")
-        return await self.attempts[number].serve(method, *arguments)
+        return await self.attempts[number].serve(_REQUESTS.decode(method, fields))
 
     async def _poll_metrics(self) -> None:
         try:
@@ -264,7 +280,7 @@ class HandlerProcess:
             self._recorded.set_gauges(self, [])
 
     async def _collect_metrics(self) -> None:
-        events, gauges = await self.call("collect_metrics")
+        events, gauges = await self.call(CollectMetrics())
         self._recorded.add(events)
         self._recorded.set_gauges(self, gauges)
 
@@ -283,7 +299,7 @@ class HandlerProcess:
                 elif used_bytes - initial_bytes > RETIRE_MEMORY_SHARE * (bytes_max - initial_bytes):
                     self.retire(f"it uses {used_bytes} bytes, close to worker.handler_memory_bytes_max")
                 elif ping is None or ping.done():
-                    ping, blocked_s = self.call("ping") if self.attempts else None, 0.0
+                    ping, blocked_s = self.call(Ping()) if self.attempts else None, 0.0
                 elif (blocked_s := blocked_s + MONITOR_INTERVAL_S) >= BLOCKED_S_MAX:
                     self.retire(f"its event loop has been blocked for {blocked_s:g} s")
                 await next_tick(MONITOR_INTERVAL_S if self.attempts else IDLE_MONITOR_INTERVAL_S)

@@ -1,0 +1,133 @@
+"""The requests that `ctx` makes of whatever runs its attempt: the executor, or `AppTester`. Values are JSON text.
+
+To add a request, define its class here and add it to `RuntimeRequest`. mypy then reports each `match` that lacks it.
+Class names and field order are also the wire format; see worker_agent/tasks/executor/channel.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from dataclasses import dataclass
+from typing import Any, Generic, NamedTuple, NewType, Protocol, TypeAlias, TypeVar, cast
+
+from coordinator.features.tasks.model import Priority
+from worker_agent.sdk.cache.tuning import CacheTuning
+
+R = TypeVar("R")
+
+Response = NewType("Response", object)
+"""A result that mypy has checked against its request. Only `Request.respond` creates one."""
+
+
+class Request(Generic[R]):
+    """A call whose result has type R. Subclasses are frozen dataclasses of values that have a JSON form."""
+
+    def respond(self, result: R) -> Response:
+        """Return `result` unchanged. This lets mypy check each case of a `match` against its own result type."""
+        return cast(Response, result)
+
+
+class Invocation(NamedTuple):
+    """One attempt of a task, as sent to a handler process."""
+
+    task_id: str
+    attempt: int
+    name: str
+    user: str
+    arguments: str
+    idempotency_key: str
+    steps: dict[str, str]
+    trace_context: dict[str, str]
+
+
+@dataclass(frozen=True)
+class Submission:
+    """The fields of a TaskSubmission that a handler can set."""
+
+    name: str
+    arguments: str
+    user: str
+    priority: Priority
+    delay_s: float
+    deadline_s: float
+    timeout_s: float
+    idempotency_key: str
+    parent_id: str
+    trace_context: dict[str, str]
+
+
+@dataclass(frozen=True)
+class ReadState(Request[str | None]):
+    """Return the committed value of one of the user's keys."""
+
+    key: str
+
+
+@dataclass(frozen=True)
+class CacheVersion(Request[tuple[int | None, CacheTuning]]):
+    """See `Versions.cache_version`."""
+
+    key: str
+
+
+@dataclass(frozen=True)
+class CacheInvalidate(Request[tuple[int, CacheTuning]]):
+    """See `Versions.cache_invalidate`."""
+
+    key: str
+
+
+@dataclass(frozen=True)
+class SaveStep(Request[None]):
+    """Store a step's result durably."""
+
+    name: str
+    value: str
+
+
+@dataclass(frozen=True)
+class Emit(Request[None]):
+    """Stream a value to the caller."""
+
+    value: str
+
+
+@dataclass(frozen=True)
+class ReserveTokens(Request[tuple[str, float, str]]):
+    """Return a reservation id. If throttled, return an empty id, the seconds to wait and the reason."""
+
+    tokens: float
+
+
+@dataclass(frozen=True)
+class SettleTokens(Request[None]):
+    """Close a reservation and charge the actual amount."""
+
+    reservation_id: str
+    tokens: float
+
+
+@dataclass(frozen=True)
+class Submit(Request[str]):
+    """Submit a child task and return its id."""
+
+    submission: Submission
+
+
+@dataclass(frozen=True)
+class Result(Request[Any]):
+    """Wait for a task and return its decoded result."""
+
+    task_id: str
+
+
+RuntimeRequest: TypeAlias = (
+    ReadState | CacheVersion | CacheInvalidate | SaveStep | Emit | ReserveTokens | SettleTokens | Submit | Result
+)
+
+
+class Runtime(Protocol):
+    """Performs the effects of one attempt."""
+
+    def call(self, request: Request[R]) -> Awaitable[R]:
+        """Perform a `RuntimeRequest` and return its result."""

@@ -1,0 +1,78 @@
+"""The requests that the executor makes of a handler process. Those in the other direction are in sdk/runtime.py."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TypeAlias
+
+from coordinator.api.v1 import dispatch_pb2, task_pb2
+from worker_agent.sdk.resources import SdkSettings
+from worker_agent.sdk.runtime import Invocation, Request
+
+
+@dataclass(frozen=True)
+class HandlerResult:
+    """The fields of an AttemptResult that a handler process decides."""
+
+    outcome: task_pb2.AttemptOutcome.ValueType
+    log: str
+    result: str = ""
+    error: str = ""
+    retry_after_s: float = 0
+    throttle: dispatch_pb2.ThrottleScope.ValueType = dispatch_pb2.THROTTLE_SCOPE_UNSPECIFIED
+
+
+RunResult: TypeAlias = tuple[HandlerResult, dict[str, str | None]]
+"""An attempt's result and its uncommitted state changes."""
+
+
+@dataclass(frozen=True)
+class Load(Request[tuple[str, dict[str, tuple[int, int]]]]):
+    """Return the app's definitions, as a hex-encoded RegisterAppRequest, and each pool's slots and processes."""
+
+    settings: SdkSettings
+
+
+@dataclass(frozen=True)
+class Start(Request[None]):
+    """Run the startup hooks."""
+
+
+@dataclass(frozen=True)
+class Run(Request[RunResult]):
+    """Run an attempt. `number` identifies it in `Cancel` and in the requests of its handler."""
+
+    number: int
+    invocation: Invocation
+
+
+@dataclass(frozen=True)
+class Cancel(Request[str]):
+    """Cancel an attempt and return its log so far."""
+
+    number: int
+
+
+@dataclass(frozen=True)
+class CollectMetrics(Request[tuple[list[tuple[str, str, float, int]], list[tuple[str, str, int]]]]):
+    """Return the events since the last call, and the gauges."""
+
+
+@dataclass(frozen=True)
+class Ping(Request[None]):
+    """Show that the event loop is running."""
+
+
+@dataclass(frozen=True)
+class CheckDependencies(Request[dict[str, str]]):
+    """Run the health checks. Return each one's error, or "" if it passed."""
+
+    timeout_s: float
+
+
+@dataclass(frozen=True)
+class Close(Request[None]):
+    """Run the shutdown hooks."""
+
+
+Command: TypeAlias = Load | Start | Run | Cancel | CollectMetrics | Ping | CheckDependencies | Close
