@@ -17,7 +17,7 @@ from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import TaskSettings
 from tests.support.fake_state import FakeHost, FakeShard, Rows
 from tests.support.waiting import WAIT_S
-from worker_agent.tasks.backends.embedded import EmbeddedStore
+from worker_agent.state.embedded import EmbeddedStore
 from worker_agent.tasks.dispatcher import queries
 from worker_agent.tasks.dispatcher.driver import Attachment, Dispatcher
 

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-from typing import TYPE_CHECKING
-
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.quotas.model import check_amount
+from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.errors import Throttled
-
-if TYPE_CHECKING:
-    from worker_agent.sdk.context import Runtime
+from worker_agent.sdk.runtime import (
+    ReserveTokens,
+    Runtime,
+    SettleTokens,
+)
 
 
 class Reservation:
@@ -27,7 +27,7 @@ class Reservation:
         if self._is_settled:
             raise InvalidRequest("the reservation is already settled; reserve again for another call")
         self._is_settled = True
-        await self._runtime.settle_tokens(self._id, tokens)
+        await self._runtime.call(SettleTokens(self._id, tokens))
 
 
 class Quota:
@@ -44,32 +44,21 @@ class Quota:
             QuotaTooSmall: The estimate exceeds what a limit can ever allow.
         """
         check_amount("tokens", tokens)
-        reservation_id, delay_s, reason = await self._runtime.reserve_tokens(tokens)
+        reservation_id, delay_s, reason = await self._runtime.call(ReserveTokens(tokens))
         if not reservation_id:
             raise Throttled(delay_s, reason)
         return Reservation(self._runtime, reservation_id)
 
 
-class BlockingReservation:
+class BlockingReservation(BlockingView[Reservation]):
     """The blocking form of `Reservation`."""
 
-    def __init__(self, reservation: Reservation, loop: asyncio.AbstractEventLoop) -> None:
-        self._target = reservation
-        self._loop = loop
-
-    def settle(self, tokens: float) -> None:
-        """See `Reservation.settle`."""
-        asyncio.run_coroutine_threadsafe(self._target.settle(tokens), self._loop).result()
+    settle = blocking(Reservation.settle)
 
 
-class BlockingQuota:
+class BlockingQuota(BlockingView[Quota]):
     """The blocking form of `Quota`."""
-
-    def __init__(self, quota: Quota) -> None:
-        self._target = quota
-        self._loop = asyncio.get_running_loop()
 
     def reserve(self, tokens: float) -> BlockingReservation:
         """See `Quota.reserve`."""
-        reservation = asyncio.run_coroutine_threadsafe(self._target.reserve(tokens), self._loop).result()
-        return BlockingReservation(reservation, self._loop)
+        return BlockingReservation(self._wait(self._target.reserve(tokens)), self._loop)

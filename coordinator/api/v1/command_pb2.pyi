@@ -53,7 +53,7 @@ class _RefusalCodeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RefusalCo
     """The state does not allow it now."""
 
 class RefusalCode(_RefusalCode, metaclass=_RefusalCodeEnumTypeWrapper):
-    """Why a command was refused. Each maps to one gRPC status (coordinator/model/errors.py)."""
+    """Why a command was refused. Each maps to one gRPC status (coordinator/common/model/errors.py)."""
 
 REFUSAL_CODE_UNSPECIFIED: RefusalCode.ValueType  # 0
 """Unknown reason."""

@@ -4,7 +4,7 @@ isort:skip_file
 The snapshot format of the replicated state.
 
 Repeated fields are sorted, so equal states encode to equal bytes. Fields are only ever added. `format_version`
-changes when their meaning does, and coordinator/machine/snapshot.py reads every older version.
+changes when their meaning does, and coordinator/core/machine/snapshot.py reads every older version.
 """
 
 from collections import abc as _abc
@@ -329,7 +329,7 @@ Global___Snapshot: _TypeAlias = Snapshot  # noqa: Y015
 
 @_typing.final
 class BackupHeader(_message.Message):
-    """Metadata of a backup. See coordinator/machine/backup.py for the file format."""
+    """Metadata of a backup. See coordinator/core/machine/backup.py for the file format."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

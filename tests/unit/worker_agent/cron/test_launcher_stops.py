@@ -34,7 +34,7 @@ ONE_SLOT = replace(SETTINGS, launches_max=1)
 MANY_SLOTS = replace(SETTINGS, launches_max=16)
 TREE = r"""
 import os, signal, subprocess, sys, time
-child = "import os,signal,time; signal.signal(signal.SIGTERM, signal.SIG_IGN); os.write(1, b'child\\n'); time.sleep(600)"
+child = "import os,signal,time; signal.signal(15, signal.SIG_IGN); os.write(1, b'child\\n'); time.sleep(600)"
 subprocess.Popen([sys.executable, '-c', child])
 signal.signal(signal.SIGTERM, lambda *_: os.write(1, b'asked\n'))
 while True: time.sleep(1)
