@@ -6,6 +6,7 @@ import asyncio
 import math
 import os
 import signal
+import subprocess
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -208,3 +209,15 @@ async def test_runs_of_an_agent_that_stands_still_end_with_its_lease(tmp_path: P
             assert is_alive(it.watchdog), "the agent may go on"
         finally:
             os.kill(it.process.pid, signal.SIGCONT)
+
+
+@pytest.mark.skipif(not watchdog_main.HAS_PROC, reason="other platforms use psutil")
+def test_signal_is_sent_without_pidfd_support(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python builds for old systems, such as conda-forge's, lack `os.pidfd_open`."""
+    monkeypatch.delattr(os, "pidfd_open", raising=False)
+    with subprocess.Popen(SLEEPER, stdout=subprocess.DEVNULL) as process:
+        try:
+            watchdog_main.send((process.pid, watchdog_main._read_stat(process.pid)[2]), signal.SIGTERM)
+            assert process.wait(WAIT_S) == -signal.SIGTERM
+        finally:
+            process.kill()
