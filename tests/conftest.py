@@ -7,14 +7,16 @@ new examples.
 from __future__ import annotations
 
 import os
+from collections import Counter
+from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
+from xdist.scheduler import LoadScopeScheduling
 
 from coordinator.dev import ports
-from tests.tiers import mark_full_tier, mark_windows_tier
-
-collect_ignore = [] if os.name == "nt" else ["windows"]
+from tests.support.waiting import WAIT_S
 
 # By default Hypothesis fails an example that takes 200 ms, which any example can on a busy machine.
 settings.register_profile(
@@ -30,8 +32,39 @@ if worker := os.environ.get("PYTEST_XDIST_WORKER"):
     ports.LAST = ports.FIRST + width - 1
 
 
-@pytest.hookimpl(tryfirst=True)  # Before `-m` selects by marker.
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests of the full and Windows tiers."""
-    mark_full_tier(items)
-    mark_windows_tier(items)
+SHARED = "shared_cluster"
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Collect tests/windows only on request, because its tests install services."""
+    if collection_path == Path(__file__).with_name("windows"):
+        return not (os.name == "nt" and config.getoption("markexpr").startswith("windows"))
+    return None
+
+
+@pytest.hookimpl(tryfirst=True)  # Before xdist reads its markers.
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Give every test a time limit, and order the integration tests for `GroupScheduling`."""
+    for item in items:
+        if not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(5 * WAIT_S))
+    if getattr(config.option, "loadgroup", False):
+        shared = {item for item in items if SHARED in getattr(item, "fixturenames", ())}
+        for item in shared:
+            item.add_marker(pytest.mark.xdist_group(SHARED))
+        # Files with few tests have the slow ones, so they start first. The shared cluster comes last, because it
+        # keeps running until the end.
+        sizes = Counter(item.path for item in items)
+        items.sort(key=lambda item: (item in shared, sizes[item.path]))
+
+
+class GroupScheduling(LoadScopeScheduling):  # type: ignore[misc]
+    """Sends tests that may share a cluster to one process: those of a file, and all that use the shared cluster."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        return SHARED if nodeid.endswith(f"@{SHARED}") else nodeid.partition("::")[0]
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> GroupScheduling | None:
+    """Use `GroupScheduling` for --dist=loadgroup."""
+    return GroupScheduling(config, log) if config.getoption("dist") == "loadgroup" else None

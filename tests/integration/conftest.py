@@ -1,20 +1,38 @@
-"""Fixtures for tests that need real third-party servers."""
+"""The shared cluster, and real third-party servers."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.consul_agent import ConsulAgent
+from coordinator.dev.local_cluster import LocalCluster
 from tests.support import brokers
 from tests.support.brokers import RABBITMQ, RabbitServer, RedisCluster, RedisServer
+from tests.support.cluster import Cluster
 from tests.support.kubernetes_api import KubernetesApi, run_kubernetes_api
 from tests.support.postgres import POSTGRES, PostgresServer, running_postgres
 from tests.support.programs import require_chromium, require_program
 from tools.benchmarks.state.redis_cluster import REDIS
 from tools.dev.debian_package import CONSUL
+
+
+@pytest.fixture(scope="session")
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    """Run three masters and two workers for all tests that stop nothing and leave the settings as they were."""
+
+    def few_shards(config: ClusterConfig) -> ClusterConfig:
+        return replace(config, placement=replace(config.placement, shards=8))
+
+    with Cluster(tmp_path_factory.mktemp("shared"), workers=2, change=few_shards) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        yield cluster
+        assert cluster.exited() == []
 
 
 @pytest.fixture(scope="session")

@@ -28,6 +28,8 @@ from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
+pytestmark = pytest.mark.campaign
+
 OUTAGE_TIMEOUT_S = START_TIMEOUT_S + WAIT_S
 """For waits that can include the restart of a broker."""
 PRIORITIES = ("P0", "P2", "P4", "P6")
@@ -135,7 +137,6 @@ def inject_faults(cluster: LocalCluster, work: Workload, brokers: dict[str, Brok
         work.dispatcher(other_than=host)
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("profile", ["embedded", "production"])
 def test_accepted_tasks_finish_exactly_once(
     profile: str, tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch

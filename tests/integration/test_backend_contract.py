@@ -172,6 +172,7 @@ async def test_outage_refuses_submissions_then_consumption_resumes(
     assert "hunter2" not in f"{raised.value} {caplog.text}"
 
 
+@pytest.mark.full
 async def test_redis_drops_connections_repeatedly(redis: RedisServer) -> None:
     """Three times, Redis drops all connections and rejects the reconnection. Each outage is reported and ends."""
     redis.call("ACL", "SETUSER", "fleet", "on", f">{PASSWORD}", "~fleet:*", "+@all")

@@ -141,6 +141,7 @@ def check_worker_has_to_accept(cluster: LocalCluster, new_id: str, split_later: 
     cluster.wait_ready()
 
 
+@pytest.mark.full
 def test_backup_while_writes_run_and_restore_into_a_new_cluster(cluster: LocalCluster, tmp_path: Path) -> None:
     """A backup under load has every write acknowledged before it, and a new cluster resumes from exactly that state.
 
@@ -178,27 +179,28 @@ def test_backup_while_writes_run_and_restore_into_a_new_cluster(cluster: LocalCl
 
 
 def test_leadership_is_handed_to_the_master_that_is_named(
-    cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
+    shared_cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`masters transfer` works through every master, with or without a target, and is idempotent."""
-    config = str(cluster.config_path)
-    leader = cluster.wait_leader()
-    target = next(master_id for master_id in cluster.master_ids if master_id != leader)
+    config = str(shared_cluster.config_path)
+    leader = shared_cluster.wait_leader()
+    target = next(master_id for master_id in shared_cluster.master_ids if master_id != leader)
     assert cli_main.run(["--config", config, "masters", "transfer", target]) == 0
     assert capsys.readouterr().out.startswith(f"{target} leads in term ")
-    for master_id in cluster.master_ids:
+    for master_id in shared_cluster.master_ids:
         # The target already leads, so repeating the request through any master changes nothing.
-        assert cluster.client([master_id]).masters.transfer(target).leader_id == target
-    third = next(master_id for master_id in cluster.master_ids if master_id not in (leader, target))
-    assert cluster.client([third]).masters.transfer(third).leader_id == third
-    assert cluster.client([leader]).masters.transfer().leader_id != third
-    assert cluster.client().masters.transfer(leader_id=third).leader_id != third
+        assert shared_cluster.client([master_id]).masters.transfer(target).leader_id == target
+    third = next(master_id for master_id in shared_cluster.master_ids if master_id not in (leader, target))
+    assert shared_cluster.client([third]).masters.transfer(third).leader_id == third
+    assert shared_cluster.client([leader]).masters.transfer().leader_id != third
+    assert shared_cluster.client().masters.transfer(leader_id=third).leader_id != third
     assert cli_main.run(["--config", config, "masters", "transfer", "m9"]) == 1
     assert "unknown master 'm9'" in capsys.readouterr().err
     with pytest.raises(InvalidRequest, match="use one of m1, m2, m3"):
-        cluster.client().masters.transfer("m9")
+        shared_cluster.client().masters.transfer("m9")
 
 
+@pytest.mark.full
 def test_leadership_is_handed_on_under_load(cluster: LocalCluster) -> None:
     """Three transfers succeed while a client writes continuously, and no write fails."""
     splitter = Splitter(cluster.client())

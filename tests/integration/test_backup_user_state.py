@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -20,7 +21,7 @@ from coordinator.common.model import key_hash
 from coordinator.common.model.errors import CoordinatorError, Refused
 from coordinator.common.rpc.state.types import Put, Write, Written
 from coordinator.dev.local_cluster import LocalCluster
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, unique_name
 from tests.support.waiting import WAIT_S, wait_until
 
 Contents = dict[str, dict[str, bytes]]
@@ -111,6 +112,7 @@ def test_restore_into_a_cluster_with_more_workers(tmp_path: Path, capsys: pytest
         assert contents(client) == expected
 
 
+@pytest.mark.full
 def test_backup_is_consistent_during_writes_and_failover(tmp_path: Path) -> None:
     """A user that spans several batches is from one point in time, also if the primary dies during the export."""
     file, user = tmp_path / "full", USERS[0]
@@ -141,6 +143,7 @@ def test_backup_is_consistent_during_writes_and_failover(tmp_path: Path) -> None
         assert read_backup(file).id == backup.id
 
 
+@pytest.mark.full
 def test_restore_keeps_newer_data_on_a_surviving_worker(tmp_path: Path) -> None:
     """By default the worker's newer data is served. With --user-state it is set aside, not overwritten."""
     file = tmp_path / "full"
@@ -170,6 +173,7 @@ def test_restore_keeps_newer_data_on_a_surviving_worker(tmp_path: Path) -> None:
         assert any(b"written after the backup" in path.read_bytes() for path in aside.iterdir())
 
 
+@pytest.mark.full
 def test_recover_lost_shards_from_a_backup(tmp_path: Path) -> None:
     """Each lost shard gets its own key range back, also after a split, and only with a valid file and consent."""
     file, truncated = tmp_path / "full", tmp_path / "truncated"
@@ -201,22 +205,29 @@ def test_recover_lost_shards_from_a_backup(tmp_path: Path) -> None:
         assert all(entry.version > lost_version for entry in client.state.scan(USERS[0]))
 
 
-def test_list_and_delete_users(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_and_delete_users(shared_cluster: LocalCluster, capsys: pytest.CaptureFixture[str]) -> None:
     """A listing survives a split and a merge. Deleting a user removes all its keys, and a retry applies once."""
-    with make_cluster(tmp_path, 1, replicas=1) as cluster:
-        client = start_with_users(cluster)
-        listing = client.state.users(page_size=3)
-        first = next(listing)
-        client.shards.merge(client.shards.split(1).upper_shard_id, 2)
-        assert [first, *listing] == USERS
+    client, names = shared_cluster.client(), [unique_name("user") for _ in range(40)]
+    writes = [Write(name, [Put("name", name.encode()), Put("empty", b"")]) for name in names]
+    assert all(isinstance(result, Written) for result in client.state.execute(writes))
+    users = sorted({*names, *client.state.users()}, key=key_hash)
 
-        assert clusterctl(cluster, "state", "delete-user", USERS[0]) == 0
-        assert list(client.state.scan(USERS[0])) == []
-        capsys.readouterr()
-        assert clusterctl(cluster, "state", "users", "--limit", 5) == 0
-        assert capsys.readouterr().out.split() == USERS[1:6]
+    listing = client.state.users(page_size=3)
+    first = next(listing)
+    halves = client.shards.split(client.shards.locate([first]).locations[0].shard_id)
+    middle = list(islice(listing, 3))
+    client.shards.merge(halves.lower_shard_id, halves.upper_shard_id)
+    assert [first, *middle, *listing] == users
 
-        client.state.delete_user("unknown", request_id="once")
-        client.state.put("unknown", "key", b"kept")
-        assert client.state.delete_user("unknown", request_id="once").is_repeated
-        assert client.state.get("unknown", "key") is not None
+    users.remove(deleted := min(names, key=key_hash))
+    assert clusterctl(shared_cluster, "state", "delete-user", deleted) == 0
+    assert list(client.state.scan(deleted)) == []
+    capsys.readouterr()
+    assert clusterctl(shared_cluster, "state", "users", "--limit", 5) == 0
+    assert capsys.readouterr().out.split() == users[:5]
+
+    unknown, request_id = unique_name("unknown"), unique_name("delete")
+    client.state.delete_user(unknown, request_id=request_id)
+    client.state.put(unknown, "key", b"kept")
+    assert client.state.delete_user(unknown, request_id=request_id).is_repeated
+    assert client.state.get(unknown, "key") is not None

@@ -206,6 +206,7 @@ def test_an_instance_gets_no_tasks_until_its_first_passed_probe(fleet: Fleet) ->
     assert set(fleet.route("round_robin", 6)) == WORKERS
 
 
+@pytest.mark.full
 def test_consul_shows_each_layer_and_admits_a_worker_that_is_starting(agent: ConsulAgent, tmp_path: Path) -> None:
     def wait_checks(**expected: str) -> dict[str, Any]:
         def matching() -> dict[str, Any]:

@@ -116,6 +116,7 @@ def test_a_restart_interrupts_nothing_and_a_new_leader_does_not_repeat_it(tmp_pa
         assert handler_process(client) == new
 
 
+@pytest.mark.cpu_bound
 @pytest.mark.full
 @pytest.mark.skipif(sys.platform != "linux", reason="relies on Linux thread priorities and load averages")
 @pytest.mark.parametrize(

@@ -27,7 +27,6 @@ from tests.support.disk_faults import corrupt_a_log, fill_until_it_ends, start_c
 from tests.support.small_disk import small_disk_or_none
 from tests.support.waiting import WAIT_S
 
-SUITE_S = 60.0
 CAMPAIGN_S = float(os.environ.get("CHAOS_SECONDS", "600"))
 SEED = int(os.environ.get("CHAOS_SEED", "1"))
 
@@ -66,7 +65,7 @@ class Faults:
                     self.kill_leader_while_another_pauses,
                 ]
                 self._rng.shuffle(self._kinds)
-                # Disk faults are popped first, because a one-minute run could otherwise miss them. They do not depend
+                # Disk faults are popped first, because a short run could otherwise miss them. They do not depend
                 # on any other fault.
                 self._kinds += [self.corrupt_log] + [self.fill_disk] * self._has_small_disks
             fault = self._kinds.pop()
@@ -203,7 +202,7 @@ async def chaos(directory: Path, seconds: float, seed: int) -> str:
     with ExitStack() as disks:
         made = [small_disk_or_none(directory / "data" / id, DISK_BYTES) for id in ("m1", "m2", "m3")]
         problems = [disks.enter_context(disk) for disk in made]
-        cluster = disks.enter_context(Cluster(directory, masters=3, workers=0))
+        cluster = disks.enter_context(Cluster(directory, masters=3, workers=0, tests_elections=True))
         cluster.start()
         await asyncio.to_thread(cluster.wait_leader)
         clients = Clients(cluster, seconds, seed)
@@ -233,14 +232,8 @@ async def chaos(directory: Path, seconds: float, seed: int) -> str:
         )
 
 
-@pytest.mark.timeout(SUITE_S + 90)
-async def test_nothing_is_lost_or_stale_under_faults(tmp_path: Path) -> None:
-    """After a minute of faults, the history is linearizable, no rejected write is visible, and the masters agree."""
-    log.info("%s", await chaos(tmp_path, SUITE_S, SEED))
-
-
 @pytest.mark.campaign
-@pytest.mark.timeout(CAMPAIGN_S + 300)
+@pytest.mark.timeout(CAMPAIGN_S + 5 * WAIT_S)
 async def test_campaign(tmp_path: Path) -> None:
-    """The same guarantees hold for CHAOS_SECONDS of faults."""
+    """After the faults, the history is linearizable, no rejected write is visible, and the masters agree."""
     log.info("%s", await chaos(tmp_path, CAMPAIGN_S, SEED))

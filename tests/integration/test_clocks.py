@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import time
 from collections.abc import Iterator
@@ -17,11 +16,11 @@ from coordinator.core.raft import RaftNode
 from coordinator.dev.local_cluster import LocalCluster
 from tests.integration.test_raft_metrics import metrics_of
 from tests.support.cluster import Cluster
+from tests.support.programs import require_program
 from tests.support.raft_cluster import IDS, RaftCluster, until
 from tests.support.raft_machine import MACHINE, command, times
 from tests.support.waiting import wait_until
-from tools.dev.debian_package import Package, PackageError, install
-from tools.dev.run_tests import SERVERS_REQUIRED
+from tools.dev.debian_package import Package
 
 FAKETIME = Package(
     "libfaketime",
@@ -94,20 +93,13 @@ def _known(node: RaftNode) -> int:
 @pytest.fixture(scope="module")
 def faketime() -> Path:
     """Return libfaketime, which shifts a process's wall clock without affecting its other clocks."""
-    try:
-        program = install(FAKETIME)
-        root = program.parents[1]
-        return next(path for path in sorted(root.glob("lib/**/faketime/libfaketime.so.1")))
-    except (PackageError, StopIteration) as error:
-        if os.environ.get(SERVERS_REQUIRED):
-            pytest.fail(f"no libfaketime: {error}", pytrace=False)
-        pytest.skip(f"no libfaketime: {error}")
+    return min(require_program(FAKETIME).parents[1].glob("lib/**/faketime/libfaketime.so.1"))
 
 
 @pytest.fixture
 def shifted(tmp_path: Path, faketime: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCluster]:
     """Start three masters, with the wall clock of m3 10 s ahead."""
-    with Cluster(tmp_path, masters=3, workers=0) as cluster:
+    with Cluster(tmp_path, masters=3, workers=0, tests_elections=True) as cluster:
         with monkeypatch.context() as environment:
             environment.setenv("LD_PRELOAD", str(faketime))
             environment.setenv("FAKETIME", "+10s")
@@ -117,6 +109,7 @@ def shifted(tmp_path: Path, faketime: Path, monkeypatch: pytest.MonkeyPatch) -> 
         yield cluster
 
 
+@pytest.mark.full
 def test_a_master_whose_clock_is_wrong_never_leads(shifted: LocalCluster) -> None:
     """A master whose clock is 10 s ahead is reported in the status and log, and is not elected even in a failover."""
     first = shifted.wait_leader()

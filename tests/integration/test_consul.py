@@ -19,6 +19,7 @@ from tests.support.consul import MASTERS, asked, discovery_at, health_process, h
 from tests.support.waiting import WAIT_S, eventually
 
 
+@pytest.mark.full
 async def test_registration_shows_with_metadata_and_check(agent: ConsulAgent) -> None:
     """A worker is in the catalog with its address, tags, metadata and a passing check of its /health."""
     async with health_server() as http_address, discovery_at(agent) as discovery:
@@ -41,6 +42,7 @@ async def test_registration_shows_with_metadata_and_check(agent: ConsulAgent) ->
         assert f"GET http://{http_address}/health: 200" in check["Output"]
 
 
+@pytest.mark.full
 async def test_clean_stop_takes_the_registration_back(agent: ConsulAgent) -> None:
     """`stop` removes the service from the catalog, and another watcher sees the removal."""
     async with health_server() as http_address, discovery_at(agent) as watcher:
@@ -52,6 +54,7 @@ async def test_clean_stop_takes_the_registration_back(agent: ConsulAgent) -> Non
         assert watcher.healthy("worker-agent").known
 
 
+@pytest.mark.full
 async def test_killed_daemon_becomes_critical(agent: ConsulAgent) -> None:
     """A killed daemon stays registered, becomes critical, and leaves the healthy set."""
     async with discovery_at(agent) as discovery, health_process() as (process, http_address):
@@ -65,6 +68,7 @@ async def test_killed_daemon_becomes_critical(agent: ConsulAgent) -> None:
         assert check["ServiceID"] == "test-w1"
 
 
+@pytest.mark.full
 async def test_masters_are_found_with_the_leader_first(agent: ConsulAgent) -> None:
     """Master addresses come from Consul, leader first. Unregistered masters fall back to the configuration."""
     async with (
@@ -99,6 +103,7 @@ async def test_masters_are_found_with_the_leader_first(agent: ConsulAgent) -> No
         assert entry["Service"]["Meta"]["id"] == "m1"
 
 
+@pytest.mark.full
 async def test_change_of_tags_keeps_the_check_passing(agent: ConsulAgent) -> None:
     """Changing only the tags never makes a daemon critical."""
     async with health_server() as http_address, discovery_at(agent) as discovery:
@@ -115,6 +120,7 @@ async def test_change_of_tags_keeps_the_check_passing(agent: ConsulAgent) -> Non
             await eventually(f"tag {role}", shows)
 
 
+@pytest.mark.full
 async def test_other_clusters_do_not_count(agent: ConsulAgent) -> None:
     """Two clusters with workers of the same id share an agent, and neither sees the other's."""
     async with (
@@ -128,6 +134,7 @@ async def test_other_clusters_do_not_count(agent: ConsulAgent) -> None:
         await eventually("two", lambda: two.healthy("worker-agent").ids == {"w2"})
 
 
+@pytest.mark.full
 async def test_lost_registration_comes_back(agent: ConsulAgent) -> None:
     """A registration that is removed externally is restored within seconds."""
     async with health_server() as http_address, discovery_at(agent) as discovery:
@@ -141,6 +148,7 @@ async def test_lost_registration_comes_back(agent: ConsulAgent) -> None:
         await eventually("back", lambda: "w1" in discovery.healthy("worker-agent").ids)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("loses_data", [False, True])
 async def test_consul_stopped_and_started_again(agent: ConsulAgent, loses_data: bool) -> None:
     """While Consul is down, health is unknown and the masters stay cached. Everything recovers when Consul returns.
@@ -220,6 +228,7 @@ async def test_stop_is_bounded_when_consul_hangs() -> None:
         await asyncio.gather(*(event.wait() for event in ended))
 
 
+@pytest.mark.full
 async def test_daemon_that_starts_before_consul_is_registered_later(tmp_path: Path, consul_binary: Path) -> None:
     """A daemon that starts before Consul is registered once Consul is up."""
     late = ConsulAgent(tmp_path / "consul", binary=consul_binary)
@@ -234,6 +243,7 @@ async def test_daemon_that_starts_before_consul_is_registered_later(tmp_path: Pa
             late.stop()
 
 
+@pytest.mark.full
 async def test_refused_registration_is_logged_once(agent: ConsulAgent, caplog: pytest.LogCaptureFixture) -> None:
     """A rejected registration is logged once and does not invalidate Consul's view of other daemons."""
     too_many = tuple((f"name-{number:03}", "x") for number in range(100))
@@ -245,6 +255,7 @@ async def test_refused_registration_is_logged_once(agent: ConsulAgent, caplog: p
         assert caplog.text.count("rejected a request") == 1
 
 
+@pytest.mark.full
 async def test_ui_answers(agent: ConsulAgent) -> None:
     """The agent serves the Consul UI."""
 

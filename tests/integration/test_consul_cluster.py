@@ -24,6 +24,8 @@ from coordinator.features.cron.model import CronJobSpec, OverlapPolicy
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.full
+
 AWAY_LAUNCHES = 6
 """Length of the Consul outage, in launches of a job that is due every second. This is four times `suspect_s`."""
 STILL_LAUNCHES = 6

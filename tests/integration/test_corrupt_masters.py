@@ -9,6 +9,8 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from coordinator.client import STALE
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.core.raft.storage.files import ADVICE
@@ -18,6 +20,8 @@ from tests.support.cluster import Cluster
 from tests.support.disk_faults import flip, start, wait_end
 from tests.support.small_disk import fill, small_disk
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.full
 
 SNAPSHOT_ENTRIES = 100
 

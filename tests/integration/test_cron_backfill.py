@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,16 +13,15 @@ from coordinator.cli.main import cli
 from coordinator.common.model import WallMs
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.cron.schedule.parser import format_wall
-from tests.support.cluster import Cluster
-from tests.support.waiting import wait_until
+from tests.support.cluster import unique_name
+from tests.support.waiting import SLOWDOWN, wait_until
+
+ONCE, PAST = unique_name("once"), unique_name("past")
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with Cluster(tmp_path_factory.mktemp("cluster"), masters=1, workers=2) as cluster:
-        cluster.start()
-        cluster.wait_ready()
-        yield cluster
+def cluster(shared_cluster: LocalCluster) -> LocalCluster:
+    return shared_cluster
 
 
 def cron(cluster: LocalCluster, *arguments: str) -> Result:
@@ -39,21 +37,21 @@ def apply(cluster: LocalCluster, directory: Path, job_id: str, schedule: str) ->
 
 
 def test_a_one_shot_job_runs_once(cluster: LocalCluster, tmp_path: Path) -> None:
-    assert "in the past" in apply(cluster, tmp_path, "once", "@at 2020-01-01T00:00:00Z").stderr
-    at = format_wall(WallMs(1000 * int(time.time() + 12)))
-    assert apply(cluster, tmp_path, "once", f"@at {at}").exit_code == 0
-    wait_until(lambda: "succeeded" in cron(cluster, "history", "once").stdout, "the job runs")
+    assert "in the past" in apply(cluster, tmp_path, ONCE, "@at 2020-01-01T00:00:00Z").stderr
+    at = format_wall(WallMs(1000 * int(time.time() + 6 * SLOWDOWN)))
+    assert apply(cluster, tmp_path, ONCE, f"@at {at}").exit_code == 0
+    wait_until(lambda: "succeeded" in cron(cluster, "history", ONCE).stdout, "the job runs")
     assert (tmp_path / "runs").read_text().split() == [at]
-    assert "no next time" in cron(cluster, "show", "once").stdout
-    assert "unchanged" in apply(cluster, tmp_path, "once", f"@at {at}").stdout
+    assert "no next time" in cron(cluster, "show", ONCE).stdout
+    assert "unchanged" in apply(cluster, tmp_path, ONCE, f"@at {at}").stdout
 
 
 def test_a_backfill_runs_in_order_stops_at_a_failure_and_resumes(cluster: LocalCluster, tmp_path: Path) -> None:
     def backfill(last_year: int, *options: str) -> Result:
-        return cron(cluster, "backfill", "past", "--from=2020-01-01T00:00Z", f"--to={last_year}-01-01T00:00Z", *options)
+        return cron(cluster, "backfill", PAST, "--from=2020-01-01T00:00Z", f"--to={last_year}-01-01T00:00Z", *options)
 
-    apply(cluster, tmp_path, "past", "@yearly")
-    wait_until(lambda: '"owner": "w' in cron(cluster, "show", "past", "-o", "json").stdout, "the job has an owner")
+    apply(cluster, tmp_path, PAST, "@yearly")
+    wait_until(lambda: '"owner": "w' in cron(cluster, "show", PAST, "-o", "json").stdout, "the job has an owner")
     assert backfill(2022, "--dry-run").stdout.count("would run") == 3
     assert backfill(2020).exit_code == 0
     (tmp_path / "broken").touch()

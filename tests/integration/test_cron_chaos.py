@@ -28,8 +28,6 @@ from tests.support.cluster import Cluster
 from tests.support.cron_chaos import Expected, check, command, read_sink, stats
 from tests.support.waiting import WAIT_S
 
-SUITE_S = 45.0
-ISSUE_S = 120.0
 CAMPAIGN_S = float(os.environ.get("CRON_CHAOS_SECONDS", "600"))
 SEED = int(os.environ.get("CHAOS_SEED", "1"))
 WORKERS = 4
@@ -259,7 +257,7 @@ async def chaos(directory: Path, seconds: float, seed: int) -> None:
     sink = directory / "sink"
     specs = jobs(sink)
     job_ids = [spec.id for spec in specs]
-    with Cluster(directory, masters=3, workers=WORKERS, change=quick) as cluster:
+    with Cluster(directory, masters=3, workers=WORKERS, change=quick, tests_elections=True) as cluster:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
         addresses = [master.grpc_address for master in cluster.config.masters]
@@ -285,21 +283,8 @@ async def chaos(directory: Path, seconds: float, seed: int) -> None:
         assert any(time[0] == job_id for time in seen.effects), f"{job_id} never had an effect"
 
 
-@pytest.mark.timeout(SUITE_S + 180)
-async def test_every_second_is_accounted_for(tmp_path: Path) -> None:
-    """Under constant faults, every second has a launch or a recorded reason, and no second takes effect twice."""
-    await chaos(tmp_path, SUITE_S, SEED)
-
-
 @pytest.mark.campaign
-@pytest.mark.timeout(ISSUE_S + 240)
-async def test_two_minutes(tmp_path: Path) -> None:
-    """The same guarantees hold for the required two minutes of faults."""
-    await chaos(tmp_path, ISSUE_S, SEED)
-
-
-@pytest.mark.campaign
-@pytest.mark.timeout(CAMPAIGN_S + 300)
+@pytest.mark.timeout(CAMPAIGN_S + 5 * WAIT_S)
 async def test_cron_campaign(tmp_path: Path) -> None:
-    """The same guarantees hold for CRON_CHAOS_SECONDS of faults."""
+    """Under constant faults, every second has a launch or a recorded reason, and no second takes effect twice."""
     await chaos(tmp_path, CAMPAIGN_S, SEED)

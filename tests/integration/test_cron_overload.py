@@ -22,7 +22,7 @@ JOBS = 40
 LOAD_S = 12.0
 
 log = logging.getLogger(__name__)
-pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the jobs are of the shell")
+pytestmark = [pytest.mark.campaign, pytest.mark.skipif(sys.platform == "win32", reason="the jobs are of the shell")]
 
 
 def one_slot(config: ClusterConfig) -> ClusterConfig:
@@ -36,8 +36,6 @@ def one_slot(config: ClusterConfig) -> ClusterConfig:
     )
 
 
-@pytest.mark.campaign
-@pytest.mark.timeout(120)
 async def test_an_attempt_that_is_followed_never_started(tmp_path: Path) -> None:
     """With three times more work than slots, a launch is never retried after an earlier attempt has started."""
     sink = tmp_path / "sink"
@@ -78,7 +76,6 @@ async def test_an_attempt_that_is_followed_never_started(tmp_path: Path) -> None
     assert len(seen.begun) > LOAD_S
 
 
-@pytest.mark.timeout(270)
 def test_a_burst_runs_once_and_keeps_the_sessions(tmp_path: Path) -> None:
     """2,000 jobs due in one second each run once; status reports the backlog and no worker reconnects."""
     sink, gate = tmp_path / "sink", tmp_path / "gate"

@@ -239,7 +239,6 @@ def test_a_killed_worker_leaves_no_process(tmp_path: Path) -> None:
         wait_gone(*processes)
 
 
-@pytest.mark.full
 def test_conversations_survive_the_death_of_the_dispatchers_worker(tmp_path: Path) -> None:
     """Every message is in its user's history exactly once and in order."""
     users, messages = [f"user{n}" for n in range(20)], [str(n) for n in range(20)]

@@ -7,6 +7,8 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from coordinator.client import AsyncClusterClient
 from coordinator.client.state import AsyncStateClient
 from coordinator.common.config.settings import ClusterConfig
@@ -15,6 +17,8 @@ from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.small_disk import fill, small_disk
 from tests.support.waiting import WAIT_S, wait_until
+
+pytestmark = pytest.mark.full
 
 WORKER_DISK_BYTES = 24 << 20
 USERS = [f"user-{number}" for number in range(24)]
@@ -35,7 +39,7 @@ async def written(client: AsyncStateClient, key: str) -> list[CoordinatorError]:
 async def test_a_full_disk_of_a_worker_costs_no_state(tmp_path: Path) -> None:
     """Writes fail until the primaries move, reads never fail, and status warns. With space, the worker serves again."""
     full = tmp_path / "data" / "w1"
-    with small_disk(full, WORKER_DISK_BYTES), Cluster(tmp_path, workers=2, change=eight_shards) as cluster:
+    with small_disk(full, WORKER_DISK_BYTES), Cluster(tmp_path, masters=1, workers=2, change=eight_shards) as cluster:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
         addresses = [master.grpc_address for master in cluster.config.masters]

@@ -12,7 +12,6 @@ import socket
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from typing import Any
 
 import grpc
@@ -24,7 +23,6 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, cron_pb2, peer_pb2, session_pb2
-from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.rpc.channels import MESSAGE_BYTES_MAX, channel_options
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import load, open_channel
@@ -36,6 +34,8 @@ from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.peer_port import hello
 from tests.support.waiting import WAIT_S, wait_until
+
+pytestmark = pytest.mark.full
 
 GROWTH_BYTES_MAX = 96 << 20
 """Allowed growth of a master's memory. One frame from a known peer and its parsed form take 32 MiB."""
@@ -51,17 +51,11 @@ METHODS: list[MethodDescriptor] = [
 ]
 
 
-def with_patience(config: ClusterConfig) -> ClusterConfig:
-    """Lengthen the election timeout, so that load from other tests causes no election."""
-    raft = replace(config.raft, election_timeout_s_min=1.0, election_timeout_s_max=2.0)
-    return replace(config, raft=raft)
-
-
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Start three masters. At the end, check that all are still running and have logged no internal error."""
     directory = tmp_path_factory.mktemp("hostile")
-    with Cluster(directory, masters=3, workers=0, change=with_patience) as running:
+    with Cluster(directory, masters=3, workers=0) as running:
         running.start()
         running.wait_leader()
         yield running

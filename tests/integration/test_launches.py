@@ -57,7 +57,7 @@ def follow(cluster: LocalCluster, *arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.full
 def test_the_newest_launch_wins_and_its_output_is_followed(tmp_path: Path) -> None:
     """With cancel_previous, each run stops before the next starts. clusterctl follows a run's output to its end."""
     sink = tmp_path / "sink"
@@ -67,7 +67,7 @@ def test_the_newest_launch_wins_and_its_output_is_followed(tmp_path: Path) -> No
         command=(sys.executable, "-S", "-c", RUN, str(sink)),
         overlap=OverlapPolicy.CANCEL_PREVIOUS,
     )
-    with Cluster(tmp_path / "cluster", workers=2, change=few_shards) as cluster:
+    with Cluster(tmp_path / "cluster", masters=1, workers=2, change=few_shards) as cluster:
         cluster.start()
         cluster.wait_ready()
         client = cluster.client()
@@ -118,7 +118,7 @@ def short_lease(config: ClusterConfig) -> ClusterConfig:
     return replace(few_shards(config), session=session)
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.full
 @pytest.mark.skipif(sys.platform == "win32", reason="kill -9")
 def test_a_killed_worker_leaves_no_run_beside_the_next_attempt(tmp_path: Path) -> None:
     """After kill -9 of a worker, its run continues for a while but ends before the next attempt starts."""
@@ -131,7 +131,7 @@ def test_a_killed_worker_leaves_no_run_beside_the_next_attempt(tmp_path: Path) -
         retry=RetryPolicy.ON_LOST,
         retry_backoff_s=0.1,
     )
-    with Cluster(tmp_path / "cluster", workers=2, change=short_lease) as cluster:
+    with Cluster(tmp_path / "cluster", masters=1, workers=2, change=short_lease) as cluster:
         cluster.start()
         cluster.wait_ready()
         cluster.client().cron.apply([job_spec_to_proto(spec)])

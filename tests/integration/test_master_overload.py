@@ -28,9 +28,7 @@ PAUSE = "/coordinator.api.v1.CronService/SetJobPaused"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     def change(config: ClusterConfig) -> ClusterConfig:
-        # Other tests can keep the leader off the CPU for the default 0.3 s. The flood is several seconds of work.
-        raft = replace(config.raft, election_timeout_s_min=1.0, election_timeout_s_max=2.0)
-        return replace(config, raft=raft, placement=replace(config.placement, shards=1_024))
+        return replace(config, placement=replace(config.placement, shards=1_024))
 
     with Cluster(tmp_path_factory.mktemp("cluster"), workers=0, change=change) as running:
         running.start()
@@ -85,6 +83,7 @@ async def test_a_batch_grants_no_rights(cluster: LocalCluster, masters: Masters)
         await service.close()
 
 
+@pytest.mark.cpu_bound
 @pytest.mark.full
 async def test_a_flood_is_rejected_and_reported_without_an_election(masters: Masters) -> None:
     """Hundreds of callers repeat an expensive read until the leader rejects some."""

@@ -25,7 +25,7 @@ from coordinator.common.model.errors import InvalidRequest, NoLeader, RefusalRea
 from coordinator.common.tls import tls
 from coordinator.common.tls.certificates import Role
 from coordinator.dev.local_cluster import LocalCluster
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, unique_name
 from tests.support.waiting import WAIT_S, wait_until
 
 SHARDS = PlacementSettings().shards
@@ -33,8 +33,8 @@ SHARDS = PlacementSettings().shards
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    """Start three masters and wait for a leader."""
-    with Cluster(tmp_path, masters=3, workers=0) as running:
+    """Start three masters for a test that kills some, and wait for a leader."""
+    with Cluster(tmp_path, masters=3, workers=0, tests_elections=True) as running:
         running.start()
         running.wait_leader()
         yield running
@@ -56,18 +56,18 @@ def get_json(address: str) -> tuple[int, dict[str, Any]]:
             return error.code, json.load(error)
 
 
-def test_every_master_tells_the_same_status(cluster: LocalCluster) -> None:
+def test_every_master_tells_the_same_status(shared_cluster: LocalCluster) -> None:
     """Followers forward the request, so every master returns the leader's view."""
-    answers = [cluster.client([master_id]).status() for master_id in cluster.master_ids]
+    answers = [shared_cluster.client([master_id]).status() for master_id in shared_cluster.master_ids]
     assert len({(answer.cluster_id, answer.leader_id) for answer in answers}) == 1
-    assert {answer.shards for answer in answers} == {SHARDS}
+    assert len({answer.shards for answer in answers}) == 1
     for answer in answers:
         assert sorted((master.id, master.role == "leader") for master in answer.masters) == [
-            (master_id, master_id == answer.leader_id) for master_id in cluster.master_ids
+            (master_id, master_id == answer.leader_id) for master_id in shared_cluster.master_ids
         ]
-        assert any("no worker is admitted" in problem for problem in answer.problems)
 
 
+@pytest.mark.full
 def test_a_stale_answer_needs_nobody_else(cluster: LocalCluster) -> None:
     """With two of three masters down, the last one serves stale reads and refuses calls that need a quorum."""
     for master_id in ("m1", "m2"):
@@ -91,6 +91,7 @@ def test_a_killed_leader_is_replaced_and_nothing_is_forgotten(cluster: LocalClus
     status = cluster.client().status()
     assert status.leader_id == successor != leader
     assert status.cluster_id == cluster_id
+    assert any("no worker is admitted" in problem for problem in status.problems)
     assert (status.settings.rebalance_paused, status.settings.replicas) == (True, 3)
 
     cluster.start([leader])
@@ -103,6 +104,7 @@ def test_a_killed_leader_is_replaced_and_nothing_is_forgotten(cluster: LocalClus
     )
 
 
+@pytest.mark.full
 @pytest.mark.skipif(sys.platform == "win32", reason="SIGSTOP is POSIX's")
 def test_a_leader_that_hangs_does_not_hold_up_a_follower(cluster: LocalCluster) -> None:
     """Calls forwarded to a paused leader are retried on its successor. The old leader resumes as a follower."""
@@ -118,6 +120,7 @@ def test_a_leader_that_hangs_does_not_hold_up_a_follower(cluster: LocalCluster) 
     assert client.status().leader_id in followers
 
 
+@pytest.mark.full
 def test_all_masters_restarted_keep_the_state(cluster: LocalCluster) -> None:
     """After all three masters are killed, they restart with the same cluster id, settings and event log."""
     client = cluster.client()
@@ -145,13 +148,13 @@ def test_masters_stop_cleanly_and_the_leader_hands_over(cluster: LocalCluster) -
     assert "leadership transfer failed" not in cluster.process(leader).log.read_text()
 
 
-def test_reads_and_changes_through_every_master(cluster: LocalCluster) -> None:
+def test_reads_and_changes_through_every_master(shared_cluster: LocalCluster) -> None:
     """A change through one master is visible to a linearizable read through any other. Errors keep their type."""
-    first, second, third = (cluster.client([master_id]) for master_id in cluster.master_ids)
+    first, second, third = (shared_cluster.client([master_id]) for master_id in shared_cluster.master_ids)
     assert first.change_settings(cron_paused=True).settings.cron_paused
     assert second.status().settings.cron_paused
     assert third.change_settings(cron_paused=False).settings.cron_paused is False
-    halves = second.shards.split(1)
+    halves = second.shards.split(first.shards.list().shards[0].id)
     assert {shard.id for shard in third.shards.list().shards} >= {halves.lower_shard_id, halves.upper_shard_id}
     assert first.shards.merge(halves.lower_shard_id, halves.upper_shard_id).shard_id
     with pytest.raises(Refused) as caught:
@@ -162,16 +165,18 @@ def test_reads_and_changes_through_every_master(cluster: LocalCluster) -> None:
     assert caught.value.reason is RefusalReason.NOT_FOUND
 
 
-def test_a_request_that_is_repeated_applies_once(cluster: LocalCluster) -> None:
+def test_a_request_that_is_repeated_applies_once(shared_cluster: LocalCluster) -> None:
     """The same request id sent through two masters splits the shard once, and both responses are equal."""
-    first, second = cluster.client(["m1"]), cluster.client(["m2"])
-    assert first.shards.split(3, request_id="split-3") == second.shards.split(3, request_id="split-3")
-    assert first.status().shards == SHARDS + 1
+    first, second = shared_cluster.client(["m1"]), shared_cluster.client(["m2"])
+    before, request_id = first.shards.list().shards, unique_name("split")
+    response = first.shards.split(before[-1].id, request_id=request_id)
+    assert second.shards.split(before[-1].id, request_id=request_id) == response
+    assert first.status().shards == len(before) + 1
 
 
-def test_keys_are_located_in_the_order_of_the_request(cluster: LocalCluster) -> None:
+def test_keys_are_located_in_the_order_of_the_request(shared_cluster: LocalCluster) -> None:
     """Each key is in the range of its returned shard. Too many keys are refused with an error that names the limit."""
-    client = cluster.client()
+    client = shared_cluster.client()
     keys = [f"user-{number}" for number in range(1_000)]
     response = client.shards.locate(keys)
     ranges = {shard.id: (shard.lo, shard.hi or 1 << 64) for shard in client.shards.list().shards}
@@ -185,6 +190,7 @@ def test_keys_are_located_in_the_order_of_the_request(cluster: LocalCluster) -> 
         client.shards.locate([""])
 
 
+@pytest.mark.full
 def test_the_event_log_is_followed_over_a_change_of_leader(cluster: LocalCluster) -> None:
     """A reader that follows the event log sees every event once, even if its master is killed."""
     client = cluster.client()
@@ -276,11 +282,11 @@ def test_an_unknown_id_names_those_that_are_known(tmp_path: Path) -> None:
     assert run_coordinator("--version").stdout.startswith("coordinator, version")
 
 
-def test_a_second_daemon_on_the_same_directory_is_refused(cluster: LocalCluster) -> None:
+def test_a_second_daemon_on_the_same_directory_is_refused(shared_cluster: LocalCluster) -> None:
     """The directory lock is reported before the port conflict, and the error names the process that holds it."""
-    ended = run_coordinator("--config", str(cluster.config_path), "--id", "m1")
+    ended = run_coordinator("--config", str(shared_cluster.config_path), "--id", "m1")
     assert ended.returncode == 1
-    assert f"in use by another daemon (process {cluster.process('m1').process_id})" in ended.stderr
+    assert f"in use by another daemon (process {shared_cluster.process('m1').process_id})" in ended.stderr
 
 
 def test_sessions_of_real_workers(tmp_path: Path) -> None:

@@ -14,6 +14,8 @@ from coordinator.common.model.errors import CoordinatorError, TooFewReplicas
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S
 
+pytestmark = pytest.mark.full
+
 USERS = [f"user-{number}" for number in range(40)]
 
 
@@ -23,10 +25,9 @@ def two_copies(config: ClusterConfig) -> ClusterConfig:
     return replace(config, placement=placement, state=replace(config.state, min_in_sync=2))
 
 
-@pytest.mark.timeout(120)
 async def test_two_workers_may_die_at_once_after_an_acknowledgement(tmp_path: Path) -> None:
     """Writes continue after one of three workers dies, and survive if a second dies right after acknowledging them."""
-    with Cluster(tmp_path, workers=3, change=two_copies) as cluster:
+    with Cluster(tmp_path, masters=1, workers=3, change=two_copies) as cluster:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
         addresses = [master.grpc_address for master in cluster.config.masters]

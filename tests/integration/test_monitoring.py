@@ -26,8 +26,6 @@ from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
-pytestmark = pytest.mark.full
-
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
@@ -96,6 +94,7 @@ def test_a_task_shows_up_everywhere(
         client.metrics.query("demand", step_s=float("nan"))
 
 
+@pytest.mark.full
 def test_resources_include_the_children_of_handlers(client: ClusterClient) -> None:
     """A handler's subprocess counts for its own instance, and not for another one on the same host."""
     before = wait_for(client, "memory_bytes > 0", "node", "w3")["memory_bytes"]
@@ -117,6 +116,7 @@ def test_throttled_work_is_not_demand(client: ClusterClient) -> None:
     wait_for(client, "throttled_slots == 0", "pool", "gpt")
 
 
+@pytest.mark.full
 def test_demand_without_instances_and_history_survive_a_failover(
     cluster: LocalCluster, client: ClusterClient, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -20,6 +20,8 @@ from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.migration.pauses import unserved_ms
 
+pytestmark = pytest.mark.full
+
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 USERS = [f"user-{number}" for number in range(80)]
 VALUE = bytes(100_000)
@@ -31,10 +33,9 @@ def one_copy(config: ClusterConfig) -> ClusterConfig:
     return replace(config, placement=placement, moves=replace(config.moves, copy_stall_s=1.0))
 
 
-@pytest.mark.timeout(180)
 def test_a_move_is_seen_slowed_down_and_rolled_back(tmp_path: Path) -> None:
     """`moves list` and `moves show` report progress. A new rate limit applies to a running copy and is not a stall."""
-    with Cluster(tmp_path, workers=2, change=one_copy) as cluster:
+    with Cluster(tmp_path, masters=1, workers=2, change=one_copy) as cluster:
         cluster.start()
         cluster.wait_ready()
         client = cluster.client()

@@ -197,6 +197,7 @@ def test_leave_can_be_repeated_after_removal(cluster: LocalCluster, tmp_path: Pa
     assert run(["--config", str(cluster.config_path), "nodes", "leave", "w8", "--dir", str(tmp_path)]) == 0
 
 
+@pytest.mark.full
 def test_join_goes_on_after_a_kill_and_takes_a_drain_back(cluster: LocalCluster, worker: LocalWorker) -> None:
     """Repeating a join after the agent was killed and a drain was started results in a serving worker."""
     options = arguments(cluster, worker)
@@ -232,7 +233,7 @@ def test_what_cannot_be(cluster: LocalCluster, worker: LocalWorker, tmp_path: Pa
     assert not worker.directory.exists()
 
 
-@pytest.mark.timeout(240)
+@pytest.mark.full
 def test_consul_agrees(tmp_path: Path, consul_binary: Path, worker: LocalWorker) -> None:
     """With Consul, a joined worker is registered there, and leaving waits until it is deregistered."""
     with ConsulAgent(tmp_path / "consul", binary=consul_binary) as consul:

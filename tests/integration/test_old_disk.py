@@ -13,6 +13,8 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from tests.support.cluster import Cluster
 
+pytestmark = pytest.mark.full
+
 USERS = [f"user-{number}" for number in range(20)]
 
 
@@ -21,10 +23,9 @@ def few_shards(config: ClusterConfig) -> ClusterConfig:
     return replace(config, placement=replace(config.placement, shards=4))
 
 
-@pytest.mark.timeout(120)
 def test_an_old_disk_that_is_back_first_does_not_win(tmp_path: Path) -> None:
     """After a power failure, the restored worker serves nothing alone. The other worker supplies the latest writes."""
-    with Cluster(tmp_path, workers=2, change=few_shards) as cluster:
+    with Cluster(tmp_path, masters=1, workers=2, change=few_shards) as cluster:
         disk, image = cluster.directory / "data" / "w1", tmp_path / "image"
         addresses = [master.grpc_address for master in cluster.config.masters]
 

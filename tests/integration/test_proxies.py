@@ -17,9 +17,9 @@ from coordinator.dev.local_cluster import LocalCluster
 from tests.support.gateway import gateway_address, gateway_cluster
 from tests.support.programs import require_program
 from tests.support.proxies import HAPROXY, NGINX, TRAEFIK, Proxy
-from tests.support.waiting import eventually, wait_until
+from tests.support.waiting import WAIT_S, eventually, wait_until
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(400)]  # The first run downloads the proxies.
+pytestmark = [pytest.mark.full, pytest.mark.timeout(10 * WAIT_S)]  # The first run downloads the proxies.
 
 USERS_PER_PROXY = 3
 

@@ -15,6 +15,8 @@ from coordinator.common.config.settings import ClusterConfig
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 
+pytestmark = pytest.mark.full
+
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 
 
@@ -24,10 +26,9 @@ def one_shard(config: ClusterConfig) -> ClusterConfig:
     return replace(config, placement=placement, moves=replace(config.moves, quarantine_workers=2))
 
 
-@pytest.mark.timeout(180)
 def test_a_shard_that_takes_workers_down_stops_moving(tmp_path: Path) -> None:
     """The third worker is spared, and `status` and `shards show` say why. Once released, the shard has all its data."""
-    with Cluster(tmp_path, workers=3, change=one_shard) as cluster:
+    with Cluster(tmp_path, masters=1, workers=3, change=one_shard) as cluster:
         cluster.start()
         cluster.wait_ready()
         client = cluster.client()

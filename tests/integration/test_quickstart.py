@@ -32,6 +32,7 @@ from coordinator.dev.quickstart import (
     with_loop_tasks,
     with_workers,
 )
+from tests.support.cluster import with_relaxed_elections
 from tests.support.dashboard import Visitor
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.bootstrap import clusterctl_arguments
@@ -101,7 +102,7 @@ class Running:
 def prepared(tmp_path: Path) -> Path:
     """Create a quickstart directory with two workers on free ports, as an earlier start would have left it."""
     directory = tmp_path / "quickstart"
-    save_directory(directory, with_example_jobs(make_config(3, 2)))
+    save_directory(directory, with_example_jobs(with_relaxed_elections(make_config(3, 2))))
     return directory
 
 
@@ -109,7 +110,7 @@ def prepared(tmp_path: Path) -> Path:
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
     """Run one quickstart for the tests at the end of this file, which start no other cluster."""
     directory = tmp_path_factory.mktemp("running") / "quickstart"
-    save_directory(directory, with_example_jobs(make_config(3, 2)))
+    save_directory(directory, with_example_jobs(with_relaxed_elections(make_config(3, 2))))
     quickstart = Running(directory, directory.with_name("output.log"))
     try:
         quickstart.wait_for("Ctrl-C stops everything")
@@ -119,7 +120,8 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
         assert list(running_with(directory / "cluster.toml")) == []
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.cpu_bound
+@pytest.mark.full
 def test_check_proves_every_point(tmp_path: Path) -> None:
     """--check passes every step on real processes, exits with status 0, and leaves nothing running."""
     directory = tmp_path / "check"
@@ -131,6 +133,7 @@ def test_check_proves_every_point(tmp_path: Path) -> None:
     assert max(len(line) for line in done.stdout.splitlines()) <= 100
 
 
+@pytest.mark.full
 def test_second_start_finds_its_state(prepared: Path, tmp_path: Path) -> None:
     """A second start keeps the data and can run another app, from the current directory and without a loop task."""
     (tmp_path / "my_agent.py").write_text(
@@ -260,6 +263,7 @@ def test_configuration_is_found_again(tmp_path: Path) -> None:
         load_directory(tmp_path / "new")
 
 
+@pytest.mark.full
 def test_clusterctl_against_a_running_cluster(running: Running, tmp_path: Path) -> None:
     """clusterctl works on a real cluster: tables fit 100 columns, JSON parses, and exit statuses are correct."""
     (tmp_path / "jobs.yaml").write_text(

@@ -233,6 +233,7 @@ async def test_concurrency_is_shared_by_all_masters_and_workers(replicated: Loca
         await asyncio.gather(*(clients[0].quotas.settle(each.reservation_id, 0) for each in decisions if each.allowed))
 
 
+@pytest.mark.cpu_bound
 @pytest.mark.full
 async def test_64_clients_share_one_budget_through_a_failover(replicated: LocalCluster) -> None:
     """The ledger's worker and the leader are killed under load. Every token is counted once, and nothing stays open."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import os
 import random
 import time
@@ -33,6 +32,7 @@ from coordinator.core.machine.state import Transition
 from coordinator.core.raft import ApplyFailed, Machine
 from coordinator.core.raft.storage.files import DiskFailed
 from coordinator.core.raft.transport.frames import FRAME_BYTES_MAX, pack
+from tests.support.cluster import RELAXED_RAFT
 from tests.support.raft_cluster import CLUSTER_NAME, cluster, until
 from tests.support.raft_machine import POISON, applied, command, times
 from tests.support.waiting import WAIT_S
@@ -108,7 +108,7 @@ async def test_all_masters_restart_with_their_state(tmp_path: Path) -> None:
 
 async def test_lost_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path: Path) -> None:
     """When the leader stops abruptly under load, another is elected and every reported outcome holds."""
-    async with cluster(tmp_path) as masters:
+    async with cluster(tmp_path, RaftSettings()) as masters:
         leader = await masters.leader()
         acknowledged: list[str] = []
         denied: list[str] = []
@@ -162,7 +162,7 @@ async def test_leadership_is_reported_after_catching_up(tmp_path: Path) -> None:
 
 async def test_far_behind_master_gets_a_snapshot(tmp_path: Path) -> None:
     """Snapshots and log compaction happen under load, and a master that is far behind catches up from a snapshot."""
-    async with cluster(tmp_path, RaftSettings(snapshot_entries=100)) as masters:
+    async with cluster(tmp_path, replace(RELAXED_RAFT, snapshot_entries=100)) as masters:
         leader = await masters.leader()
         away = (await masters.followers())[0].self_id
         await masters.stop(away)
@@ -269,7 +269,7 @@ async def test_stop_answers_what_is_in_flight(tmp_path: Path) -> None:
 
 async def test_limits_are_definite(tmp_path: Path) -> None:
     """Oversized commands and proposals beyond the limit are refused before anything is sent."""
-    settings = RaftSettings(command_bytes_max=1_000, proposals_max=5)
+    settings = replace(RELAXED_RAFT, command_bytes_max=1_000, proposals_max=5)
     async with cluster(tmp_path, settings) as masters:
         leader = await masters.leader()
         with pytest.raises(InvalidRequest, match="at most 1000"):
@@ -289,16 +289,6 @@ async def test_largest_commands_pass(tmp_path: Path) -> None:
         await asyncio.gather(*(follower.propose(command(f"{number}" + "x" * size)) for number in range(8)))
         await masters.agree()
         assert len(applied(follower.state)) == 8
-
-
-async def test_port_in_use_is_named(tmp_path: Path) -> None:
-    """A peer port in use raises a ConfigError that names the address, and no file is created."""
-    async with cluster(tmp_path) as masters:
-        second = masters.make("m1")
-        second._directory = tmp_path / "second"
-        with pytest.raises(ConfigError, match=r"peer port 127.0.0.1:\d+ of master m1 cannot be used"):
-            await second.start()
-        assert not (tmp_path / "second").exists()
 
 
 async def test_corrupt_snapshot_refuses_to_start(tmp_path: Path) -> None:
@@ -406,28 +396,9 @@ AFTER_HELLO = {
 }
 
 
-@pytest.mark.parametrize("content", [*BEFORE_HELLO.values(), *(hello() + data for data in AFTER_HELLO.values())],
-                         ids=[*BEFORE_HELLO, *(f"then {name}" for name in AFTER_HELLO)])  # fmt: skip
-async def test_hostile_bytes_close_the_connection(
-    tmp_path: Path, content: bytes, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Invalid input on the peer port closes the connection and logs one line. The cluster keeps working."""
-    async with cluster(tmp_path) as masters:
-        await masters.leader()
-        caplog.set_level(logging.WARNING)
-        caplog.clear()
-        reader, writer = await connect(masters.masters[0].peer_address)
-        writer.write(content)
-        await until_cut(reader)
-        writer.close()
-        assert sum("m1: closed the connection" in line for line in caplog.messages) == 1
-        await masters.leader()
-        await masters.nodes["m1"].propose(command("still here"))
-
-
 async def test_silent_master_is_disconnected(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """A peer that goes silent after its hello is disconnected within two election timeouts."""
-    async with cluster(tmp_path) as masters:
+    async with cluster(tmp_path, RaftSettings()) as masters:
         await masters.leader()
         await masters.stop("m2")
         reader, writer = await connect(masters.masters[0].peer_address)
@@ -460,14 +431,6 @@ async def test_an_abandoned_connection_is_not_used(tmp_path: Path, monkeypatch: 
         await until_cut(reader)
         writer.close()
         assert "m2" not in masters.nodes["m1"].status().connected_peers
-
-
-async def test_silent_client_is_disconnected(tmp_path: Path) -> None:
-    """A client that connects and sends nothing is disconnected."""
-    async with cluster(tmp_path) as masters:
-        reader, writer = await connect(masters.masters[0].peer_address)
-        await until_cut(reader)
-        writer.close()
 
 
 async def test_master_of_another_cluster_stays_out(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

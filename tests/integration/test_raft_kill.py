@@ -18,6 +18,8 @@ from tests.support.raft_cluster import IDS, until
 from tests.support.waiting import WAIT_S
 from tools.dev.environment import ROOT
 
+pytestmark = pytest.mark.campaign
+
 
 @dataclass
 class Master:

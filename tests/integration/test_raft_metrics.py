@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import re
+from dataclasses import replace
 from pathlib import Path
 
 from prometheus_client import CollectorRegistry, generate_latest
 
-from coordinator.common.config.settings import RaftSettings
 from coordinator.core.raft import RaftNode
 from coordinator.core.raft.stats import DurationHistogram, message_type
 from coordinator.server.telemetry import raft_metrics
 from coordinator.server.telemetry.raft_metrics import RaftMetrics
+from tests.support.cluster import RELAXED_RAFT
 from tests.support.raft_cluster import cluster, until
 from tests.support.raft_machine import command
 
@@ -28,7 +29,7 @@ def metrics_of(raft: RaftNode) -> dict[str, float]:
 
 async def test_metrics_reflect_activity(tmp_path: Path) -> None:
     """After some commits, the leader reports its lease, syncs, messages and followers. A stopped follower lags."""
-    async with cluster(tmp_path, RaftSettings(snapshot_entries=10)) as masters:
+    async with cluster(tmp_path, replace(RELAXED_RAFT, snapshot_entries=10)) as masters:
         leader = await masters.leader()
         for number in range(30):
             await leader.propose(command(f"c{number}"))
@@ -67,7 +68,7 @@ async def test_metrics_reflect_activity(tmp_path: Path) -> None:
 
 async def test_every_name_is_in_the_docstring(tmp_path: Path) -> None:
     """The table in the raft_metrics module docstring lists exactly the exported metrics."""
-    async with cluster(tmp_path, RaftSettings(snapshot_entries=2)) as masters:
+    async with cluster(tmp_path, replace(RELAXED_RAFT, snapshot_entries=2)) as masters:
         leader = await masters.leader()
         await leader.propose(command("one"))
         await leader.propose(command("two"))

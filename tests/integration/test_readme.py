@@ -17,6 +17,8 @@ from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S
 from tools.dev.environment import ROOT
 
+pytestmark = pytest.mark.full
+
 GUIDE = ROOT / "coordinator" / "client" / "README.md"
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 

@@ -20,6 +20,8 @@ from coordinator.dev.ports import free_ports
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.full
+
 
 @contextmanager
 def running(directory: Path, masters: int = 3) -> Iterator[LocalCluster]:

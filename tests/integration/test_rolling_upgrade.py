@@ -12,6 +12,8 @@ from tests.support.release_master import JOB, NEW_VERSION
 from tests.support.waiting import wait_until
 from tools.dev.environment import ROOT
 
+pytestmark = pytest.mark.full
+
 
 def test_a_new_command_is_enabled_only_after_the_last_master_is_upgraded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

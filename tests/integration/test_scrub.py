@@ -19,6 +19,8 @@ from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.storage.interface import Digest
 from worker_agent.storage.store import ShardStore
 
+pytestmark = pytest.mark.full
+
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 USER, SECRET = "ann", b"a value that stands nowhere else"
 
@@ -64,10 +66,9 @@ def digest_of(path: Path) -> Digest:
 
 
 @pytest.mark.parametrize("role", ["replica", "primary"])
-@pytest.mark.timeout(120)
 def test_a_flipped_bit_is_found_and_repaired(tmp_path: Path, role: str) -> None:
     """After a bit flip on disk, the replica is rebuilt, the event log records it, and both replicas are equal."""
-    with Cluster(tmp_path, workers=2, change=scrubbing) as cluster:
+    with Cluster(tmp_path, masters=1, workers=2, change=scrubbing) as cluster:
         cluster.start()
         cluster.wait_ready()
         addresses = [master.grpc_address for master in cluster.config.masters]
@@ -121,10 +122,9 @@ def metric(cluster: LocalCluster, worker: str, name: str) -> float:
     return next(float(line.split()[1]) for line in lines if line.startswith(f"coordinator_worker_{name} "))
 
 
-@pytest.mark.timeout(120)
 def test_a_corrupted_last_copy_is_told_until_it_is_repaired(tmp_path: Path) -> None:
     """Status, `shards show` and metrics report a row's corrupt only copy until it is rewritten. Other rows work."""
-    with Cluster(tmp_path, workers=1, change=single) as cluster:
+    with Cluster(tmp_path, masters=1, workers=1, change=single) as cluster:
         cluster.start()
         cluster.wait_ready()
         addresses = [master.grpc_address for master in cluster.config.masters]

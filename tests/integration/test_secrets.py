@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -13,15 +13,17 @@ import pytest
 from coordinator.api.v1 import types_pb2
 from coordinator.client import ClusterClient
 from coordinator.common.model.errors import Forbidden
+from coordinator.common.runtime.files import read_if_exists
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import load
 from coordinator.common.tls.provision import ensure
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
-from tests.support.cluster import Cluster
+from tests.support.cluster import unique_name
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.skipif(os.name != "posix", reason="needs sh and file modes")
+JOB = unique_name("leaky")
 SECRET = "inline-hunter2"
 FILE_SECRET = "file-hunter2"
 OUTPUT = f"{SECRET} {len(FILE_SECRET)}\n".encode()
@@ -38,30 +40,27 @@ def clusterctl(cluster: LocalCluster, *arguments: str, status: int = 0) -> str:
 def run_job(cluster: LocalCluster) -> bytes:
     """Trigger the job and return its output as the operator sees it."""
     client = cluster.client()
-    client.cron.trigger("leaky")
-    return wait_until(lambda: client.cron.history(job_id="leaky").launches[0].output, "the job has run")
+    client.cron.trigger(JOB)
+    return wait_until(lambda: client.cron.history(job_id=JOB).launches[0].output, "the job has run")
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Start a cluster with a job that has printed its secret and failed."""
+def cluster(shared_cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> LocalCluster:
+    """Return the cluster, with a job that has printed its secret and failed."""
     key = tmp_path_factory.mktemp("secrets") / "key"
     key.write_text(f"{FILE_SECRET}\n")
     job = types_pb2.CronJobSpec(
-        id="leaky",
+        id=JOB,
         schedule="0 0 29 2 *",
         command=["sh", "-c", "echo $API_KEY ${#FROM_FILE}; exit 1"],
         environment={"API_KEY": SECRET},
         secret_files={"FROM_FILE": str(key)},
     )
-    with Cluster(tmp_path_factory.mktemp("cluster"), masters=1, workers=2) as running:
-        running.start()
-        running.wait_ready()
-        client = running.client()
-        assert SECRET not in str(client.cron.apply([job]))
-        wait_until(lambda: client.cron.list(job_id="leaky").jobs[0].job.owner, "the job has an owner")
-        assert run_job(running) == OUTPUT
-        yield running
+    client = shared_cluster.client()
+    assert SECRET not in str(client.cron.apply([job]))
+    wait_until(lambda: client.cron.list(job_id=JOB).jobs[0].job.owner, "the job has an owner")
+    assert run_job(shared_cluster) == OUTPUT
+    return shared_cluster
 
 
 @pytest.mark.parametrize("role", [Role.READER, Role.SERVICE, Role.WORKER])
@@ -70,23 +69,23 @@ def test_other_roles_see_no_values_and_no_output(cluster: LocalCluster, role: Ro
     ensure(cluster.certificates, cluster.config.name, [(role, "bob")])
     credentials = load(leaf_files(cluster.certificates, role, "bob"))
     with ClusterClient([cluster.config.masters[0].grpc_address], credentials=credentials) as client:
-        history = client.cron.history(job_id="leaky")
+        history = client.cron.history(job_id=JOB)
         assert history.output_redacted
         assert SECRET not in f"{history} {client.cron.list()} {client.status()}"
         with pytest.raises(Forbidden):
-            list(client.cron.logs("leaky", history.launches[0].scheduled_at_unix_ms))
+            list(client.cron.logs(JOB, history.launches[0].scheduled_at_unix_ms))
 
 
 def test_show_edit_apply_keeps_the_secret(cluster: LocalCluster, tmp_path: Path) -> None:
     """Applying a redacted definition keeps the stored value. A copy under a new id has none and is refused."""
-    shown = clusterctl(cluster, "cron", "show", "leaky", "-o", "json")
+    shown = clusterctl(cluster, "cron", "show", JOB, "-o", "json")
     assert SECRET not in shown
     file = tmp_path / "job.json"
     file.write_text(shown.replace("exit 1", "exit 2"))
     diff = json.loads(clusterctl(cluster, "cron", "apply", str(file), "-o", "json"))
     assert [change["field"] for change in diff["changes"]] == ["command"]
     assert run_job(cluster) == OUTPUT
-    file.write_text(shown.replace("leaky", "copy"))
+    file.write_text(shown.replace(JOB, "copy"))
     assert "environment.API_KEY is <redacted>" in clusterctl(cluster, "cron", "apply", str(file), status=1)
 
 
@@ -96,9 +95,11 @@ def test_files_are_private_and_logs_are_clean(cluster: LocalCluster, tmp_path: P
     for log in (cluster.directory / "logs").iterdir():
         assert "hunter2" not in log.read_text(), log
     clusterctl(cluster, "backup", str(tmp_path / "backup"))
-    cluster.stop()
     data = cluster.directory / "data"
     files = [path for path in [*data.rglob("*"), tmp_path / "backup"] if path.is_file() and "lock" not in path.name]
-    assert [path for path in [*data.iterdir(), *files] if path.stat().st_mode & 0o077] == []
-    assert any(SECRET.encode() in path.read_bytes() for path in files)
-    assert not any(FILE_SECRET.encode() in path.read_bytes() for path in files)
+    for path in [*data.iterdir(), *files]:
+        with suppress(FileNotFoundError):  # The daemons are running.
+            assert not path.stat().st_mode & 0o077, path
+    contents = [read_if_exists(path) or b"" for path in files]
+    assert any(SECRET.encode() in content for content in contents)
+    assert not any(FILE_SECRET.encode() in content for content in contents)

@@ -117,6 +117,7 @@ def start(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[Start]
         yield start
 
 
+@pytest.mark.full
 def test_an_eligible_replica_keeps_its_copy_and_takes_over(start: Start) -> None:
     """With min_in_sync = 2 a removed backup has every acknowledged write, so the shard returns by itself."""
     scenario = start(min_in_sync=2)
@@ -151,6 +152,7 @@ def test_an_operator_recovers_a_shard_from_a_stale_copy(start: Start) -> None:
     assert "is served" in scenario.ctl("shards recover 1 --empty --accept-data-loss", 1)
 
 
+@pytest.mark.full
 def test_a_lost_shard_is_served_empty_only_on_request(start: Start) -> None:
     """With both disks gone the shard is reported as lost until an operator restarts it empty."""
     scenario = start()
@@ -165,6 +167,7 @@ def test_a_lost_shard_is_served_empty_only_on_request(start: Start) -> None:
     scenario.wait_until_healthy()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("replacement", [False, True], ids=["rejoins", "was replaced"])
 def test_a_newer_copy_is_set_aside_and_can_be_restored(start: Start, replacement: bool) -> None:
     """A copy with writes that a rolled-back primary lacks survives, whether or not its worker gets the shard again."""
@@ -181,6 +184,7 @@ def test_a_newer_copy_is_set_aside_and_can_be_restored(start: Start, replacement
     scenario.wait_until_healthy()
 
 
+@pytest.mark.full
 def test_an_unlimited_wait_and_a_set_aside_copy_end_on_request(start: Start) -> None:
     """The operator lets the old image serve and, after its log has overtaken the newer copy's, discards that copy."""
     scenario = start(replica_wait_s=math.inf)
@@ -199,6 +203,7 @@ def test_an_unlimited_wait_and_a_set_aside_copy_end_on_request(start: Start) -> 
     assert scenario.get() == b"after the fork"
 
 
+@pytest.mark.full
 def test_discarding_one_half_of_a_split_keeps_the_copy_for_the_other(start: Start) -> None:
     """A set-aside copy from before a split is deleted only after a decision about both halves."""
     scenario = start()

@@ -8,11 +8,15 @@ import urllib.request
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from coordinator.client import STALE
 from coordinator.common.config.settings import ClusterConfig
 from tests.support.chaos import job
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
+
+pytestmark = pytest.mark.full
 
 JOBS = 200
 JOB_BYTES = 100_000
@@ -63,6 +67,7 @@ class HealthWatch(threading.Thread):
             self.answered += 1
 
 
+@pytest.mark.cpu_bound
 def test_health_is_answered_while_a_snapshot_is_installed(tmp_path: Path) -> None:
     """/health keeps responding while 20 MB of state is received in chunks, verified and installed."""
     with Cluster(tmp_path, masters=3, workers=0, change=with_snapshots) as cluster:

@@ -21,9 +21,8 @@ from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.state_chaos import StateClients
 from tests.support.state_faults import Faults, Operator, small, wait_whole
+from tests.support.waiting import WAIT_S
 
-SUITE_S = 60.0
-"""How long faults are injected outside of campaigns."""
 CAMPAIGN_S = float(os.environ.get("STATE_CHAOS_SECONDS", "600"))
 SEED = int(os.environ.get("CHAOS_SEED", "1"))
 WORKERS = 4
@@ -86,13 +85,8 @@ async def change_everything(cluster: LocalCluster, clients: StateClients) -> Non
         log.info("%.1f s: %s; longest call %.2f s", took_s, change.__name__, clients.history.longest_s)
 
 
-@pytest.mark.timeout(SUITE_S + 180)
-async def test_nothing_is_lost_or_stale_when_workers_fail(tmp_path: Path) -> None:
-    """Under faults, each user's history is linearizable, no write is lost, no rejected write shows, and shards heal."""
-    await inject_faults(tmp_path, SUITE_S)
-
-
-@pytest.mark.timeout(300)
+@pytest.mark.cpu_bound
+@pytest.mark.full
 async def test_planned_changes_fail_no_request(tmp_path: Path) -> None:
     """No request fails during a join, a leave, moves, a drain, splits, merges, or restarts of all daemons."""
     async with clients_at_work(tmp_path, SEED) as (cluster, clients):
@@ -101,14 +95,14 @@ async def test_planned_changes_fail_no_request(tmp_path: Path) -> None:
 
 
 @pytest.mark.campaign
-@pytest.mark.timeout(CAMPAIGN_S + 300)
+@pytest.mark.timeout(CAMPAIGN_S + 5 * WAIT_S)
 async def test_state_campaign(tmp_path: Path) -> None:
-    """The guarantees under faults hold for STATE_CHAOS_SECONDS."""
+    """Under faults, each user's history is linearizable, no write is lost, no rejected write shows, and shards heal."""
     await inject_faults(tmp_path, CAMPAIGN_S)
 
 
 @pytest.mark.campaign
-@pytest.mark.timeout(CAMPAIGN_S + 300)
+@pytest.mark.timeout(CAMPAIGN_S + 5 * WAIT_S)
 async def test_planned_campaign(tmp_path: Path) -> None:
     """No request fails while the planned changes repeat for STATE_CHAOS_SECONDS."""
     end_s = time.monotonic() + CAMPAIGN_S

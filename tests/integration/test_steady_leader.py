@@ -22,7 +22,7 @@ CLIENTS = int(os.environ.get("STEADY_CLIENTS", "8"))
 
 
 @pytest.mark.campaign
-@pytest.mark.timeout(SECONDS + 300)
+@pytest.mark.timeout(SECONDS + 5 * WAIT_S)
 async def test_load_alone_causes_no_election(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Every write is acknowledged, and the leader and term are the same at the end."""
     waits_s: list[float] = []
@@ -34,7 +34,7 @@ async def test_load_alone_causes_no_election(tmp_path: Path, capsys: pytest.Capt
                 await client.change_settings(rebalance_paused=(number + len(waits_s)) % 2 == 0)
                 waits_s.append(time.monotonic() - began_s)
 
-    with Cluster(tmp_path, masters=3, workers=0) as cluster:
+    with Cluster(tmp_path, masters=3, workers=0, tests_elections=True) as cluster:
         cluster.start()
         cluster.wait_leader()
         before = cluster.client().status()

@@ -19,11 +19,12 @@ from coordinator.features.tasks.settings import PoolSettings, QueueSettings, Tas
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 
+pytestmark = pytest.mark.campaign
+
 USERS = [f"user{number}" for number in range(12)]
 ROUND = 6
 
 
-@pytest.mark.timeout(300)  # RabbitMQ can take a minute to restart on a busy machine.
 @pytest.mark.parametrize("backend", ["embedded", "redis", "rabbitmq"])
 async def test_every_task_finishes_once(backend: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     """Each pipeline item has one outcome, histories are complete and ordered, and no completed step runs again."""

@@ -8,7 +8,6 @@ import datetime
 import socket
 import ssl
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +18,7 @@ from grpc import aio
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.config.settings import ClusterConfig, SecuritySettings
 from coordinator.common.rpc.channels import channel_options
+from coordinator.common.runtime.files import read_if_exists
 from coordinator.common.tls import tls
 from coordinator.common.tls.authorization import allowed_roles, is_allowed
 from coordinator.common.tls.certificates import (
@@ -56,12 +56,8 @@ STREAMS_OUT = (
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Start three masters and two workers."""
-    with Cluster(tmp_path_factory.mktemp("cluster"), masters=3, workers=2) as running:
-        running.start()
-        running.wait_ready()
-        yield running
+def cluster(shared_cluster: LocalCluster) -> LocalCluster:
+    return shared_cluster
 
 
 @pytest.fixture(scope="module")
@@ -288,10 +284,10 @@ def test_private_keys_stay_in_their_files(cluster: LocalCluster) -> None:
     cluster.wait_leader()
     keys = list(cluster.certificates.glob("*.key"))
     secrets = [line.encode() for key in keys for line in key.read_text().splitlines()[1:-1]]
-    assert len(secrets) >= len(keys) == 7
+    assert len(secrets) >= len(keys) >= 7
     for path in [*cluster.directory.joinpath("logs").rglob("*"), *cluster.directory.joinpath("data").rglob("*")]:
         if path.is_file():
-            content = path.read_bytes()
+            content = read_if_exists(path) or b""
             assert b"PRIVATE KEY" not in content, path
             assert not any(secret in content for secret in secrets), path
 

@@ -61,10 +61,10 @@ async def work(client: AsyncStateClient, until: asyncio.Event) -> int:
     return count
 
 
-@pytest.mark.timeout(180)
+@pytest.mark.full
 async def test_users_cut_a_shard_and_join_it_again(tmp_path: Path) -> None:
     """A shard holds 1,200 users, splits at the median on the next one, and merges when few remain. No request fails."""
-    with Cluster(tmp_path, workers=2, change=one_shard) as cluster:
+    with Cluster(tmp_path, masters=1, workers=2, change=one_shard) as cluster:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
         addresses = [master.grpc_address for master in cluster.config.masters]
@@ -105,14 +105,13 @@ async def test_users_cut_a_shard_and_join_it_again(tmp_path: Path) -> None:
         assert cluster.stop() == []
 
 
-@pytest.mark.timeout(180)
 def test_membership_moves_shards(tmp_path: Path) -> None:
     """Adding a worker, changing its weight and draining it each trigger moves, which all complete."""
 
     def small(config: ClusterConfig) -> ClusterConfig:
         return replace(config, placement=replace(config.placement, shards=24, move_cooldown_s=0.0, repair_delay_s=1.0))
 
-    with Cluster(tmp_path, workers=2, change=small) as cluster:
+    with Cluster(tmp_path, masters=1, workers=2, change=small) as cluster:
         cluster.start()
         cluster.wait_ready()
         client = cluster.client()

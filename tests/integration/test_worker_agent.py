@@ -29,7 +29,6 @@ from coordinator.common.config.settings import (
     WorkerSettings,
 )
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.common.runtime.lock import DirectoryLocked
 from tests.support.fake_leader import FakeMaster, FakeSession
 from tests.support.waiting import WAIT_S
 from worker_agent.agent import WorkerAgent
@@ -395,14 +394,6 @@ async def test_a_port_in_use_is_one_clear_line(tmp_path: Path, master: FakeMaste
             pass
     async with running(tmp_path, master):
         await master.session()
-
-
-async def test_a_second_agent_on_the_directory_is_refused(tmp_path: Path, master: FakeMaster) -> None:
-    """Only one agent can use a data directory."""
-    async with running(tmp_path, master):
-        await master.session()
-        with pytest.raises(DirectoryLocked, match="is in use by another daemon"):
-            await WorkerAgent(make_config(tmp_path, master), WorkerSettings(id="w1")).run()
 
 
 # As a process

@@ -1,7 +1,8 @@
 """Helpers for seeded simulations: seed selection, campaigns, and the determinism check.
 
-By default the suite runs the seeds from 0. `SIM_SEED=4711` with `-k test_seed` runs only that seed. A campaign
-(`-m campaign`) runs SIM_SEEDS seeds starting at SIM_FIRST, which defaults to the first seed after the suite's.
+`test_seed` has the seeds from 0: a few in the default tier, more with --all, and the rest with `-m campaign`.
+`SIM_SEED=4711` replaces them with that seed. A simulation's campaign test runs another SIM_SEEDS seeds starting at
+SIM_FIRST, which defaults to the first seed after those.
 """
 
 from __future__ import annotations
@@ -14,14 +15,13 @@ from collections.abc import Callable, Iterable, Sequence
 
 import pytest
 
+from tests.support.waiting import WAIT_S
 from tools.dev.environment import ROOT
 
 SEEDS = 200
-"""Seeds per simulation in the suite."""
+"""Seeds of `test_seed`, over all tiers."""
 PROGRESS_EVERY = 100
 FAILURES_SHOWN = 20
-RUN_TIMEOUT_S = 600
-"""Generous for a few seconds of work, because tools/test runs seeds on the CPU time that other tests leave."""
 
 
 class SeedFailed(AssertionError):
@@ -33,10 +33,18 @@ def replay(seed: int, path: str) -> str:
     return f"replay: SIM_SEED={seed} tools/test {path} -k test_seed"
 
 
-def of_the_suite(count: int = SEEDS) -> Sequence[int]:
-    """Return the first `count` seeds, or only SIM_SEED if it is set."""
+def tiered(count: int, *, default: int = 4, full: int = 20) -> Sequence[object]:
+    """Return `count` seeds as parameters: the first `default` always run, the first `full` with --all."""
+    return [
+        pytest.param(seed, marks=() if seed < default else pytest.mark.full if seed < full else pytest.mark.campaign)
+        for seed in range(count)
+    ]
+
+
+def of_the_suite(count: int = SEEDS, **tiers: int) -> Sequence[object]:
+    """Return `tiered` seeds, or only SIM_SEED, in the default tier, if it is set."""
     one = os.environ.get("SIM_SEED")
-    return [int(one)] if one else range(count)
+    return [int(one)] if one else tiered(count, **tiers)
 
 
 def run_campaign(play: Callable[[int], object], count: int, capsys: pytest.CaptureFixture[str]) -> None:
@@ -74,7 +82,7 @@ def assert_decides_everything(seed: int, fingerprint: Callable[[int], str]) -> N
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
             check=True,
-            timeout=RUN_TIMEOUT_S,
+            timeout=WAIT_S,
         ).stdout
         for hash_seed in ("1", "2")
     }

@@ -100,6 +100,7 @@ def has_bad_clock(seed: int) -> bool:
     return world.has_bad_clock
 
 
+@pytest.mark.campaign
 def test_the_seeds_reach_what_they_are_for() -> None:
     """Most of the first seeds end their faults with a clock that is far off."""
     assert sum(map(has_bad_clock, range(15))) >= 10

@@ -31,14 +31,6 @@ from worker_agent.replication.core import Protections
 from worker_agent.storage import commit_log
 
 
-def seeds(default: int, full: int) -> list[object]:
-    """Return `full` seeds, of which the first `default` are in the default tier. Each takes about 2 s."""
-    return [
-        pytest.param(seed, marks=[pytest.mark.full] if index >= default else [])
-        for index, seed in enumerate(of_the_suite(full))
-    ]
-
-
 @dataclass(frozen=True, slots=True)
 class Reached:
     """What a seed exercised."""
@@ -58,6 +50,7 @@ def reached(seed: int) -> Reached:
     return Reached(counts, terms, acknowledged, world.restored_s)
 
 
+@pytest.mark.campaign
 def test_the_seeds_reach_what_they_are_for() -> None:
     """The first seeds cover moves, splits, merges, drains, leader changes, and held and forwarded requests."""
     each = [reached(seed) for seed in range(20)]
@@ -72,7 +65,7 @@ def test_the_seeds_reach_what_they_are_for() -> None:
     assert max(one.restored_s for one in each) < RESTORED_S_MAX
 
 
-@pytest.mark.parametrize("seed", seeds(3, 70))
+@pytest.mark.parametrize("seed", of_the_suite(70, default=2, full=10))
 def test_seed(seed: int) -> None:
     """Invariants hold during faults. Afterwards the cluster recovers, replicas agree, and no write is lost."""
     reached(seed)
@@ -91,13 +84,13 @@ def run_with_crashes(seed: int) -> Counter[str]:
     return run_seed(seed, Plan.with_crashes(seed)).counts
 
 
-@pytest.mark.parametrize("seed", seeds(2, 20))
+@pytest.mark.parametrize("seed", of_the_suite(20, default=1, full=4))
 def test_seed_with_crashes(seed: int) -> None:
     """Kills, power cuts and disk errors during writes lose no acknowledged write and corrupt no store."""
     run_with_crashes(seed)
 
 
-@pytest.mark.full
+@pytest.mark.campaign
 def test_power_cuts_lose_unsynced_bytes() -> None:
     """The seeds tear both the commit log and the stores' write-ahead logs."""
     for name in ("commit log torn", "WAL torn"):
@@ -118,13 +111,13 @@ def run_with_disk_loss(seed: int) -> Counter[str]:
     return world.counts + world.workers.checks.counts
 
 
-@pytest.mark.parametrize("seed", seeds(2, 6))
+@pytest.mark.parametrize("seed", of_the_suite(6, default=1, full=3))
 def test_seed_with_disk_loss(seed: int) -> None:
     """With `min_in_sync = 2` every shard returns by itself, even if the disk held its only in-sync replica."""
     run_with_disk_loss(seed)
 
 
-@pytest.mark.full
+@pytest.mark.campaign
 def test_lost_disks_lead_to_recoveries() -> None:
     """The seeds lose disks, recover shards from eligible replicas, and delete retained copies."""
     counts = sum(map(run_with_disk_loss, range(6)), Counter[str]())
@@ -148,6 +141,7 @@ def fingerprint(seed: int) -> str:
     return digest(event_log)
 
 
+@pytest.mark.full
 def test_a_seed_decides_everything() -> None:
     """A seed runs identically in two processes with different hash seeds."""
     assert_decides_everything(5, fingerprint)
@@ -262,6 +256,7 @@ WITHOUT = {
 }
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("name", WITHOUT)
 def test_without_it_a_seed_fails(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without each protection, one of a few seeds fails in the expected way. With it, that seed passes."""

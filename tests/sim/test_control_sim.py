@@ -16,6 +16,7 @@ from coordinator.features.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHE
 from coordinator.features.cron.model import CronJobSpec, LaunchState
 from coordinator.features.cron.settings import CronSettings
 from tests.sim.control.world import Faults, World
+from tests.sim.seeds import tiered
 
 CONFIG = ClusterConfig(
     name="sim",
@@ -55,7 +56,7 @@ def test_workers_that_start_together_share_from_the_start(seed: int) -> None:
     world.run_until(world.is_known, 5, "every worker holds what it shall hold")
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", tiered(10))
 def test_a_drain_never_takes_a_shard_below_two_copies(seed: int) -> None:
     """While one worker joins and another drains and leaves, every shard has two in-sync copies after every entry."""
     world = start_cluster(seed)
@@ -98,7 +99,7 @@ def test_a_crashed_worker_loses_its_primaries_and_gets_its_place_back(seed: int)
     assert {shard.id for shard in world.state.shards.values() if "w3" in shard.in_sync} == held
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", tiered(10))
 def test_a_new_leader_resumes_every_move(seed: int) -> None:
     """New leaders resume a drain's moves from the replicated state alone, and suspect no worker."""
     world = start_cluster(seed, workers=4)
@@ -139,7 +140,7 @@ def harm_a_shard(world: World, fault: str) -> None:
         world.command(merge_shards=command_pb2.MergeShards(lower_shard_id=shard.id, upper_shard_id=upper.id))
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", tiered(40))
 def test_faults_end_in_a_whole_cluster(seed: int) -> None:
     """The cluster recovers from random faults and changes.
 

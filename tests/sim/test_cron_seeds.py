@@ -39,10 +39,10 @@ from tests.sim.cron.faults import LEADER_MOMENTS, WORKER_MOMENTS, Plan, run_seed
 from tests.sim.cron.leader import Leader
 from tests.sim.cron.oracle import LATE_S_MAX
 from tests.sim.cron.worker import Promises
-from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, run_campaign
+from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, run_campaign, tiered
 
 
-@pytest.mark.parametrize("seed", of_the_suite())
+@pytest.mark.parametrize("seed", of_the_suite(default=3, full=10))
 def test_seed(seed: int) -> None:
     """Every scheduled time gets one launch or one recorded reason, and every token starts at most once."""
     run_seed(seed)
@@ -55,6 +55,7 @@ def test_cron_campaign(capsys: pytest.CaptureFixture[str]) -> None:
     run_campaign(run_seed, 2_000, capsys)
 
 
+@pytest.mark.campaign
 def test_the_seeds_reach_what_they_are_for() -> None:
     """The first seeds cover kills at every stage of a launch, the kinds of faults, and every launch outcome."""
     worlds = [run_seed(seed, Plan(seconds=6 * 3_600.0, fault_every_s=120.0)) for seed in range(20)]
@@ -87,7 +88,7 @@ def test_the_seeds_reach_what_they_are_for() -> None:
     assert late_s[-1] <= LATE_S_MAX
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", tiered(6, default=0, full=2))
 def test_a_long_outage_of_a_frequent_job_is_accounted_for(seed: int) -> None:
     """Summary records account for the hundreds of times that a job misses while all masters are down."""
 
@@ -101,6 +102,7 @@ def test_a_long_outage_of_a_frequent_job_is_accounted_for(seed: int) -> None:
     assert run_seed(seed, plan).counts["shared records"]
 
 
+@pytest.mark.full
 def test_long_pauses_of_frequent_jobs_are_accounted_for() -> None:
     """A few records account for the hundreds of times that a paused job skips, even amid edits and deletions."""
 
@@ -125,6 +127,7 @@ def fingerprint(seed: int) -> str:
     return digest(event_log)
 
 
+@pytest.mark.full
 def test_a_seed_decides_everything() -> None:
     """A seed runs identically in two processes with different hash seeds."""
     assert_decides_everything(5, fingerprint)
@@ -311,6 +314,7 @@ WITHOUT = {
 }
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("name", WITHOUT)
 def test_without_it_a_seed_fails(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without each protection, one of a few seeds fails in the expected way. With it, that seed passes."""

@@ -125,6 +125,7 @@ def test_the_table_has_every_step() -> None:
     assert world.move.phase is MovePhase.DONE
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("victim", VICTIMS)
 def test_a_step_is_cut(number: int, victim: str) -> None:
     """Whichever node crashes at a step, the move finishes or rolls back, the cluster recovers, and nothing is lost."""
@@ -159,6 +160,7 @@ def test_other_moves_have_no_other_steps(shape: Shape) -> None:
     assert [name for name in steps if name.startswith("commit")] == COMMITS[shape]
 
 
+@pytest.mark.campaign
 def test_another_move_is_cut(shape: Shape, cut: Cut) -> None:
     """A backup's move, a repair, a transfer and a drain also survive a crash. A drain always empties A."""
     play(table_seed(), cut, shape)

@@ -5,6 +5,7 @@ import pytest
 from coordinator.common.model import NodeState
 from coordinator.core.control.damping import SLOWDOWN
 from tests.sim.control.world import World
+from tests.sim.seeds import tiered
 from tests.sim.test_control_sim import CONFIG, start_cluster
 
 SUSPECT_S = CONFIG.session.suspect_s
@@ -47,7 +48,7 @@ def test_a_lost_zone_still_fails_over(seed: int) -> None:
     assert all(world.state.nodes[name].state is NodeState.DOWN for name in lost)
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", tiered(20))
 def test_the_cluster_recovers_when_pressure_ends(seed: int) -> None:
     """Random groups of workers stall, some until they are down, while leaders change."""
     world = start_cluster(seed, workers=12)

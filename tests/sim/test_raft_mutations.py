@@ -173,6 +173,7 @@ WITHOUT = {
 }
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("name", WITHOUT)
 def test_without_it_a_seed_fails(name: str) -> None:
     """Without each protection, one of a few seeds fails in the expected way. With it, that seed passes."""

@@ -73,6 +73,7 @@ def _count(monkeypatch: pytest.MonkeyPatch, seen: Counter[str], owner: type, nam
     monkeypatch.setattr(owner, name, counting)
 
 
+@pytest.mark.campaign
 def test_the_seeds_reach_what_they_are_for() -> None:
     """The first seeds cover snapshot installs, truncation, power cuts, lost disks, handoffs, stops and disconnects."""
     each = [reached(seed) for seed in range(30)]
@@ -105,6 +106,7 @@ def fingerprint(seed: int) -> str:
     return digest(event_log)
 
 
+@pytest.mark.full
 def test_a_seed_decides_everything() -> None:
     """A seed runs identically in two processes with different hash seeds."""
     assert_decides_everything(7, fingerprint)

@@ -14,6 +14,7 @@ import pytest
 from pysyncobj import FAIL_REASON
 
 from coordinator.common.config.settings import RaftSettings
+from tests.sim.seeds import tiered
 from tests.support.raft_machine import applied, times
 from tests.support.raft_network import Network, network
 
@@ -71,7 +72,7 @@ def settle(net: Network) -> None:
     raise AssertionError("ten commands after the last fault failed")
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", tiered(25))
 def test_faults_lose_nothing(tmp_path: Path, seed: int) -> None:
     """Under kills and partitions, acknowledged commands apply once, denied ones never do, and all masters agree."""
     rng = random.Random(seed)

@@ -40,6 +40,7 @@ def reached(seed: int) -> Reached:
     return Reached(world.checks.counts, world.plan.shards, len(world.ledger.acknowledged), world.master.changes)
 
 
+@pytest.mark.campaign
 def test_the_seeds_reach_what_they_are_for() -> None:
     """The first seeds cover cutovers, transfers, seals and lagging replicas, with many writes throughout."""
     each = [reached(seed) for seed in range(30)]
@@ -97,6 +98,7 @@ def fingerprint(seed: int) -> str:
     return digest(event_log)
 
 
+@pytest.mark.full
 def test_a_seed_decides_everything() -> None:
     """A seed runs identically in two processes with different hash seeds."""
     assert_decides_everything(7, fingerprint)
@@ -149,6 +151,7 @@ WITHOUT = {
 }
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("name", WITHOUT)
 def test_without_it_a_seed_fails(name: str) -> None:
     """Without each protection, one of a few seeds fails in the expected way. With it, that seed passes."""

@@ -7,13 +7,14 @@ from typing import NoReturn
 import pytest
 
 from tools.dev import chromium, conda_package, debian_package
-from tools.dev.run_tests import SERVERS_REQUIRED
+from tools.dev.run_tests import SERVERS
 
 PROMETHEUS = debian_package.Package("Prometheus", "prometheus", "2.42.0", "bookworm", "prometheus", "--version")
 
 
 def require_program(package: debian_package.Package | conda_package.CondaPackage) -> Path:
     """Return a package's executable. If it cannot be installed, fail under `tools/test` and skip otherwise."""
+    _check_tier(package.name)
     try:
         if isinstance(package, debian_package.Package):
             return debian_package.install(package)
@@ -25,13 +26,19 @@ def require_program(package: debian_package.Package | conda_package.CondaPackage
 
 def require_chromium() -> Path:
     """Return the Chromium executable. See `require_program`."""
+    _check_tier("Chromium")
     try:
         return chromium.install()
     except debian_package.PackageError as error:
         _fail_or_skip(f"cannot install chromium: {error}")
 
 
+def _check_tier(name: str) -> None:
+    if os.environ.get(SERVERS) == "forbidden":
+        pytest.fail(f"the default tier needs only Python, but this test needs {name}; mark it `full`", pytrace=False)
+
+
 def _fail_or_skip(message: str) -> NoReturn:
-    if os.environ.get(SERVERS_REQUIRED):
+    if os.environ.get(SERVERS):
         pytest.fail(message, pytrace=False)
     pytest.skip(message)

@@ -11,6 +11,7 @@ from coordinator.common.config.settings import MasterSettings, RaftSettings
 from coordinator.common.model import Clock, SystemClock
 from coordinator.core.raft import Machine, RaftNode
 from coordinator.dev.ports import free_ports
+from tests.support.cluster import RELAXED_RAFT
 from tests.support.raft_machine import MACHINE
 from tests.support.waiting import WAIT_S
 
@@ -87,10 +88,10 @@ class RaftCluster:
 
 @asynccontextmanager
 async def cluster(
-    directory: Path, settings: RaftSettings | None = None, machine: Machine = MACHINE
+    directory: Path, settings: RaftSettings = RELAXED_RAFT, machine: Machine = MACHINE
 ) -> AsyncIterator[RaftCluster]:
     """Run a three-master cluster for the duration of the block."""
-    made = RaftCluster(directory, settings or RaftSettings(), machine)
+    made = RaftCluster(directory, settings, machine)
     try:
         await made.start()
         yield made

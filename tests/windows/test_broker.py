@@ -23,6 +23,8 @@ from coordinator.windows.broker.client import Broker, BrokerFailed
 from tests.support.waiting import wait_until
 from tests.windows.support import installed
 
+pytestmark = pytest.mark.windows
+
 KEY = r"HKLM\SOFTWARE\FleetCoordinatorTest"
 PYTHON = str(Path(sys.base_prefix, "python.exe"))
 system = Broker()

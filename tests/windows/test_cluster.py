@@ -22,7 +22,7 @@ from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 from tests.windows.support import clusterctl, installed, needs_real_windows
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.windows, pytest.mark.timeout(10 * WAIT_S)]
 
 
 def configure(config: ClusterConfig) -> ClusterConfig:

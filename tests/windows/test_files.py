@@ -17,6 +17,8 @@ from coordinator.common.tls.certificates import ca_files, create_ca
 from tests.unit.coordinator.raft.test_snapshot import LateExecutor, make_store, snapshot_at, write
 from worker_agent.process import watchdog_main
 
+pytestmark = pytest.mark.windows
+
 EVERYONE = "S-1-1-0"
 
 

@@ -15,6 +15,8 @@ from coordinator.windows.model import LOG_NAME, Service
 from tests.support.waiting import WAIT_S, wait_until
 from tests.windows.support import clusterctl, needs_real_windows, wait_gone
 
+pytestmark = pytest.mark.windows
+
 ID = "host-test"
 STUBBORN = """
 import asyncio, os

@@ -21,6 +21,8 @@ from worker_agent.process.child import RunProcess
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.quotas.process_limits import limit_process
 
+pytestmark = pytest.mark.windows
+
 START_UNMARKED_CHILD = """
 import os, subprocess, sys, time
 del os.environ["LAUNCH_RUN_ID"]

@@ -33,8 +33,8 @@ parameters = { "path.id" = "FINISHED_TASK" }
 """
 
 
+@pytest.mark.cpu_bound
 @pytest.mark.full
-@pytest.mark.timeout(300)
 def test_generated_requests(tmp_path: Path) -> None:
     """No request causes a server error or bypasses authentication, and every response matches the document."""
     with gateway_cluster(tmp_path / "cluster", {}) as cluster:

@@ -26,6 +26,8 @@ from worker_agent.sdk.browser.pool import BrowserPool
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.testing import AppTester
 
+pytestmark = pytest.mark.full
+
 
 class Site:
     """A page with a cacheable script, an image and a tracker."""

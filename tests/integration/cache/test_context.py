@@ -111,6 +111,7 @@ def test_invalidation_across_workers_without_servers(tmp_path: Path) -> None:
         assert list(client.state.users()) == []
 
 
+@pytest.mark.full
 def test_workers_share_redis(tmp_path: Path, redis: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """A secret URL in the worker's environment reaches the cache, but not the handler's environment."""
     monkeypatch.setenv("CLUSTER__CACHE__REDIS_URL", redis.url)

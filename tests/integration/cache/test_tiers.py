@@ -175,6 +175,7 @@ async def test_promotion_keeps_the_expiry(fleet: Fleet, level: int) -> None:
         assert await fleet.find(reader) == expected
 
 
+@pytest.mark.full
 async def test_three_tiers_with_default_lifetimes(fleet: Fleet, redis: RedisServer, postgres: PostgresServer) -> None:
     """Entries live for 60 s, 300 s and a day, and are promoted through all tiers."""
     cache = fleet.process(redis_url=redis.url, postgres_url=postgres.url)
@@ -228,6 +229,7 @@ async def test_outage(
     assert "hunter2" not in caplog.text
 
 
+@pytest.mark.full
 async def test_compression(fleet: Fleet, redis: RedisServer) -> None:
     """The switch shrinks what Redis receives, and processes without it can read that. Corrupt data is a miss."""
     fleet.settings, fleet.tuning, text = CacheSettings(redis_url=redis.url), CacheTuning(compress=True), "1" * 10_000

@@ -21,12 +21,12 @@ from tests.support.brokers import RABBITMQ
 from tests.support.postgres import POSTGRES
 from tests.support.programs import PROMETHEUS, require_program
 from tests.support.proxies import NGINX
-from tests.support.waiting import wait_until
+from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.state.redis_cluster import REDIS
 from tools.dev.conda_package import CondaPackage
 from tools.dev.debian_package import CONSUL, Package
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(10 * WAIT_S)]
 
 COMPOSE = CondaPackage("docker-compose", "5", "docker-compose")
 PASSWORDS = {f"{name}_PASSWORD": f"secret-{name}" for name in ("DB", "REDIS", "RABBITMQ", "GRAFANA")}

@@ -21,10 +21,10 @@ from tests.integration.deploy.image import DEPLOY, apply_image
 from tests.integration.deploy.load import running_load
 from tests.support.kubernetes_api import KubernetesApi
 from tests.support.programs import require_program
-from tests.support.waiting import wait_until
+from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.conda_package import CondaPackage
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(10 * WAIT_S)]
 
 HELM = CondaPackage("kubernetes-helm", "4", "helm")
 CORE = "/api/v1/namespaces/prod"

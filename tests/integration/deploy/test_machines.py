@@ -14,12 +14,12 @@ import pytest
 
 from tests.integration.deploy.hosts import BOOT_S, SYSTEM_PATH, Host, Network, Volume
 from tests.integration.deploy.image import DEPLOY
-from tests.support.waiting import wait_until
+from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
 pytestmark = [
     pytest.mark.full,
-    pytest.mark.timeout(600),
+    pytest.mark.timeout(10 * WAIT_S),
     pytest.mark.skipif(not Path("/lib/systemd/systemd").exists(), reason="systemd is not installed"),
 ]
 INSTALL = "fleet/tools/deploy/systemd/install"

@@ -19,7 +19,7 @@ from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 from tools.dev.environment import ROOT
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.full
 
 PREVIOUS_COMMIT = "c056980"
 """Replace this with the tag of the last release once there is one."""

@@ -12,8 +12,6 @@ from tests.support.app_cluster import app_cluster
 from tests.support.llm import TOKENS, Provider, failure
 from tests.support.waiting import WAIT_S, wait_until
 
-pytestmark = pytest.mark.full
-
 HI = {"request": {"messages": "hi"}}
 
 

@@ -19,7 +19,7 @@ from tools.dev import models
 from worker_agent.sdk import metrics
 from worker_agent.sdk.testing import AppTester
 
-pytestmark = [pytest.mark.models, pytest.mark.timeout(1800)]  # The first run downloads and converts the models.
+pytestmark = [pytest.mark.models, pytest.mark.timeout(30 * WAIT_S)]  # The first run downloads and converts the models.
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -32,6 +32,7 @@ from coordinator.dev.daemons import Daemon
 from coordinator.dev.ports import free_ports
 from tests.support.app_cluster import EXAMPLE_APP
 from tests.support.brokers import frozen
+from tests.support.cluster import RELAXED_RAFT
 from tests.support.programs import require_program
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.conda_package import CondaPackage
@@ -130,6 +131,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         patch.delenv("CLUSTER_CONFIG", raising=False)
         patch.setenv("CLUSTER__PLACEMENT__SHARDS", "2")
         patch.setenv("CLUSTER__PLACEMENT__REPLICAS", "1")
+        for option in ("election_timeout_s_min", "election_timeout_s_max", "quorum_timeout_s"):
+            patch.setenv(f"CLUSTER__RAFT__{option.upper()}", str(getattr(RELAXED_RAFT, option)))
         patch.setenv("WORKER_AGENT_APP", EXAMPLE_APP)
         for name, table in tables.items():
             for kind in ("GRPC", "HTTP", "GATEWAY" if name == "w1" else "PEER"):

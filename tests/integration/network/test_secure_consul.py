@@ -27,6 +27,8 @@ from tests.support.cluster import Cluster
 from tests.support.consul import discovery_at, health_server, worker
 from tests.support.waiting import eventually, wait_until
 
+pytestmark = pytest.mark.full
+
 ROOT_TOKEN = str(uuid.uuid4())
 POLICY = """
 service "coordinator" { policy = "write" }

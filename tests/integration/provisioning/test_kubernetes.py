@@ -20,6 +20,8 @@ from coordinator.features.scaling.provisioning.settings import ProvisionerSettin
 from tests.support.kubernetes_api import KubernetesApi
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.full
+
 PERMISSIONS = {"pods": ["create", "list", "delete"], "secrets": ["create"], "podtemplates": ["get"]}
 ENVIRONMENT = {"WORKER_AGENT_TOKEN": "hunter2"}
 

@@ -27,7 +27,7 @@ from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.full, pytest.mark.asyncio(loop_scope="module")]
 APP = "tests.integration.ui.app:app"
 MARKUP = "\"'><img src=x onerror=alert(1)>"
 SECTIONS = ("Workers", "Tasks", "Cron", "Scaling", "Quotas", "Alerts", "Events", "Overview")

@@ -15,6 +15,8 @@ from coordinator.core.machine.backup import encode_backup
 from coordinator.core.machine.state import State
 from tests.unit.coordinator.cli.test_backup import HEADER
 
+pytestmark = pytest.mark.windows
+
 USERS = sorted("abcd", key=key_hash)
 
 

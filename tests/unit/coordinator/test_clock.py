@@ -20,6 +20,7 @@ sys.stdout.write(f"{now_s() - time.monotonic()} {SystemClock().monotonic() - tim
 """
 
 
+@pytest.mark.full
 def test_leases_count_the_time_that_the_machine_slept() -> None:
     """In a time namespace that simulates 1,000 s of suspend, the Raft and daemon clocks include that time."""
     if not sys.platform.startswith("linux") or shutil.which("unshare") is None:

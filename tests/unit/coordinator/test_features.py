@@ -1,7 +1,5 @@
 """The feature list, generic tables, event subscriptions and the cluster version."""
 
-import subprocess
-import sys
 from dataclasses import fields, replace
 
 import pytest
@@ -27,15 +25,6 @@ from tests.unit.coordinator.control.test_leader import Scene
 JOB = CronJob(CronJobSpec("job", "* * * * *"))
 UNKNOWN_COMMAND = b"\xc2\x3e\x00"
 """An empty message in field 1000."""
-
-
-def test_the_list_imports_no_feature() -> None:
-    """`clusterctl --help` can read the list without loading anything else."""
-    code = "import sys, coordinator.common.feature_list; print(*sorted(m for m in sys.modules if 'coordinator.' in m))"
-    assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == [
-        "coordinator.common",
-        "coordinator.common.feature_list",
-    ]
 
 
 def test_features_do_not_share_names() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 
 import pytest
 
@@ -14,8 +13,6 @@ from coordinator.features.scaling.provisioning.provisioners.interface import Pro
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.windows import counters
 from coordinator.windows.broker.policy import Policy, Request, parse_policy
-from tests.support.programs import require_program
-from tools.dev.conda_package import CondaPackage
 from tools.dev.environment import ROOT
 
 GUIDE = (ROOT / "coordinator/windows/README.md").read_bytes()
@@ -108,21 +105,3 @@ def test_other_platforms_get_a_clear_error(capsys: pytest.CaptureFixture[str]) -
     config = ClusterConfig(provisioner=ProvisionerSettings(kind="windows-service"))
     with pytest.raises(ProvisionerError, match="run on Windows"):
         make_provisioner(Scope(config, "cluster", "gpt")).list()
-
-
-@pytest.mark.full
-@pytest.mark.timeout(400)  # The first run downloads the programs.
-def test_the_workflow_and_scripts_are_valid() -> None:
-    """actionlint accepts the workflow, and PowerShell parses the scripts."""
-    actionlint = require_program(CondaPackage("actionlint", "1", "actionlint"))
-    subprocess.run([actionlint, ROOT / ".github/workflows/ci.yml"], check=True)
-    powershell = require_program(CondaPackage("powershell", "7", "pwsh"))
-    for script in (counters.SCRIPT, ROOT / "tools/deploy/windows/install.ps1"):
-        parse = "$null = [ScriptBlock]::Create([IO.File]::ReadAllText($env:SCRIPT))"
-        variables = {
-            "SCRIPT": str(script),
-            "DOTNET_ROOT": str(powershell.parents[1] / "lib/dotnet"),
-            "DOTNET_SYSTEM_GLOBALIZATION_INVARIANT": "1",
-            "POWERSHELL_TELEMETRY_OPTOUT": "1",
-        }
-        subprocess.run([powershell, "-NoProfile", "-Command", parse], env=os.environ | variables, check=True)

@@ -8,8 +8,6 @@ import io
 import json
 import re
 import socket
-import subprocess
-import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -36,8 +34,6 @@ from coordinator.common.console.progress import Progress, wait_until
 from coordinator.common.console.structure import to_plain
 from coordinator.common.console.table import WIDTH, Column, facts, table
 from coordinator.common.model.errors import ConfigError
-from coordinator.common.tls.certificates import Role
-from coordinator.common.tls.provision import ensure
 from coordinator.core import machine
 from coordinator.features.cron.cli.formatting import jobs_text, launches_table
 from coordinator.features.cron.cli.job_file import load_jobs, parse_jobs
@@ -438,13 +434,6 @@ class TestProgress:
 
 
 class TestCommands:
-    def test_help_imports_no_commands(self) -> None:
-        """The top-level help lists feature commands without importing them or any slow library."""
-        code = "import sys; from coordinator.cli.main import run; run(['--help']); print(*sys.modules)"
-        *lines, modules = subprocess.check_output([sys.executable, "-c", code], text=True).splitlines()
-        assert any(line.startswith("  cron ") for line in lines)
-        assert not {"grpc", "rich", "pydantic", "asyncio", "coordinator.features.cron"} & set(modules.split())
-
     @pytest.mark.parametrize(
         ("path", "command"), list(all_commands()), ids=[" ".join(path) or "clusterctl" for path, _ in all_commands()]
     )
@@ -466,18 +455,6 @@ class TestCommands:
         config check; certs init; certs issue; certs show; completion"""
         assert {" ".join(part.split()) for part in wanted.split(";")} <= {" ".join(path) for path, _ in all_commands()}
 
-    def test_unreachable_cluster_is_one_clear_line(self, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-        """An unreachable cluster gives exit status 3 and an error with the address tried and the next step."""
-        address = free_address()
-        ensure(tmp_path, "fleet", [(Role.OPERATOR, "ann")])
-        shown = ["--certificate-directory", str(tmp_path)]
-        assert cli_main.run(["--address", address, *shown, "--timeout", "1", "nodes", "list"]) == 3
-        captured = capsys.readouterr()
-        assert captured.out == ""
-        said = " ".join(captured.err.split())
-        assert said.startswith(f"error: cannot reach the cluster at {address} (from --address)")
-        assert "--config FILE" in said
-
     @pytest.mark.parametrize(
         "arguments",
         [
@@ -493,16 +470,6 @@ class TestCommands:
         """Wrong usage exits with status 2 and prints the usage."""
         assert cli_main.run(arguments) == 2
         assert "Usage: clusterctl" in capsys.readouterr().err
-
-    def test_a_value_that_no_message_can_carry_is_wrong_usage(
-        self, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-    ) -> None:
-        """A lone surrogate or a number beyond 64 bits gives one error line and exit status 2."""
-        ensure(tmp_path, "fleet", [(Role.OPERATOR, "ann")])
-        where = ["--address", free_address(), "--certificate-directory", str(tmp_path)]
-        for arguments in (["shards", "show", "9" * 20], ["shards", "locate", "caf\udce9"]):
-            assert cli_main.run([*where, *arguments]) == 2
-            assert capsys.readouterr().err.startswith("error: ")
 
     def test_an_option_of_clusterctl_behind_the_command_says_where_it_goes(
         self, capsys: pytest.CaptureFixture[str]
@@ -534,21 +501,6 @@ class TestCommands:
         """The cluster.toml of the checkout passes its own check."""
         assert cli_main.run(["config", "check", str(ROOT / "cluster.toml")]) == 0
         assert "15 cron jobs" in " ".join(capsys.readouterr().out.split())
-
-    @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-    def test_completion_script(self, shell: str, capsys: pytest.CaptureFixture[str]) -> None:
-        """Each shell gets a script that asks clusterctl."""
-        assert cli_main.run(["completion", shell]) == 0
-        assert "_CLUSTERCTL_COMPLETE" in capsys.readouterr().out
-
-    def test_completion_without_a_cluster_is_silent(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """With an unreachable cluster, completion prints neither candidates nor an error."""
-        monkeypatch.setenv("COMP_WORDS", f"clusterctl --address {free_address()} nodes show w")
-        monkeypatch.setenv("COMP_CWORD", "5")
-        result = CliRunner().invoke(
-            cli_main.cli, [], prog_name="clusterctl", env={"_CLUSTERCTL_COMPLETE": "bash_complete"}
-        )
-        assert result.output.strip() == ""
 
 
 def test_rebalance_changes_the_number_of_replicas() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -110,11 +109,6 @@ def test_a_crontab_is_converted_and_the_rest_is_named(tmp_path: Path) -> None:
     assert result.exit_code == 1
     for part in ("line 2: MAILTO", "skipped line 7: @reboot", "skipped line 8", "skipped line 9"):
         assert part in result.stderr
-
-
-def test_percent_signs_become_standard_input(tmp_path: Path) -> None:
-    (job,), _ = convert(tmp_path, r"@daily echo 5\%; cat%it's%done")
-    assert subprocess.check_output(job.command, text=True) == "5%\nit's\ndone\n"
 
 
 def test_a_kubernetes_cron_job_is_converted(tmp_path: Path) -> None:

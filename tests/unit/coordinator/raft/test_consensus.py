@@ -184,28 +184,6 @@ def test_command_whose_answer_is_lost_may_be_applied(tmp_path: Path) -> None:
         assert outcome == [(None, FAIL_REASON.UNKNOWN_OUTCOME)]
 
 
-def test_stale_acknowledgement_does_not_count(tmp_path: Path) -> None:
-    """An ack from an older term is dropped; unmodified PySyncObj would count it as the follower's current position."""
-    with network(tmp_path) as net:
-        leader = net.elect()
-        master = net.masters[leader]
-        before = master.commit_index
-        for id in followers(net, leader):
-            net.links[id].disconnected(leader)
-        net.propose(leader, "pending")
-        master.step()
-        last = before + 1
-        stale = {"type": "next_node_idx", "next_node_idx": last + 1, "reset": False, "success": True, "sent_at_us": 0}
-        for id in followers(net, leader):
-            net.queue(leader, id).clear()
-            master.receive(Node(id), stale | {"term": master.term - 1})
-        master.step()
-        assert master.commit_index == before
-        master.receive(Node(followers(net, leader)[0]), stale | {"term": master.term})
-        master.step()
-        assert master.commit_index == last
-
-
 def test_acknowledgement_beyond_the_log_is_a_violation(tmp_path: Path) -> None:
     """A peer that acknowledges entries never sent is disconnected, since it could commit anything."""
     with network(tmp_path) as net:

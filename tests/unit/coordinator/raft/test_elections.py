@@ -11,6 +11,7 @@ from pysyncobj.node import Node
 from coordinator.common.config.settings import RaftSettings
 from coordinator.core.raft.protocol.elections import LEASE_SHARE, Protections
 from coordinator.core.raft.transport.frames import parse, to_message
+from tests.sim.seeds import tiered
 from tests.support.raft_machine import applied
 from tests.support.raft_network import Network, network
 
@@ -217,7 +218,7 @@ def test_a_new_leader_is_elected_only_after_the_old_ones_lease(tmp_path: Path) -
                 assert not (leading and net.masters[old].has_lease), f"seed {seed}"
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", tiered(10))
 def test_a_lease_goes_by_the_shortest_election_timeout(tmp_path: Path, seed: int) -> None:
     """A leader restarted with longer election timeouts bases its lease on the shorter ones of its peers."""
     with network(tmp_path, seed=seed) as net:

@@ -11,6 +11,8 @@ import pytest
 from coordinator.common.model.errors import CorruptData
 from coordinator.core.raft.storage.journal import Entry, Journal
 
+pytestmark = pytest.mark.windows
+
 OWNER = "test/m1"
 
 

@@ -17,6 +17,8 @@ from coordinator.core.raft.storage.journal import Entry
 from coordinator.core.raft.storage.snapshot import CHUNK_BYTES, Snapshot, SnapshotStore, decode_file, encode_file
 from tests.support.raft_machine import MACHINE
 
+pytestmark = pytest.mark.windows
+
 
 def snapshot_at(index: int, text: str = "0 0 a\n") -> Snapshot:
     """Return a snapshot with distinguishable entries and state."""

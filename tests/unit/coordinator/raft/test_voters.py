@@ -22,6 +22,7 @@ from coordinator.core.raft import Machine
 from coordinator.core.raft.protocol.entry import NO_OP, stamp
 from coordinator.core.raft.protocol.voters import Membership
 from coordinator.core.raft.storage.identity import Identity
+from tests.sim.seeds import tiered
 from tests.support import raft_network
 from tests.support.raft_machine import MACHINE, applied, command
 from tests.support.raft_network import Network, network
@@ -396,7 +397,7 @@ def test_the_log_is_read_again_after_truncation(tmp_path: Path) -> None:
         assert voters.disk_for("m2") == ""
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", tiered(25, default=2, full=8))
 def test_lost_disks_at_random(tmp_path: Path, seed: int) -> None:
     """Under random kills, partitions and disk losses, each term has one leader and no acknowledged command is lost.
 

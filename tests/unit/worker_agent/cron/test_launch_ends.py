@@ -249,6 +249,7 @@ async def test_a_stop_for_what_nobody_knows_is_answered_on_a_full_disk(tmp_path:
     await again.launcher.stop()
 
 
+@pytest.mark.full
 async def test_a_real_disk_that_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The same with a disk of a few MB and a file that fills it."""
     monkeypatch.setattr(launch_ends, "RETRY_S", 0.05)

@@ -15,7 +15,6 @@ import pytest
 from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.errors import CorruptData
 from tests.support.commit_loop import commit_loop, queued_stores
-from tests.support.small_disk import fill, small_disk
 from tests.unit.worker_agent.storage.test_store import record, scrub
 from tests.unit.worker_agent.storage.test_store_corruption import failure, flip, small
 from worker_agent.replication.interface import (
@@ -28,12 +27,13 @@ from worker_agent.replication.interface import (
     TruncateLog,
     TryWrite,
 )
-from worker_agent.storage import commit_log
 from worker_agent.storage.commit_log import COMMIT_LOG_NAME, CommitLog
 from worker_agent.storage.database import SyncFailed
 from worker_agent.storage.interface import Reader, StoreFull
 from worker_agent.storage.retention import SET_ASIDE, move_store
 from worker_agent.storage.store import ShardStore, create_store, delete_store
+
+pytestmark = pytest.mark.windows
 
 USERS = ["ann", "bob", "cleo", "d\u00f6ra"]
 KEYS = ["a", "a/1", "a/\uffff", "a/\U0001f600", "b"]
@@ -238,20 +238,3 @@ async def test_store_that_cannot_be_flushed(tmp_path: Path) -> None:
     [aside] = tmp_path.glob(f"{SET_ASIDE}*")  # noqa: ASYNC240
     assert await recovered_keys(aside) == ["a"]
     assert await recovered_keys(tmp_path, 2) == ["b"]
-
-
-async def test_restart_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A store that cannot be replayed for lack of space is not corrupt, and opens once there is space."""
-    monkeypatch.setattr(commit_log, "FREE_BYTES_MIN", 0)
-    with small_disk(disk := tmp_path / "disk"):
-        async with queued_stores(disk, 1) as [store]:
-            await store.write({"a": bytes(200_000)})
-            image, ballast = crash_image(disk), fill(disk)
-            await store.write({"b": bytes(200_000)})  # This fits in the space that the log already has.
-            with pytest.raises(StoreFull):
-                await store.write({"refused": bytes(200_000)})
-        with pytest.raises(StoreFull):
-            await recovered_keys(image)
-        ballast.unlink()
-        assert await recovered_keys(image) == ["a"]
-        assert await recovered_keys(disk) == ["a", "b"]

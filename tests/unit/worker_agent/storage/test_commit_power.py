@@ -19,6 +19,8 @@ from worker_agent.replication.interface import TruncateLog
 from worker_agent.storage.commit_log import COMMIT_LOG_NAME
 from worker_agent.storage.pools import Pools
 
+pytestmark = pytest.mark.campaign
+
 SHARDS = 3
 LOG_BYTES = 4_000
 CUTS = 40

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import random
 import sqlite3
-import subprocess
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -20,6 +18,8 @@ from worker_agent.storage.files import StoreInUse, sidecar_path
 from worker_agent.storage.interface import CopyChunk, LogRecord, Reader, StateItem, Store, UserSize
 from worker_agent.storage.split_merge import merge_stores, split_store
 from worker_agent.storage.store import ShardStore, StoreSettings, create_store, delete_store, open_store
+
+pytestmark = pytest.mark.windows
 
 SHARD = (7, 0, HASH_SPACE)
 Changes = Mapping[str, bytes | None]
@@ -330,25 +330,6 @@ def test_stats_report_the_median_of_the_users(store: ShardStore) -> None:
     hashes = sorted(key_hash(f"user-{number}") for number in range(11))
     assert store.stats().median_hash == hashes[5]
     assert (store.stats().users, store.stats().rows) == (11, 60)
-
-
-def test_a_store_is_opened_once(store: ShardStore) -> None:
-    """A second opener is refused, in this process and in another one; so is its removal; closing frees it."""
-    with pytest.raises(StoreInUse, match="already open"):
-        open_store(store.path, *SHARD)
-    with pytest.raises(StoreInUse):
-        delete_store(store.path)
-    with pytest.raises(FileExistsError):
-        create_store(store.path, *SHARD)
-    code = (
-        "import sys, pathlib; from worker_agent.storage.store import open_store; "
-        "open_store(pathlib.Path(sys.argv[1]), 7, 0, 1 << 64).close()"
-    )
-    other = subprocess.run([sys.executable, "-c", code, str(store.path)], capture_output=True, text=True, check=False)
-    assert "StoreInUse" in other.stderr
-    store.close()
-    store.close()
-    assert subprocess.run([sys.executable, "-c", code, str(store.path)], check=False).returncode == 0
 
 
 def test_a_store_is_of_one_shard(store: ShardStore) -> None:

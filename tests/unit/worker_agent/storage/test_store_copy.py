@@ -17,6 +17,8 @@ from worker_agent.storage import chunks
 from worker_agent.storage.interface import CopyChunk
 from worker_agent.storage.store import ShardStore, create_store
 
+pytestmark = pytest.mark.windows
+
 USERS = [f"user-{number}" for number in range(40)]
 
 

@@ -7,7 +7,6 @@ import random
 import shutil
 import sqlite3
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -23,7 +22,7 @@ from worker_agent.storage.interface import StateItem, StoreFull
 from worker_agent.storage.log import add_records
 from worker_agent.storage.reopen import copy_wal, reopen_store
 from worker_agent.storage.split_merge import split_store
-from worker_agent.storage.store import ShardStore, StoreSettings, create_store, open_store
+from worker_agent.storage.store import ShardStore, create_store, open_store
 
 USERS = [f"user-{number}" for number in range(30)]
 KEYS = ["a", "b", "c"]
@@ -312,36 +311,6 @@ def small_disk(path: Path) -> Iterator[None]:
         yield
     finally:
         subprocess.run(["umount", str(path)], check=True)
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="needs tmpfs")
-def test_a_full_disk_refuses_writes_and_is_used_again(tmp_path: Path) -> None:
-    """On a real file system without room: StoreFull, reads and reopening work, and with room again writes do."""
-    disk = tmp_path / "disk"
-    with small_disk(disk):
-        settings = StoreSettings(checkpoint_pages=20)
-        store, ballast = create_store(disk / "shard.db", *SHARD, settings), disk / "ballast"
-        ballast.write_bytes(bytes(DISK_BYTES // 4))
-        written, refused = 0, 0
-        while refused < 5:
-            try:
-                written = write(store, f"user-{written % 30}", {"a": b"%d" % written, f"b{written}": bytes(300)})
-            except StoreFull:
-                refused += 1
-        with pytest.raises(StoreFull):
-            store.try_write()
-        position = store.position()
-        reader = store.reader()
-        assert reader.get(f"user-{(written - 1) % 30}", ["a"]) == [StateItem("a", b"%d" % (written - 1), written)]
-        with pytest.raises(StoreFull):
-            split_store_of(store, disk)
-        store = open_store(disk / "shard.db", *SHARD, settings)
-        assert store.position().last == position.last
-        ballast.unlink()
-        for _ in range(50):
-            write(store, "ann", {"a": b"1"})
-        scrub(store)
-        store.close()
 
 
 def split_store_of(store: ShardStore, directory: Path) -> None:

@@ -24,6 +24,8 @@ import pytest
 from tests.unit.worker_agent.storage.test_store import SHARD, record, scrub
 from worker_agent.storage.store import StoreSettings, create_store, open_store
 
+pytestmark = pytest.mark.campaign
+
 STEPS = 150
 CUTS = 60
 CALLS = "openat,close,lseek,write,pwrite64,ftruncate,fsync,fdatasync,rename,unlink"

@@ -23,8 +23,6 @@ from worker_agent.state.embedded import EmbeddedStore
 from worker_agent.tasks.dispatcher import queries
 from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, FAILED, RUNNING, SUCCEEDED, WAITING
 
-pytestmark = pytest.mark.timeout(20)
-
 
 @pytest.fixture
 async def pool() -> AsyncIterator[LocalPool]:

@@ -1,0 +1,60 @@
+"""clusterctl as a process, and against an address where nothing listens."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from coordinator.cli import main as cli_main
+from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.provision import ensure
+from tests.unit.coordinator.cli.test_cli import free_address
+
+
+def test_a_value_that_no_message_can_carry_is_wrong_usage(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """A lone surrogate or a number beyond 64 bits gives one error line and exit status 2."""
+    ensure(tmp_path, "fleet", [(Role.OPERATOR, "ann")])
+    where = ["--address", free_address(), "--certificate-directory", str(tmp_path)]
+    for arguments in (["shards", "show", "9" * 20], ["shards", "locate", "caf\udce9"]):
+        assert cli_main.run([*where, *arguments]) == 2
+        assert capsys.readouterr().err.startswith("error: ")
+
+
+@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
+def test_completion_script(shell: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """Each shell gets a script that asks clusterctl."""
+    assert cli_main.run(["completion", shell]) == 0
+    assert "_CLUSTERCTL_COMPLETE" in capsys.readouterr().out
+
+
+def test_completion_without_a_cluster_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With an unreachable cluster, completion prints neither candidates nor an error."""
+    monkeypatch.setenv("COMP_WORDS", f"clusterctl --address {free_address()} nodes show w")
+    monkeypatch.setenv("COMP_CWORD", "5")
+    result = CliRunner().invoke(cli_main.cli, [], prog_name="clusterctl", env={"_CLUSTERCTL_COMPLETE": "bash_complete"})
+    assert result.output.strip() == ""
+
+
+def test_help_imports_no_commands() -> None:
+    """The top-level help lists feature commands without importing them or any slow library."""
+    code = "import sys; from coordinator.cli.main import run; run(['--help']); print(*sys.modules)"
+    *lines, modules = subprocess.check_output([sys.executable, "-c", code], text=True).splitlines()
+    assert any(line.startswith("  cron ") for line in lines)
+    assert not {"grpc", "rich", "pydantic", "asyncio", "coordinator.features.cron"} & set(modules.split())
+
+
+def test_unreachable_cluster_is_one_clear_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """An unreachable cluster gives exit status 3 and an error with the address tried and the next step."""
+    address = free_address()
+    ensure(tmp_path, "fleet", [(Role.OPERATOR, "ann")])
+    shown = ["--certificate-directory", str(tmp_path)]
+    assert cli_main.run(["--address", address, *shown, "--timeout", "1", "nodes", "list"]) == 3
+    captured = capsys.readouterr()
+    assert captured.out == ""
+    said = " ".join(captured.err.split())
+    assert said.startswith(f"error: cannot reach the cluster at {address} (from --address)")
+    assert "--config FILE" in said
