@@ -178,7 +178,7 @@ def test_backup_while_writes_run_and_restore_into_a_new_cluster(cluster: LocalCl
     check_worker_has_to_accept(cluster, new_id, [id for id in backup.state.shards if id <= splitter.acknowledged])
 
 
-def test_leadership_is_handed_to_the_master_that_is_named(
+def test_leadership_transfers_to_the_named_master(
     shared_cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`masters transfer` works through every master, with or without a target, and is idempotent."""
@@ -201,7 +201,7 @@ def test_leadership_is_handed_to_the_master_that_is_named(
 
 
 @pytest.mark.full
-def test_leadership_is_handed_on_under_load(cluster: LocalCluster) -> None:
+def test_leadership_transfer_under_load_fails_no_write(cluster: LocalCluster) -> None:
     """Three transfers succeed while a client writes continuously, and no write fails."""
     splitter = Splitter(cluster.client())
     splitter.start()

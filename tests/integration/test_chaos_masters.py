@@ -234,6 +234,6 @@ async def chaos(directory: Path, seconds: float, seed: int) -> str:
 
 @pytest.mark.campaign
 @pytest.mark.timeout(CAMPAIGN_S + 5 * WAIT_S)
-async def test_campaign(tmp_path: Path) -> None:
+async def test_master_chaos_campaign(tmp_path: Path) -> None:
     """After the faults, the history is linearizable, no rejected write is visible, and the masters agree."""
     log.info("%s", await chaos(tmp_path, CAMPAIGN_S, SEED))

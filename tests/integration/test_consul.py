@@ -43,7 +43,7 @@ async def test_registration_shows_with_metadata_and_check(agent: ConsulAgent) ->
 
 
 @pytest.mark.full
-async def test_clean_stop_takes_the_registration_back(agent: ConsulAgent) -> None:
+async def test_clean_stop_deregisters_the_service(agent: ConsulAgent) -> None:
     """`stop` removes the service from the catalog, and another watcher sees the removal."""
     async with health_server() as http_address, discovery_at(agent) as watcher:
         async with discovery_at(agent) as discovery:
@@ -121,7 +121,7 @@ async def test_change_of_tags_keeps_the_check_passing(agent: ConsulAgent) -> Non
 
 
 @pytest.mark.full
-async def test_other_clusters_do_not_count(agent: ConsulAgent) -> None:
+async def test_services_of_other_clusters_are_ignored(agent: ConsulAgent) -> None:
     """Two clusters with workers of the same id share an agent, and neither sees the other's."""
     async with (
         health_server() as http_address,
@@ -135,7 +135,7 @@ async def test_other_clusters_do_not_count(agent: ConsulAgent) -> None:
 
 
 @pytest.mark.full
-async def test_lost_registration_comes_back(agent: ConsulAgent) -> None:
+async def test_lost_registration_is_restored(agent: ConsulAgent) -> None:
     """A registration that is removed externally is restored within seconds."""
     async with health_server() as http_address, discovery_at(agent) as discovery:
         await discovery.register(worker(http_address))
@@ -150,7 +150,7 @@ async def test_lost_registration_comes_back(agent: ConsulAgent) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("loses_data", [False, True])
-async def test_consul_stopped_and_started_again(agent: ConsulAgent, loses_data: bool) -> None:
+async def test_discovery_recovers_after_a_consul_restart(agent: ConsulAgent, loses_data: bool) -> None:
     """While Consul is down, health is unknown and the masters stay cached. Everything recovers when Consul returns.
 
     The backend never reports the worker as unhealthy, whether or not Consul kept its data.
@@ -256,7 +256,7 @@ async def test_refused_registration_is_logged_once(agent: ConsulAgent, caplog: p
 
 
 @pytest.mark.full
-async def test_ui_answers(agent: ConsulAgent) -> None:
+async def test_consul_agent_serves_its_ui(agent: ConsulAgent) -> None:
     """The agent serves the Consul UI."""
 
     def status() -> int:

@@ -116,9 +116,7 @@ def wait_launches(client: ClusterClient, count: int) -> None:
 
 
 @pytest.mark.parametrize("loses_data", [False, True])
-def test_nothing_moves_while_consul_is_away_and_when_it_is_back(
-    cluster: LocalCluster, agent: ConsulAgent, loses_data: bool
-) -> None:
+def test_consul_restart_moves_no_shards(cluster: LocalCluster, agent: ConsulAgent, loses_data: bool) -> None:
     """Restarting Consul, with or without its data, changes no shard, move or worker, and jobs keep running.
 
     Afterwards, every daemon is registered and healthy again without having been restarted.
@@ -164,7 +162,7 @@ def test_a_worker_finds_the_masters_through_consul(cluster: LocalCluster, agent:
     assert "w4" not in by_status(agent, "worker-agent")
 
 
-def test_consul_shows_who_leads_who_is_lost_and_who_has_left(cluster: LocalCluster, agent: ConsulAgent) -> None:
+def test_consul_reflects_leader_failed_and_stopped_daemons(cluster: LocalCluster, agent: ConsulAgent) -> None:
     """The leader tag follows the leader, a killed daemon becomes critical, and a cleanly stopped one is removed."""
     (leader,) = passing(agent, "coordinator?tag=leader")
     assert leader == cluster.wait_leader()

@@ -75,7 +75,7 @@ def may_start(cluster: LocalCluster, what: str, made: list[str]) -> bool:
     )
 
 
-def test_a_corrupt_master_is_refused_and_the_others_go_on(tmp_path: Path) -> None:
+def test_corrupt_master_refuses_to_start_and_the_others_continue(tmp_path: Path) -> None:
     """Corruption after a clean stop is reported with the file, the offset and advice. A torn write is repaired."""
     with Cluster(tmp_path, masters=3, workers=0, change=with_snapshots) as cluster:
         cluster.start()

@@ -36,7 +36,7 @@ def one_slot(config: ClusterConfig) -> ClusterConfig:
     )
 
 
-async def test_an_attempt_that_is_followed_never_started(tmp_path: Path) -> None:
+async def test_started_attempt_is_never_retried_under_overload(tmp_path: Path) -> None:
     """With three times more work than slots, a launch is never retried after an earlier attempt has started."""
     sink = tmp_path / "sink"
     specs = [

@@ -135,7 +135,7 @@ def as_master(cluster: LocalCluster, id: str, leader: str) -> Iterator[ssl.SSLSo
         yield connection
 
 
-def test_garbage_on_the_peer_port_is_cut_off_and_named(cluster: LocalCluster) -> None:
+def test_garbage_on_the_peer_port_is_disconnected_and_logged(cluster: LocalCluster) -> None:
     """Random bytes, a huge length or another cluster's hello close the connection and log the caller's address."""
     rng = random.Random(1)
     stray = hello(follower(cluster), cluster.wait_leader(), "another cluster")
@@ -160,7 +160,7 @@ def test_garbage_on_the_peer_port_is_cut_off_and_named(cluster: LocalCluster) ->
     assert [name for name in names if name not in said] == []
 
 
-def test_rubbish_from_a_master_that_is_known_is_cut_off_and_named(cluster: LocalCluster) -> None:
+def test_garbage_after_a_valid_handshake_is_disconnected_and_logged(cluster: LocalCluster) -> None:
     """After a valid handshake, random bytes, a truncated or huge frame, or a second hello close the connection.
 
     The real master is down during the test, because its connection would replace the test's. Well-formed hostile frames
@@ -190,7 +190,7 @@ def framed(body: bytes) -> bytes:
     return len(body).to_bytes(4, "big") + body
 
 
-def test_a_slow_stranger_has_as_long_as_a_silent_one(cluster: LocalCluster) -> None:
+def test_slow_client_cannot_extend_the_hello_deadline(cluster: LocalCluster) -> None:
     """Sending one byte every 100 ms does not keep a connection open. The hello deadline runs from the connect."""
     with socket.create_connection(peer_place(cluster)) as connection:
         name = "{}:{}".format(*connection.getsockname())
@@ -335,7 +335,7 @@ async def ask(channel: aio.Channel, method: MethodDescriptor, body: bytes) -> gr
 
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.full_name.removeprefix("coordinator.api.v1."))
-async def test_any_bytes_to_a_method_are_answered(cluster: LocalCluster, method: MethodDescriptor) -> None:
+async def test_arbitrary_request_bytes_get_a_specific_status(cluster: LocalCluster, method: MethodDescriptor) -> None:
     """Random bytes, deep nesting and random fields each get a specific status and log no internal error."""
     rng = random.Random(method.full_name)
     bodies = [b"", rng.randbytes(50), rng.randbytes(5_000), deep(b"", 500), b"\xff" * 100, rng.randbytes(20)]

@@ -120,7 +120,7 @@ def short_lease(config: ClusterConfig) -> ClusterConfig:
 
 @pytest.mark.full
 @pytest.mark.skipif(sys.platform == "win32", reason="kill -9")
-def test_a_killed_worker_leaves_no_run_beside_the_next_attempt(tmp_path: Path) -> None:
+def test_run_of_a_killed_worker_ends_before_the_next_attempt(tmp_path: Path) -> None:
     """After kill -9 of a worker, its run continues for a while but ends before the next attempt starts."""
     sink = tmp_path / "sink"
     spec = CronJobSpec(

@@ -56,7 +56,7 @@ def get_json(address: str) -> tuple[int, dict[str, Any]]:
             return error.code, json.load(error)
 
 
-def test_every_master_tells_the_same_status(shared_cluster: LocalCluster) -> None:
+def test_every_master_returns_the_same_status(shared_cluster: LocalCluster) -> None:
     """Followers forward the request, so every master returns the leader's view."""
     answers = [shared_cluster.client([master_id]).status() for master_id in shared_cluster.master_ids]
     assert len({(answer.cluster_id, answer.leader_id) for answer in answers}) == 1
@@ -68,7 +68,7 @@ def test_every_master_tells_the_same_status(shared_cluster: LocalCluster) -> Non
 
 
 @pytest.mark.full
-def test_a_stale_answer_needs_nobody_else(cluster: LocalCluster) -> None:
+def test_stale_read_needs_no_quorum(cluster: LocalCluster) -> None:
     """With two of three masters down, the last one serves stale reads and refuses calls that need a quorum."""
     for master_id in ("m1", "m2"):
         cluster.kill(master_id)
@@ -81,7 +81,7 @@ def test_a_stale_answer_needs_nobody_else(cluster: LocalCluster) -> None:
         client.change_settings(rebalance_paused=True)
 
 
-def test_a_killed_leader_is_replaced_and_nothing_is_forgotten(cluster: LocalCluster) -> None:
+def test_killed_leader_is_replaced_without_losing_writes(cluster: LocalCluster) -> None:
     """After kill -9 of the leader, another master leads with every acknowledged write, and the old leader rejoins."""
     leader = cluster.wait_leader()
     cluster.client().change_settings(rebalance_paused=True, replicas=3)
@@ -106,7 +106,7 @@ def test_a_killed_leader_is_replaced_and_nothing_is_forgotten(cluster: LocalClus
 
 @pytest.mark.full
 @pytest.mark.skipif(sys.platform == "win32", reason="SIGSTOP is POSIX's")
-def test_a_leader_that_hangs_does_not_hold_up_a_follower(cluster: LocalCluster) -> None:
+def test_forwarded_calls_are_retried_when_the_leader_hangs(cluster: LocalCluster) -> None:
     """Calls forwarded to a paused leader are retried on its successor. The old leader resumes as a follower."""
     leader = cluster.wait_leader()
     followers = [master_id for master_id in cluster.master_ids if master_id != leader]
@@ -148,7 +148,7 @@ def test_masters_stop_cleanly_and_the_leader_hands_over(cluster: LocalCluster) -
     assert "leadership transfer failed" not in cluster.process(leader).log.read_text()
 
 
-def test_reads_and_changes_through_every_master(shared_cluster: LocalCluster) -> None:
+def test_write_through_one_master_is_readable_through_any_other(shared_cluster: LocalCluster) -> None:
     """A change through one master is visible to a linearizable read through any other. Errors keep their type."""
     first, second, third = (shared_cluster.client([master_id]) for master_id in shared_cluster.master_ids)
     assert first.change_settings(cron_paused=True).settings.cron_paused
@@ -208,7 +208,7 @@ def test_the_event_log_is_followed_over_a_change_of_leader(cluster: LocalCluster
     assert seen == wanted == list(range(1, len(wanted) + 1))
 
 
-def test_health_is_told_over_http_and_grpc(cluster: LocalCluster) -> None:
+def test_health_is_served_over_http_and_grpc(cluster: LocalCluster) -> None:
     """/health and grpc.health.v1 report healthy only while there is a leader. /metrics exports the cluster's stats."""
     alive = cluster.config.masters[2]
     status, document = get_json(alive.http_address)
@@ -255,7 +255,7 @@ def test_health_is_told_over_http_and_grpc(cluster: LocalCluster) -> None:
     wait_until(lambda: grpc_health() == not_serving, "m3 is not serving")
 
 
-def test_a_port_in_use_is_one_clear_line(tmp_path: Path) -> None:
+def test_port_in_use_gives_a_one_line_error(tmp_path: Path) -> None:
     """If any of the three ports is in use, the daemon exits with status 1 and one line that names the address."""
     cluster = Cluster(tmp_path, masters=3, workers=0)
     master = cluster.config.masters[0]
@@ -270,7 +270,7 @@ def test_a_port_in_use_is_one_clear_line(tmp_path: Path) -> None:
         assert "Traceback" not in ended.stderr
 
 
-def test_an_unknown_id_names_those_that_are_known(tmp_path: Path) -> None:
+def test_unknown_id_error_lists_the_configured_ids(tmp_path: Path) -> None:
     """An unknown --id exits with status 1 and one line that lists the configured ids. Omitting it is a usage error."""
     cluster = Cluster(tmp_path, masters=3, workers=0)
     ended = run_coordinator("--config", str(cluster.config_path), "--id", "m9")

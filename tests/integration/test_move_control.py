@@ -33,7 +33,7 @@ def one_copy(config: ClusterConfig) -> ClusterConfig:
     return replace(config, placement=placement, moves=replace(config.moves, copy_stall_s=1.0))
 
 
-def test_a_move_is_seen_slowed_down_and_rolled_back(tmp_path: Path) -> None:
+def test_move_can_be_observed_throttled_and_rolled_back(tmp_path: Path) -> None:
     """`moves list` and `moves show` report progress. A new rate limit applies to a running copy and is not a stall."""
     with Cluster(tmp_path, masters=1, workers=2, change=one_copy) as cluster:
         cluster.start()

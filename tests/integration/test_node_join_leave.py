@@ -142,7 +142,7 @@ def test_join_and_leave(cluster: LocalCluster, worker: LocalWorker) -> None:
     assert "has already left" in again.stdout
 
 
-def test_leave_is_refused_where_copies_would_be_missing(cluster: LocalCluster) -> None:
+def test_leave_is_refused_if_too_few_replicas_would_remain(cluster: LocalCluster) -> None:
     """With two replicas per shard, one of two workers cannot leave, and the attempt changes nothing."""
     done = tool("node-leave", "--id", "w1", "--config", str(cluster.config_path))
     assert done.returncode == 1
@@ -198,7 +198,7 @@ def test_leave_can_be_repeated_after_removal(cluster: LocalCluster, tmp_path: Pa
 
 
 @pytest.mark.full
-def test_join_goes_on_after_a_kill_and_takes_a_drain_back(cluster: LocalCluster, worker: LocalWorker) -> None:
+def test_repeated_join_recovers_from_a_kill_and_cancels_a_drain(cluster: LocalCluster, worker: LocalWorker) -> None:
     """Repeating a join after the agent was killed and a drain was started results in a serving worker."""
     options = arguments(cluster, worker)
     assert tool("node-join", *options).returncode == 0
@@ -215,7 +215,7 @@ def test_join_goes_on_after_a_kill_and_takes_a_drain_back(cluster: LocalCluster,
     assert view.replicas > 0
 
 
-def test_what_cannot_be(cluster: LocalCluster, worker: LocalWorker, tmp_path: Path) -> None:
+def test_join_and_leave_errors_are_explained(cluster: LocalCluster, worker: LocalWorker, tmp_path: Path) -> None:
     """An id in use, a missing configuration and an unreachable cluster each produce a clear message."""
     taken = tool("node-join", "--id", "w1", "--config", str(cluster.config_path), "--dir", str(tmp_path / "other"))
     # It was started with the same configuration file, so it counts as a local worker.
@@ -234,7 +234,9 @@ def test_what_cannot_be(cluster: LocalCluster, worker: LocalWorker, tmp_path: Pa
 
 
 @pytest.mark.full
-def test_consul_agrees(tmp_path: Path, consul_binary: Path, worker: LocalWorker) -> None:
+def test_join_and_leave_update_the_consul_registration(
+    tmp_path: Path, consul_binary: Path, worker: LocalWorker
+) -> None:
     """With Consul, a joined worker is registered there, and leaving waits until it is deregistered."""
     with ConsulAgent(tmp_path / "consul", binary=consul_binary) as consul:
         discovery = DiscoverySettings("consul", ConsulSettings(address=consul.address, check_interval_s=1.0))

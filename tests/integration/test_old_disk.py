@@ -23,7 +23,7 @@ def few_shards(config: ClusterConfig) -> ClusterConfig:
     return replace(config, placement=replace(config.placement, shards=4))
 
 
-def test_an_old_disk_that_is_back_first_does_not_win(tmp_path: Path) -> None:
+def test_outdated_disk_that_returns_first_does_not_serve_alone(tmp_path: Path) -> None:
     """After a power failure, the restored worker serves nothing alone. The other worker supplies the latest writes."""
     with Cluster(tmp_path, masters=1, workers=2, change=few_shards) as cluster:
         disk, image = cluster.directory / "data" / "w1", tmp_path / "image"

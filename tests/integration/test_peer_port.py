@@ -50,7 +50,7 @@ async def test_silent_client_is_disconnected(masters: RaftCluster) -> None:
     writer.close()
 
 
-async def test_port_in_use_is_named(masters: RaftCluster, tmp_path: Path) -> None:
+async def test_port_in_use_error_names_the_address(masters: RaftCluster, tmp_path: Path) -> None:
     """A peer port in use raises a ConfigError that names the address, and no file is created."""
     second = masters.make("m1")
     second._directory = tmp_path / "second"

@@ -26,7 +26,7 @@ def one_shard(config: ClusterConfig) -> ClusterConfig:
     return replace(config, placement=placement, moves=replace(config.moves, quarantine_workers=2))
 
 
-def test_a_shard_that_takes_workers_down_stops_moving(tmp_path: Path) -> None:
+def test_shard_that_crashes_workers_is_quarantined(tmp_path: Path) -> None:
     """The third worker is spared, and `status` and `shards show` say why. Once released, the shard has all its data."""
     with Cluster(tmp_path, masters=1, workers=3, change=one_shard) as cluster:
         cluster.start()

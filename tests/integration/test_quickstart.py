@@ -122,7 +122,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 
 @pytest.mark.cpu_bound
 @pytest.mark.full
-def test_check_proves_every_point(tmp_path: Path) -> None:
+def test_check_option_passes_every_step(tmp_path: Path) -> None:
     """--check passes every step on real processes, exits with status 0, and leaves nothing running."""
     directory = tmp_path / "check"
     done = run_quickstart("--check", "--dir", str(directory), timeout_s=5 * WAIT_S)
@@ -134,7 +134,7 @@ def test_check_proves_every_point(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
-def test_second_start_finds_its_state(prepared: Path, tmp_path: Path) -> None:
+def test_second_start_keeps_the_data(prepared: Path, tmp_path: Path) -> None:
     """A second start keeps the data and can run another app, from the current directory and without a loop task."""
     (tmp_path / "my_agent.py").write_text(
         "from worker_agent import App, Context\napp = App()\n@app.task()\n"
@@ -200,7 +200,7 @@ def test_edited_loops_survive_a_change_of_app() -> None:
     assert with_loop_tasks(config, enabled=False) == with_loop_tasks(config, enabled=True) == config
 
 
-def test_port_in_use_is_one_clear_line(prepared: Path) -> None:
+def test_port_in_use_gives_a_one_line_error(prepared: Path) -> None:
     """A port in use is reported before anything starts."""
     config = load_directory(prepared)
     assert config is not None
@@ -214,7 +214,7 @@ def test_port_in_use_is_one_clear_line(prepared: Path) -> None:
     assert done.stderr.count("\n") == 1
 
 
-def test_directories_that_cannot_be_used(tmp_path: Path) -> None:
+def test_unusable_directories_are_rejected(tmp_path: Path) -> None:
     """An unrelated non-empty directory, an incomplete one and a plain file are each rejected with one line."""
     foreign, half, file = tmp_path / "foreign", tmp_path / "half", tmp_path / "file"
     foreign.mkdir()
@@ -230,7 +230,7 @@ def test_directories_that_cannot_be_used(tmp_path: Path) -> None:
     assert (foreign / "letter.txt").read_text() == "dear"
 
 
-def test_wrong_usage_is_two(tmp_path: Path) -> None:
+def test_usage_errors_exit_with_status_2(tmp_path: Path) -> None:
     """Invalid worker counts, conflicting options and unknown options exit with status 2."""
     for arguments in (
         ["--workers", "0"],
@@ -243,13 +243,13 @@ def test_wrong_usage_is_two(tmp_path: Path) -> None:
     assert not (tmp_path / "x").exists()
 
 
-def test_example_jobs_match_the_reference_configuration() -> None:
+def test_packaged_jobs_match_the_example_configuration() -> None:
     """The installed package runs the same jobs as the cluster.toml in the repository."""
     assert {job.task for job in default_config().cron.jobs} == {"loop"}
     assert with_loop_tasks(default_config(), enabled=False).cron.jobs == load(ROOT / "cluster.toml").cron.jobs
 
 
-def test_configuration_is_found_again(tmp_path: Path) -> None:
+def test_saved_configuration_is_reloaded(tmp_path: Path) -> None:
     """A saved configuration loads unchanged, and more workers can be added to it."""
     config = with_workers(default_config(), 2)
     save_directory(tmp_path / "new", config)

@@ -172,7 +172,9 @@ async def test_the_gateway_answers_429_with_retry_after(cluster: LocalCluster, c
     assert len(client.tasks.list(user="web").tasks) == 2
 
 
-def test_clusterctl(cluster: LocalCluster, client: ClusterClient, capsys: pytest.CaptureFixture[str]) -> None:
+def test_clusterctl_sets_shows_and_ranks_quotas(
+    cluster: LocalCluster, client: ClusterClient, capsys: pytest.CaptureFixture[str]
+) -> None:
     """Limits can be set, shown and ranked. Invalid commands change nothing."""
 
     def clusterctl(command: str, status: int = 0) -> str:

@@ -49,7 +49,7 @@ async def test_propose_through_every_master(tmp_path: Path) -> None:
         await masters.agree()
 
 
-async def test_the_real_machine_runs_under_it(tmp_path: Path) -> None:
+async def test_cluster_runs_the_real_state_machine(tmp_path: Path) -> None:
     """With the real state machine, a cluster bootstraps, refuses a second bootstrap, and survives a restart."""
     async with cluster(tmp_path, machine=Machine()) as masters:
         leader = await masters.leader()
@@ -180,7 +180,7 @@ async def test_far_behind_master_gets_a_snapshot(tmp_path: Path) -> None:
         await masters.agree()
 
 
-async def test_transitions_come_in_order(tmp_path: Path) -> None:
+async def test_transitions_are_delivered_in_log_order(tmp_path: Path) -> None:
     """Each master's listeners receive every entry once, in log order, with the resulting state."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
@@ -220,7 +220,7 @@ async def test_transfer_of_leadership(tmp_path: Path) -> None:
         assert await masters.leader() is target
 
 
-async def test_a_transfer_waits_for_what_is_in_flight(tmp_path: Path) -> None:
+async def test_transfer_waits_for_in_flight_entries(tmp_path: Path) -> None:
     """If the followers lack the latest entry, the leader replicates it to one of them before the transfer."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
@@ -237,7 +237,7 @@ async def test_a_transfer_waits_for_what_is_in_flight(tmp_path: Path) -> None:
         assert applied(successor.state) == ["late"]
 
 
-async def test_without_majority_nothing_is_promised(tmp_path: Path) -> None:
+async def test_proposals_fail_without_a_quorum(tmp_path: Path) -> None:
     """Without a quorum, a proposal fails indefinitely (TimedOut), and definitely (NoLeader) after the step-down."""
     settings = RaftSettings(quorum_timeout_s=0.5)
     async with cluster(tmp_path, settings) as masters:
@@ -252,7 +252,7 @@ async def test_without_majority_nothing_is_promised(tmp_path: Path) -> None:
             await leader.barrier(0.2)
 
 
-async def test_stop_answers_what_is_in_flight(tmp_path: Path) -> None:
+async def test_stop_fails_pending_proposals_with_outcome_unknown(tmp_path: Path) -> None:
     """When a master stops, its pending proposals fail immediately with OutcomeUnknown."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
@@ -267,7 +267,7 @@ async def test_stop_answers_what_is_in_flight(tmp_path: Path) -> None:
             await leader.propose(command("late"), 0.0)
 
 
-async def test_limits_are_definite(tmp_path: Path) -> None:
+async def test_proposals_over_the_limits_fail_definitely(tmp_path: Path) -> None:
     """Oversized commands and proposals beyond the limit are refused before anything is sent."""
     settings = replace(RELAXED_RAFT, command_bytes_max=1_000, proposals_max=5)
     async with cluster(tmp_path, settings) as masters:
@@ -307,7 +307,7 @@ async def test_corrupt_snapshot_refuses_to_start(tmp_path: Path) -> None:
             await masters.make(leader.self_id).start()
 
 
-async def test_machine_that_raises_is_fatal(tmp_path: Path) -> None:
+async def test_state_machine_exception_stops_the_master(tmp_path: Path) -> None:
     """An exception in the state machine stops the master and names the entry, instead of being retried forever."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
@@ -433,7 +433,7 @@ async def test_an_abandoned_connection_is_not_used(tmp_path: Path, monkeypatch: 
         assert "m2" not in masters.nodes["m1"].status().connected_peers
 
 
-async def test_master_of_another_cluster_stays_out(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_master_of_another_cluster_cannot_connect(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """A master configured with another cluster name is logged and cannot connect to its peers."""
     async with cluster(tmp_path) as masters:
         await masters.leader()
@@ -446,7 +446,7 @@ async def test_master_of_another_cluster_stays_out(tmp_path: Path, caplog: pytes
         await masters.nodes["m1"].propose(command("two are enough"))
 
 
-async def test_configuration_that_cannot_work_is_refused(tmp_path: Path) -> None:
+async def test_invalid_configuration_fails_before_startup(tmp_path: Path) -> None:
     """An unknown id, a command limit above the frame size, and an address without a port fail before startup."""
     async with cluster(tmp_path) as masters:
         masters.clocks["m9"] = masters.clocks["m1"]

@@ -66,7 +66,7 @@ async def test_metrics_reflect_activity(tmp_path: Path) -> None:
     assert metrics_of(leader) == {}
 
 
-async def test_every_name_is_in_the_docstring(tmp_path: Path) -> None:
+async def test_module_docstring_lists_every_metric(tmp_path: Path) -> None:
     """The table in the raft_metrics module docstring lists exactly the exported metrics."""
     async with cluster(tmp_path, replace(RELAXED_RAFT, snapshot_entries=2)) as masters:
         leader = await masters.leader()

@@ -122,7 +122,7 @@ def test_a_master_moves_to_another_address(tmp_path: Path, capsys: pytest.Captur
         wait_until(lambda: set(master(cluster, lost).connected_peers) == set(others), "all are connected")
 
 
-def test_a_majority_of_lost_disks_elects_nobody(tmp_path: Path) -> None:
+def test_no_leader_is_elected_after_losing_a_majority_of_disks(tmp_path: Path) -> None:
     """If two of three masters restart with empty disks, they stay learners and the third one's state is preserved."""
     with running(tmp_path) as cluster:
         cluster.client().change_settings(replicas=3)
@@ -143,7 +143,7 @@ def test_a_majority_of_lost_disks_elects_nobody(tmp_path: Path) -> None:
             cluster.client(timeout_s=3.0).masters.replace(lost[0])
 
 
-def test_five_masters_work_as_three_do(tmp_path: Path) -> None:
+def test_five_masters_tolerate_two_failures(tmp_path: Path) -> None:
     """Five masters survive two failures. After one returns empty and is replaced, a third master may fail."""
     with running(tmp_path, masters=5) as cluster:
         cluster.client().change_settings(replicas=3)

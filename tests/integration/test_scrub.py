@@ -122,7 +122,7 @@ def metric(cluster: LocalCluster, worker: str, name: str) -> float:
     return next(float(line.split()[1]) for line in lines if line.startswith(f"coordinator_worker_{name} "))
 
 
-def test_a_corrupted_last_copy_is_told_until_it_is_repaired(tmp_path: Path) -> None:
+def test_corrupt_last_copy_is_reported_until_repaired(tmp_path: Path) -> None:
     """Status, `shards show` and metrics report a row's corrupt only copy until it is rewritten. Other rows work."""
     with Cluster(tmp_path, masters=1, workers=1, change=single) as cluster:
         cluster.start()

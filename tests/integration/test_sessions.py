@@ -74,7 +74,7 @@ async def read_until(stream: Stream, wanted: Callable[[session_pb2.OpenResponse]
                 return response
 
 
-async def test_a_worker_is_welcomed_and_earns_leases(stub: Any) -> None:
+async def test_worker_gets_a_welcome_and_lease_grants(stub: Any) -> None:
     """A Hello is answered with a Welcome and then an assignment. Each heartbeat gets its own lease grant."""
     stream = stub.Open()
     await stream.write(hello())
@@ -98,7 +98,7 @@ async def test_a_worker_is_welcomed_and_earns_leases(stub: Any) -> None:
         ({"node": types_pb2.Node(id="w1")}, "no incarnation"),
     ],
 )
-async def test_a_worker_that_can_never_belong_is_sent_away(stub: Any, changes: dict[str, Any], words: str) -> None:
+async def test_incompatible_worker_gets_a_final_farewell(stub: Any, changes: dict[str, Any], words: str) -> None:
     """A wrong cluster, protocol or identity gets a final Farewell with the reason, and the stream ends cleanly."""
     stream = stub.Open()
     await stream.write(hello(**changes))
@@ -132,7 +132,7 @@ async def test_the_newest_session_of_a_worker_wins(stub: Any) -> None:
     second.cancel()
 
 
-async def test_a_master_that_stops_sends_its_workers_away(master: Master, stub: Any) -> None:
+async def test_stopping_master_redirects_its_workers(master: Master, stub: Any) -> None:
     """A clean stop sends a Redirect and closes the stream normally, so that workers look for the next leader."""
     stream = stub.Open()
     await stream.write(hello())
@@ -142,7 +142,7 @@ async def test_a_master_that_stops_sends_its_workers_away(master: Master, stub: 
     assert await stream.read() is aio.EOF
 
 
-async def test_a_worker_that_calls_during_an_election_waits_for_its_end(
+async def test_worker_connecting_during_an_election_waits_for_the_leader(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The worker is welcomed as soon as the master leads, instead of being told to retry later."""
@@ -162,7 +162,7 @@ async def test_a_worker_that_calls_during_an_election_waits_for_its_end(
         await master.stop()
 
 
-async def test_a_controller_that_fails_ends_the_master(master: Master, stub: Any, caplog: Any) -> None:
+async def test_controller_exception_stops_the_master(master: Master, stub: Any, caplog: Any) -> None:
     """An exception in a controller is never swallowed. It makes the daemon exit with that exception."""
     control = master._driver.control
     assert control is not None
@@ -179,7 +179,7 @@ async def test_a_controller_that_fails_ends_the_master(master: Master, stub: Any
     await read_until(stream, lambda response: response.HasField("redirect"))
 
 
-async def test_a_worker_that_does_not_read_is_cut() -> None:
+async def test_session_is_closed_when_its_send_queue_overflows() -> None:
     """The outgoing queue is bounded, and the session ends when it overflows."""
     session = Session(1, "w1")
     message = session_pb2.OpenResponse(lease_grant=session_pb2.LeaseGrant(heartbeat_sequence=1))
@@ -191,7 +191,7 @@ async def test_a_worker_that_does_not_read_is_cut() -> None:
     assert session.overflowed.is_set()
 
 
-async def test_assignments_that_wait_become_one() -> None:
+async def test_queued_assignments_are_coalesced() -> None:
     """Ten changes queued for a slow worker become one assignment, which is built when it is sent."""
     session = Session(1, "w1")
     sent: list[session_pb2.OpenResponse] = []

@@ -100,7 +100,7 @@ async def health_status(channel: Any) -> grpc.StatusCode:
         return grpc.StatusCode.OK
 
 
-async def test_every_grpc_port_refuses_strangers(
+async def test_every_grpc_port_rejects_unauthenticated_clients(
     cluster: LocalCluster, ports: list[tuple[str, Role]], tmp_path: Path
 ) -> None:
     """Every master and worker port rejects plaintext and a missing, foreign or expired certificate."""
@@ -144,7 +144,7 @@ def answer(cluster: LocalCluster, files: CertificateFiles | None, from_id: str, 
             return b""
 
 
-def test_the_peer_port_takes_only_masters_under_their_own_name(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_peer_port_requires_the_matching_master_certificate(cluster: LocalCluster, tmp_path: Path) -> None:
     """m1 answers a hello from m2 only if it comes with m2's certificate, and logs each rejected caller."""
     m2 = leaf_files(cluster.certificates, Role.MASTER, "m2")
     assert b"m1" in answer(cluster, m2, "m2")
@@ -197,7 +197,9 @@ async def failure_of(channel: Any, method: str) -> aio.AioRpcError | None:
 
 
 @pytest.mark.parametrize("role", list(Role))
-async def test_the_whole_table_over_the_wire(cluster: LocalCluster, tmp_path: Path, role: Role) -> None:
+async def test_server_enforces_the_access_table_for_every_method(
+    cluster: LocalCluster, tmp_path: Path, role: Role
+) -> None:
     """For every method, the server denies the role exactly when the access table says so."""
     shown = certified(cluster, tmp_path, role, "w2" if role is Role.WORKER else "somebody")
     places = {
@@ -212,7 +214,7 @@ async def test_the_whole_table_over_the_wire(cluster: LocalCluster, tmp_path: Pa
         assert found == {method: not is_allowed(role, method) for method in served}
 
 
-async def test_a_session_is_for_the_certificates_holder(cluster: LocalCluster, tmp_path: Path) -> None:
+async def test_session_id_must_match_the_certificate(cluster: LocalCluster, tmp_path: Path) -> None:
     """A worker cannot open a session under another worker's id."""
     shown = certified(cluster, tmp_path, Role.WORKER, "w7")
     leader = cluster.client().status().leader_id
@@ -255,7 +257,7 @@ async def test_another_clusters_operator_is_refused(cluster: LocalCluster, sibli
     assert await health_status(channel) is grpc.StatusCode.UNAUTHENTICATED
 
 
-def test_clusterctl_says_in_words_why_it_is_refused(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_clusterctl_explains_authentication_and_permission_errors(cluster: LocalCluster, tmp_path: Path) -> None:
     """An operator from another CA and a reader who attempts a change each get one clear error without gRPC noise."""
     ensure(tmp_path / "foreign", cluster.config.name, [(Role.OPERATOR, "eve")])
     certified(cluster, tmp_path / "ours", Role.READER, "bob")
@@ -303,7 +305,7 @@ def test_the_worker_certificate_is_bound_to_the_role(cluster: LocalCluster, port
             operator.client_context().wrap_socket(connection, server_hostname=name)
 
 
-def test_plain_text_has_to_be_asked_for_and_is_told(tmp_path: Path) -> None:
+def test_plaintext_mode_works_and_logs_a_warning(tmp_path: Path) -> None:
     """A cluster configured for plaintext works, and each daemon logs one warning."""
 
     def plain(config: ClusterConfig) -> ClusterConfig:
@@ -317,7 +319,7 @@ def test_plain_text_has_to_be_asked_for_and_is_told(tmp_path: Path) -> None:
             assert cluster.process(daemon).log.read_text().count("anyone who can connect has full access") == 1
 
 
-def test_a_daemon_without_its_certificate_says_what_it_needs(tmp_path: Path) -> None:
+def test_daemon_without_a_valid_certificate_exits_with_advice(tmp_path: Path) -> None:
     """A daemon with a missing, mismatched or expired certificate exits with a one-line error."""
     with Cluster(tmp_path, masters=1, workers=1) as cluster:
         master = leaf_files(cluster.certificates, Role.MASTER, "m1")

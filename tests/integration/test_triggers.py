@@ -62,7 +62,7 @@ async def work(client: AsyncStateClient, until: asyncio.Event) -> int:
 
 
 @pytest.mark.full
-async def test_users_cut_a_shard_and_join_it_again(tmp_path: Path) -> None:
+async def test_shard_splits_and_merges_with_its_user_count(tmp_path: Path) -> None:
     """A shard holds 1,200 users, splits at the median on the next one, and merges when few remain. No request fails."""
     with Cluster(tmp_path, masters=1, workers=2, change=one_shard) as cluster:
         cluster.start()

@@ -139,7 +139,7 @@ async def reports_of(session: FakeSession, count: int) -> list[tuple[int, int, i
 # The session
 
 
-async def test_a_worker_introduces_itself_and_earns_a_lease(tmp_path: Path, master: FakeMaster) -> None:
+async def test_worker_sends_hello_and_obtains_a_lease(tmp_path: Path, master: FakeMaster) -> None:
     """The Hello has the bound addresses, heartbeats carry metrics, and lease grants make the worker healthy."""
     async with running(tmp_path, master, weight=2.0, labels=(("disk", "fast"),)) as (agent, _):
         session = await master.session()
@@ -216,7 +216,7 @@ async def test_the_leader_is_found_through_a_redirect(
         assert (await other_master.session()).hello.node.id == "w1"
 
 
-async def test_a_leader_that_dies_is_replaced_within_the_suspect_time(
+async def test_worker_reaches_a_new_leader_before_it_is_suspected(
     tmp_path: Path, master: FakeMaster, other_master: FakeMaster
 ) -> None:
     """The worker reaches a new leader after a leader's death, keeps its lease, and resends its reports."""
@@ -246,7 +246,7 @@ async def test_a_silent_leader_is_left_for_another(
         await asyncio.wait_for(session.ended.wait(), WAIT_S)
 
 
-async def test_a_frozen_master_does_not_hold_the_worker(tmp_path: Path, master: FakeMaster) -> None:
+async def test_frozen_master_delays_the_worker_only_briefly(tmp_path: Path, master: FakeMaster) -> None:
     """A master that accepts connections but never responds does not keep the worker from the leader."""
     with socket.socket() as frozen_socket:
         frozen_socket.bind(("127.0.0.1", 0))
@@ -272,7 +272,7 @@ async def test_a_worker_without_masters_waits_degraded(tmp_path: Path, master: F
 # Launches
 
 
-async def test_a_launch_runs_and_is_reported_until_its_ack(
+async def test_launch_result_is_reported_until_acked(
     tmp_path: Path, master: FakeMaster, other_master: FakeMaster
 ) -> None:
     """A dispatch runs a real process. Its result is reported, also to the next leader, until it is acknowledged."""
@@ -323,7 +323,7 @@ async def test_a_clean_stop_says_goodbye_and_closes_everything(tmp_path: Path, m
                 await asyncio.open_connection("127.0.0.1", int(address.rpartition(":")[2]))
 
 
-async def test_a_leader_that_does_not_answer_cannot_hold_the_stop(tmp_path: Path, master: FakeMaster) -> None:
+async def test_unresponsive_leader_does_not_block_shutdown(tmp_path: Path, master: FakeMaster) -> None:
     """Without a Farewell, the agent still exits within a few seconds."""
     async with running(tmp_path, master) as (agent, task):
         session = await master.session()
@@ -387,7 +387,7 @@ async def test_the_grpc_address_answers_health_and_reflection(tmp_path: Path, ma
 
 
 @pytest.mark.parametrize("key", ["grpc_address", "http_address"])
-async def test_a_port_in_use_is_one_clear_line(tmp_path: Path, master: FakeMaster, key: str) -> None:
+async def test_port_in_use_gives_a_one_line_error(tmp_path: Path, master: FakeMaster, key: str) -> None:
     """An address in use fails with an error that names the setting, and the agent releases all its resources."""
     with pytest.raises(CoordinatorError, match=rf"configure another {key}"):
         async with running(tmp_path, master, **{key: master.address}):
@@ -504,7 +504,7 @@ async def test_a_killed_worker_comes_back_as_a_new_incarnation(
     assert await reports_of(second, 1) == [(1, 3, ACCEPTED)]
 
 
-async def test_two_processes_on_one_directory(
+async def test_second_process_on_the_same_directory_exits(
     tmp_path: Path, master: FakeMaster, start_process: Callable[..., Any]
 ) -> None:
     """The second process exits with status 1 and one line that names the first."""
@@ -517,7 +517,7 @@ async def test_two_processes_on_one_directory(
     assert len(errors.splitlines()) == 1
 
 
-async def test_the_wrong_cluster_is_one_clear_line(
+async def test_wrong_cluster_gives_a_one_line_error(
     tmp_path: Path, master: FakeMaster, start_process: Callable[..., Any]
 ) -> None:
     """When the masters of another cluster refuse the worker, it exits with status 1 and their reason."""
@@ -568,7 +568,7 @@ async def test_a_corrupted_file_stops_the_agent(
         (("--config", "broken.toml", "--id", "w1"), 1, "broken.toml"),
     ],
 )
-async def test_usage_and_configuration(
+async def test_usage_and_configuration_errors_set_the_exit_status(
     tmp_path: Path,
     master: FakeMaster,
     start_process: Callable[..., Any],

@@ -60,7 +60,9 @@ class Fleet:
 
 @settings(max_examples=300)
 @given(fleets, st.lists(messages, max_size=40))
-def test_the_truth_is_within_the_interval(fleet: list[float], event_log: list[tuple[int, int, float, bool]]) -> None:
+def test_offset_interval_contains_the_true_clock_offset(
+    fleet: list[float], event_log: list[tuple[int, int, float, bool]]
+) -> None:
     """A master's interval for another's clock offset, direct or relayed, contains the true offset for any delays."""
     played = Fleet(fleet)
     played.play(event_log)
@@ -74,7 +76,7 @@ def test_the_truth_is_within_the_interval(fleet: list[float], event_log: list[tu
 
 @settings(max_examples=300)
 @given(fleets, st.lists(messages, max_size=20), st.lists(st.floats(0.0, 0.1), min_size=60, max_size=60))
-def test_somebody_may_lead(
+def test_at_least_one_master_is_willing_to_lead(
     fleet: list[float], event_log: list[tuple[int, int, float, bool]], delays_s: list[float]
 ) -> None:
     """Once all masters have estimates of each other's clocks, however rough, at least one is willing to lead."""
@@ -95,7 +97,9 @@ def test_somebody_may_lead(
 
 @settings(max_examples=300)
 @given(st.lists(st.floats(-MAX_S / 2 + 0.1, MAX_S / 2 - 0.1), min_size=1, max_size=5), st.lists(messages, max_size=60))
-def test_a_slow_network_makes_nobody_refuse(fleet: list[float], event_log: list[tuple[int, int, float, bool]]) -> None:
+def test_network_delay_never_makes_a_master_refuse_to_lead(
+    fleet: list[float], event_log: list[tuple[int, int, float, bool]]
+) -> None:
     """Masters with close clocks never refuse to lead, for any delays and any pattern of messages."""
     played = Fleet(fleet)
     for step in range(len(event_log)):

@@ -125,7 +125,7 @@ def content(assignment: session_pb2.Assignment) -> bytes:
 
 @settings(max_examples=150)
 @given(st.lists(commands, max_size=40))
-def test_the_index_equals_a_full_scan_and_nobody_is_left_untold(steps: list[tuple[str, object]]) -> None:
+def test_index_matches_a_full_scan_and_reports_all_changed_workers(steps: list[tuple[str, object]]) -> None:
     """After every command, the index matches a full scan and reports every worker whose assignment changed."""
     machine = MachineDriver()
     machine.bootstrap(shards=3)
@@ -150,7 +150,7 @@ def test_the_index_equals_a_full_scan_and_nobody_is_left_untold(steps: list[tupl
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.none() | st.integers(0, 20), st.integers(0, 3))))
-def test_timers_ring_like_a_plain_table(steps: list[tuple[str, int | None, int]]) -> None:
+def test_timer_heap_matches_a_dict_model(steps: list[tuple[str, int | None, int]]) -> None:
     """The timer heap behaves like a scanned dict when timers are set, replaced, cleared and fired."""
     timers = Timers[str]()
     table: dict[str, float] = {}

@@ -198,7 +198,7 @@ def test_no_shard_loses_its_last_copy(entries: list[command_pb2.Command]) -> Non
 
 @settings(max_examples=300)
 @given(st.lists(launch_commands(), min_size=10, max_size=60))
-def test_launches_go_only_where_the_table_says(entries: list[command_pb2.Command]) -> None:
+def test_launches_follow_the_transition_table(entries: list[command_pb2.Command]) -> None:
     """No command lowers a launch's attempt, changes an ended launch, starts a token twice or undoes a cancellation."""
     state = State()
     made = [

@@ -64,7 +64,7 @@ def test_preference_is_a_function_of_the_membership(
 
 @given(fleets(), st.integers(1, 200), st.integers(1, 4))
 @MANY
-def test_shares_add_up_and_their_bands_leave_room(fleet: list[Node], shards: int, replicas: int) -> None:
+def test_fair_shares_sum_to_the_replica_count_and_are_feasible(fleet: list[Node], shards: int, replicas: int) -> None:
     """Fair shares sum to the replica count, none exceeds the shard count, and the bands admit a placement."""
     members = [RingMember(node.id, node.zone, node.weight) for node in fleet]
     shares = fair_shares(members, shards, replicas)
@@ -107,7 +107,7 @@ def assert_within_bands(state: State) -> None:
 
 @given(fleets(), st.integers(1, 64), st.integers(1, 3))
 @MANY
-def test_a_new_cluster_is_whole_and_at_rest(fleet: list[Node], shards: int, replicas: int) -> None:
+def test_initial_placement_is_fully_replicated_and_converges(fleet: list[Node], shards: int, replicas: int) -> None:
     """The initial assignment fully replicates every shard, and later planning converges."""
     planner = Planner(SETTINGS)
     state = assigned(cluster(fleet, shards, replicas), planner)
@@ -118,7 +118,7 @@ def test_a_new_cluster_is_whole_and_at_rest(fleet: list[Node], shards: int, repl
 
 @given(st.integers(2, 9), st.integers(1, 64), st.integers(1, 3))
 @MANY
-def test_equal_workers_without_zones_begin_in_their_bands(count: int, shards: int, replicas: int) -> None:
+def test_equal_workers_start_within_their_load_bands(count: int, shards: int, replicas: int) -> None:
     """With equal workers the first assignment leaves nothing to do."""
     planner = Planner(SETTINGS)
     state = assigned(cluster(named(count), shards, replicas), planner)
@@ -175,7 +175,7 @@ def test_plans_converge_and_keep_the_constraints(change: tuple[State, State]) ->
 
 @given(changes())
 @MANY
-def test_zones_only_get_better(change: tuple[State, State]) -> None:
+def test_balancing_never_reduces_zone_diversity(change: tuple[State, State]) -> None:
     """A balance move never puts two copies of a shard into one zone."""
     _, state = change
     planner = Planner(SETTINGS)
@@ -220,7 +220,7 @@ def test_no_move_is_undone_within_the_dwell_time(change: tuple[State, State]) ->
 
 @given(st.integers(2, 20), st.sampled_from([0, 3]), st.integers(16, 40), st.data())
 @MANY
-def test_a_join_and_a_leave_move_little_more_than_they_must(
+def test_join_and_leave_move_a_near_minimal_number_of_replicas(
     count: int, zone_count: int, per_worker: int, data: st.DataObject
 ) -> None:
     """Adding or removing an equal worker moves at most 1.15 times the ideal, and a join keeps the load balanced."""
@@ -247,7 +247,7 @@ def test_a_join_and_a_leave_move_little_more_than_they_must(
 
 @given(fleets(size_max=7), st.integers(0, 30), st.data())
 @MANY
-def test_jobs_are_even_and_at_rest(fleet: list[Node], count: int, data: st.DataObject) -> None:
+def test_job_placement_is_balanced_and_converges(fleet: list[Node], count: int, data: st.DataObject) -> None:
     """Each job gets a distinct, eligible owner and backups, and job placement converges."""
     planner = Planner(SETTINGS)
     state = with_jobs(cluster(fleet), *(f"job_{number:02}" for number in range(count)))

@@ -225,7 +225,7 @@ def test_corruption_after_a_kill_loses_the_unmarked_tail_at_most(killed: Path, t
         assert what.startswith(("cut journal", "zeroed journal", "scrambled journal")), what
 
 
-def test_a_flipped_bit_of_the_log_is_found_wherever_it_is(killed: Path, tmp_path: Path) -> None:
+def test_flipped_bit_is_detected_anywhere_in_the_log(killed: Path, tmp_path: Path) -> None:
     """A flipped bit is detected anywhere in the last segment, and is not mistaken for a torn write at its end."""
     directory = shutil.copytree(killed, tmp_path / "m1")
     path = max(directory.glob("journal-*.log"))

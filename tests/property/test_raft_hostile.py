@@ -196,7 +196,7 @@ def message_of(frame: peer_pb2.PeerFrame) -> Message:
 
 
 @pytest.mark.parametrize("kind", ["append_entries", "request_vote", "next_node_index", "pre_vote_answer"])
-def test_a_term_that_would_end_all_elections_is_refused(directories: Iterator[Path], kind: str) -> None:
+def test_maximum_term_is_refused(directories: Iterator[Path], kind: str) -> None:
     """The largest 64-bit term is refused. Terms never decrease, so adopting it would prevent all later elections."""
     frame = peer_pb2.PeerFrame()
     field = "voter_term" if kind == "pre_vote_answer" else "term"
@@ -208,7 +208,7 @@ def test_a_term_that_would_end_all_elections_is_refused(directories: Iterator[Pa
             master.receive(sender, message_of(frame))
 
 
-def test_an_answer_from_the_future_does_not_lengthen_the_lease(directories: Iterator[Path]) -> None:
+def test_response_with_a_future_timestamp_does_not_extend_the_lease(directories: Iterator[Path]) -> None:
     """The lease runs from the leader's send time, so a response that echoes a future send time is refused."""
     with network(next(directories)) as net:
         leader = net.elect()
@@ -242,7 +242,7 @@ def test_an_entry_of_a_later_term_than_its_leader_is_refused(directories: Iterat
 
 @SETTINGS
 @given(data=st.binary(max_size=300), cuts=st.lists(st.integers(1, 50), max_size=8))
-def test_random_bytes_are_cut_into_frames_or_refused(data: bytes, cuts: list[int]) -> None:
+def test_random_bytes_are_split_into_frames_or_refused(data: bytes, cuts: list[int]) -> None:
     """The result does not depend on how the bytes are chunked, and only ProtocolViolation is raised."""
 
     def outcome(parts: list[bytes]) -> list[object]:
@@ -263,7 +263,7 @@ def test_random_bytes_are_cut_into_frames_or_refused(data: bytes, cuts: list[int
 
 @SETTINGS
 @given(body=st.one_of(mutated(), st.binary(max_size=200)))
-def test_any_body_is_a_message_or_a_violation(body: bytes) -> None:
+def test_frame_parsing_raises_only_protocol_violation(body: bytes) -> None:
     """parse and to_message raise only ProtocolViolation, even for inconsistent fields."""
     try:
         message = to_message(parse(body))
@@ -274,7 +274,7 @@ def test_any_body_is_a_message_or_a_violation(body: bytes) -> None:
 
 @SETTINGS
 @given(payload=st.binary(max_size=120), time_ms=st.integers(0, 2**63 - 1))
-def test_the_machine_takes_any_payload(payload: bytes, time_ms: int) -> None:
+def test_state_machine_handles_arbitrary_payloads(payload: bytes, time_ms: int) -> None:
     """Arbitrary bytes are refused deterministically, unless they parse as a command from a newer release."""
     state = State()
     try:

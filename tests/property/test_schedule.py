@@ -91,7 +91,7 @@ def _first_moment(local: datetime, zone: ZoneInfo) -> int:
 
 @settings(max_examples=150)
 @given(cases())
-def test_agrees_with_looking_at_every_minute(case: tuple[str, str, int, list[int], list[int]]) -> None:
+def test_schedule_matches_a_minute_by_minute_oracle(case: tuple[str, str, int, list[int], list[int]]) -> None:
     """Around every clock change, each due minute is returned exactly once and no others are."""
     expression, zone, start_s, minutes, hours = case
     end_s = start_s + 30 * 3_600
@@ -101,7 +101,7 @@ def test_agrees_with_looking_at_every_minute(case: tuple[str, str, int, list[int
 
 @settings(max_examples=100)
 @given(cases(), st.integers(0, 59_999), st.integers(1, 30))
-def test_between_is_next_after_repeated(
+def test_between_matches_repeated_next_after(
     case: tuple[str, str, int, list[int], list[int]], offset_ms: int, limit: int
 ) -> None:
     """`between` matches repeated `next_after` from any starting point, in ascending order without duplicates."""

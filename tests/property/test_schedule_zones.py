@@ -136,7 +136,7 @@ def seconds_around(change: Change, draws: int, rng: random.Random) -> None:
         compare(change, walk, f"{second} {next(drawn)}", start_s, end_s)
 
 
-def test_the_zones_are_all_there() -> None:
+def test_zone_enumeration_includes_unusual_transitions() -> None:
     """The enumeration includes every change of the zones with half-hour, midnight, negative and one-time changes."""
     counts: dict[str, int] = {}
     for change in all_changes():
@@ -145,19 +145,19 @@ def test_the_zones_are_all_there() -> None:
     assert len(counts) >= 30
 
 
-def test_every_minute_around_every_change() -> None:
+def test_schedules_match_the_oracle_by_minute_at_every_zone_change() -> None:
     """Around every change in every zone, random schedules match the oracle minute by minute."""
     for number, change in enumerate(all_changes()):
         minutes_around(change, DRAWS_IN_SUITE, random.Random(number))
 
 
-def test_every_second_around_changes() -> None:
+def test_schedules_match_the_oracle_by_second_at_every_zone_change() -> None:
     """Around every change in every zone, random schedules with a seconds field match the oracle second by second."""
     for number, change in enumerate(all_changes()):
         seconds_around(change, DRAWS_IN_SUITE, random.Random(number))
 
 
-def test_intervals_are_the_multiples_of_real_seconds() -> None:
+def test_intervals_are_multiples_of_unix_time() -> None:
     """`@every` is due at each Unix time that is a multiple of its interval, regardless of clock changes."""
     rng = random.Random(1)
     for change in random.Random(2).sample(all_changes(), 20):

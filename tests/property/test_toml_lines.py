@@ -101,7 +101,7 @@ def paths_of(value: Any, path: KeyPath = ()) -> set[KeyPath]:
 
 
 @given(documents())
-def test_every_key_has_a_line_and_no_other_has(text: str) -> None:
+def test_scanner_finds_exactly_the_keys_of_tomllib(text: str) -> None:
     """The scanner finds exactly tomllib's keys and elements, on valid lines and never before their parents."""
     document = tomllib.loads(text)
     lines = key_lines(text)
@@ -111,7 +111,7 @@ def test_every_key_has_a_line_and_no_other_has(text: str) -> None:
 
 
 @given(st.lists(written_value(), min_size=1, max_size=6))
-def test_the_line_is_where_the_key_is(values: list[str]) -> None:
+def test_scanner_reports_the_correct_line_for_each_key(values: list[str]) -> None:
     """A key's line number is correct whatever the preceding values contain."""
     text, expected = "", {}
     for number, value in enumerate(values):

@@ -143,7 +143,7 @@ class Primary:
 
 @settings(max_examples=200)
 @given(STEPS)
-def test_judging_over_pending_writes_equals_a_dict(steps: list[Step]) -> None:
+def test_evaluation_with_pending_writes_matches_a_dict_model(steps: list[Step]) -> None:
     """Random writes, evaluated while others are pending and applied late or never, match the dict model."""
     primary = Primary()
     for step in steps:

@@ -101,7 +101,7 @@ def has_bad_clock(seed: int) -> bool:
 
 
 @pytest.mark.campaign
-def test_the_seeds_reach_what_they_are_for() -> None:
+def test_simulation_covers_the_intended_scenarios() -> None:
     """Most of the first seeds end their faults with a clock that is far off."""
     assert sum(map(has_bad_clock, range(15))) >= 10
 

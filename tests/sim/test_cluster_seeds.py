@@ -51,7 +51,7 @@ def reached(seed: int) -> Reached:
 
 
 @pytest.mark.campaign
-def test_the_seeds_reach_what_they_are_for() -> None:
+def test_simulation_covers_the_intended_scenarios() -> None:
     """The first seeds cover moves, splits, merges, drains, leader changes, and held and forwarded requests."""
     each = [reached(seed) for seed in range(20)]
     counts = sum((one.counts for one in each), Counter[str]())
@@ -142,7 +142,7 @@ def fingerprint(seed: int) -> str:
 
 
 @pytest.mark.full
-def test_a_seed_decides_everything() -> None:
+def test_simulation_is_deterministic() -> None:
     """A seed runs identically in two processes with different hash seeds."""
     assert_decides_everything(5, fingerprint)
 
@@ -258,7 +258,7 @@ WITHOUT = {
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("name", WITHOUT)
-def test_without_it_a_seed_fails(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disabling_a_protection_fails_a_seed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without each protection, one of a few seeds fails in the expected way. With it, that seed passes."""
     row = WITHOUT[name]
     for seed in range(row.seeds):

@@ -1,6 +1,6 @@
 """Run the real controllers and state machine in virtual time, with faults drawn from a seed.
 
-Replay one seed: `pytest "tests/sim/test_control_sim.py::test_faults_end_in_a_whole_cluster[17]"`.
+Replay one seed: `pytest "tests/sim/test_control_sim.py::test_cluster_recovers_from_random_faults[17]"`.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def start_cluster(seed: int, workers: int = 3, faults: Faults | None = None, rep
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_workers_that_start_together_share_from_the_start(seed: int) -> None:
+def test_initial_placement_is_balanced_without_moves(seed: int) -> None:
     """The first placement is balanced without any move, and every job gets an owner and backups."""
     world = start_cluster(seed)
     assert not world.state.ended_moves
@@ -73,7 +73,7 @@ def test_a_drain_never_takes_a_shard_below_two_copies(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_stop_hands_over_at_once(seed: int) -> None:
+def test_clean_stop_reassigns_roles_immediately(seed: int) -> None:
     """A Goodbye without a drain reassigns the worker's roles within tenths of a second."""
     world = start_cluster(seed)
     world.workers["w2"].stop()
@@ -83,7 +83,7 @@ def test_a_stop_hands_over_at_once(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_crashed_worker_loses_its_primaries_and_gets_its_place_back(seed: int) -> None:
+def test_crashed_worker_loses_its_primaries_and_regains_its_shards(seed: int) -> None:
     """A killed worker loses its roles just after suspect_s, and regains its shards if back within repair_delay_s.
 
     This needs three replicas, because a shard with only one copy left is repaired at once.
@@ -141,7 +141,7 @@ def harm_a_shard(world: World, fault: str) -> None:
 
 
 @pytest.mark.parametrize("seed", tiered(40))
-def test_faults_end_in_a_whole_cluster(seed: int) -> None:
+def test_cluster_recovers_from_random_faults(seed: int) -> None:
     """The cluster recovers from random faults and changes.
 
     They are crashes, pauses, broken streams, drains, lost responses, lost copies, splits, merges and leader changes.

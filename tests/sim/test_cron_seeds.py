@@ -56,7 +56,7 @@ def test_cron_campaign(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.campaign
-def test_the_seeds_reach_what_they_are_for() -> None:
+def test_simulation_covers_the_intended_scenarios() -> None:
     """The first seeds cover kills at every stage of a launch, the kinds of faults, and every launch outcome."""
     worlds = [run_seed(seed, Plan(seconds=6 * 3_600.0, fault_every_s=120.0)) for seed in range(20)]
     counts = sum((world.counts for world in worlds), Counter[str]())
@@ -128,7 +128,7 @@ def fingerprint(seed: int) -> str:
 
 
 @pytest.mark.full
-def test_a_seed_decides_everything() -> None:
+def test_simulation_is_deterministic() -> None:
     """A seed runs identically in two processes with different hash seeds."""
     assert_decides_everything(5, fingerprint)
 
@@ -316,7 +316,7 @@ WITHOUT = {
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("name", WITHOUT)
-def test_without_it_a_seed_fails(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disabling_a_protection_fails_a_seed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without each protection, one of a few seeds fails in the expected way. With it, that seed passes."""
     row = WITHOUT[name]
     row.change(monkeypatch)

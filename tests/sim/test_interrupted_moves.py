@@ -116,7 +116,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize(("shape", "cut"), cuts, ids=ids)
 
 
-def test_the_table_has_every_step() -> None:
+def test_step_table_lists_every_step_of_a_move() -> None:
     """`KINDS` lists every message and commit of a move, and the same seed reproduces them."""
     assert set(undisturbed()) == KINDS
     world = play(table_seed())
@@ -127,7 +127,7 @@ def test_the_table_has_every_step() -> None:
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("victim", VICTIMS)
-def test_a_step_is_cut(number: int, victim: str) -> None:
+def test_move_survives_a_crash_at_each_step(number: int, victim: str) -> None:
     """Whichever node crashes at a step, the move finishes or rolls back, the cluster recovers, and nothing is lost."""
     place = number + VICTIMS.index(victim)
     play(table_seed(), Cut(number, (victim,), AWAY_S[place % 2]))
@@ -146,13 +146,13 @@ def test_a_move_is_aborted_at_every_step(number: int) -> None:
 @pytest.mark.campaign
 @pytest.mark.parametrize("away_s", AWAY_S)
 @pytest.mark.parametrize("victims", PAIRS, ids=" and ".join)
-def test_two_crash_when_a_step_is_cut(number: int, victims: tuple[str, ...], away_s: float) -> None:
+def test_move_survives_two_simultaneous_crashes(number: int, victims: tuple[str, ...], away_s: float) -> None:
     """Two simultaneous crashes lose nothing either."""
     play(table_seed(), Cut(number, victims, away_s))
 
 
 @pytest.mark.parametrize("shape", COMMITS)
-def test_other_moves_have_no_other_steps(shape: Shape) -> None:
+def test_other_move_kinds_use_the_same_steps(shape: Shape) -> None:
     """The other moves use the steps in `KINDS`. Only the removal of a backup needs an extra commit."""
     steps = undisturbed(shape)
     # R may hear from B in the next epoch before it gets A's last heartbeat.
@@ -161,18 +161,18 @@ def test_other_moves_have_no_other_steps(shape: Shape) -> None:
 
 
 @pytest.mark.campaign
-def test_another_move_is_cut(shape: Shape, cut: Cut) -> None:
+def test_other_move_kinds_survive_a_crash(shape: Shape, cut: Cut) -> None:
     """A backup's move, a repair, a transfer and a drain also survive a crash. A drain always empties A."""
     play(table_seed(), cut, shape)
 
 
 @pytest.mark.campaign
-def test_another_move_is_cut_at_every_step(shape: Shape, cut: Cut) -> None:
+def test_other_move_kinds_survive_a_crash_at_every_step(shape: Shape, cut: Cut) -> None:
     """The other moves survive every victim at every step, with short and long downtime."""
     play(table_seed(), cut, shape)
 
 
 @pytest.mark.parametrize("seed", range(1, 9))
-def test_a_cutover_takes_no_longer_than_its_messages(seed: int) -> None:
+def test_cutover_waits_for_no_commit_or_timer(seed: int) -> None:
     """The gap between A stopping and B serving lasts only a few messages. It waits for no commit or timer."""
     assert play(seed).paused_s < CUTOVER_S_MAX

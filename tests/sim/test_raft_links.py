@@ -17,7 +17,7 @@ def connected(world: World, id: str) -> set[str]:
     return set(node.status().connected_peers)
 
 
-def test_a_master_that_stalled_is_connected_at_once_when_it_resumes() -> None:
+def test_stalled_master_reconnects_immediately_on_resume() -> None:
     """A stalled master's kernel still accepts connections. Peers do not treat its silence as a refusal and back off."""
     with running(3) as world:
         world.masters["m1"].pause()

@@ -10,8 +10,8 @@ Each hazard or protection, and the test that covers it:
     the log is truncated only on conflict               test_a_log_is_truncated_on_conflict_only,
                                                         raft/test_bare_pysyncobj.py
     the commit index must therefore be clamped          WITHOUT["clamp_of_the_commit_index"]
-    responses carry the term                            test_answers_of_another_term_are_ignored
-    a rejection names the index to resume from          test_a_refusal_names_the_place_to_resume
+    responses carry the term                            test_responses_from_another_term_are_ignored
+    a rejection names the index to resume from          test_append_rejection_includes_the_index_to_resume_from
     voters that hear a leader ignore candidates         WITHOUT["steady_voters"]
     the lease counts from the send time                 WITHOUT["lease_from_sending"]
     the lease also elapses while the machine sleeps     WITHOUT["clock_that_counts_sleep"], test_clock.py
@@ -175,7 +175,7 @@ WITHOUT = {
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("name", WITHOUT)
-def test_without_it_a_seed_fails(name: str) -> None:
+def test_disabling_a_protection_fails_a_seed(name: str) -> None:
     """Without each protection, one of a few seeds fails in the expected way. With it, that seed passes."""
     row = WITHOUT[name]
     for seed in range(row.seeds):
@@ -213,7 +213,7 @@ def test_a_log_is_truncated_on_conflict_only(is_protected: bool) -> None:
 
 
 @pytest.mark.parametrize("is_protected", [True, False])
-def test_answers_of_another_term_are_ignored(tmp_path: Path, is_protected: bool) -> None:
+def test_responses_from_another_term_are_ignored(tmp_path: Path, is_protected: bool) -> None:
     """A response from an earlier term commits an entry only if the term check is disabled.
 
     A random run is unlikely to find this: the response would have to outlive two elections on one connection.
@@ -235,7 +235,7 @@ def test_answers_of_another_term_are_ignored(tmp_path: Path, is_protected: bool)
 
 
 @pytest.mark.parametrize("is_protected", [True, False])
-def test_a_refusal_names_the_place_to_resume(tmp_path: Path, is_protected: bool) -> None:
+def test_append_rejection_includes_the_index_to_resume_from(tmp_path: Path, is_protected: bool) -> None:
     """A follower with 80 conflicting entries is repaired in a few round trips. Plain PySyncObj needs one per entry.
 
     A random run would not notice: it would only be slower, and its links are fast.

@@ -35,7 +35,7 @@ def cut_log(world: World) -> None:
     run(world, lambda: leader.journal[0][1] > 1, "the log is cut")
 
 
-def test_it_starts_from_a_snapshot_that_names_the_previous_disk() -> None:
+def test_new_disk_starts_from_a_snapshot_that_admits_its_predecessor() -> None:
     """The third disk restarts from a snapshot that admits the second disk. Its own admission follows in the log."""
     with running(3) as world:
         lead(world, "m1")
@@ -50,7 +50,7 @@ def test_it_starts_from_a_snapshot_that_names_the_previous_disk() -> None:
         assert (third.identity.disk_id, third.identity.is_voter) == ("m3-3", True)
 
 
-def test_a_master_that_was_away_follows_it() -> None:
+def test_master_that_missed_a_replacement_follows_the_new_disk() -> None:
     """A master that missed the second replacement accepts appends from the new disk without being told of it first."""
     with running(5) as world:
         lead(world, "m1")
@@ -65,7 +65,7 @@ def test_a_master_that_was_away_follows_it() -> None:
         run(world, lambda: away.consensus and away.consensus.has_caught_up, "it has caught up")
 
 
-def test_the_previous_disk_is_refused_all_the_same() -> None:
+def test_previously_replaced_disk_is_rejected() -> None:
     """If the second disk returns after the third was admitted, it is rejected, and its master exits on learning why."""
     with running(3) as world:
         lead(world, "m1")
@@ -80,7 +80,7 @@ def test_the_previous_disk_is_refused_all_the_same() -> None:
         assert any("was replaced by" in line for line in world.trace)
 
 
-def test_an_admission_that_was_not_committed_keeps_nobody_out() -> None:
+def test_uncommitted_admission_does_not_exclude_the_original_disk() -> None:
     """An isolated leader appends an admission that never commits. The original disk leads and repairs that log."""
     with running(3) as world:
         lead(world, "m3")

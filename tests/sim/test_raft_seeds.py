@@ -74,7 +74,7 @@ def _count(monkeypatch: pytest.MonkeyPatch, seen: Counter[str], owner: type, nam
 
 
 @pytest.mark.campaign
-def test_the_seeds_reach_what_they_are_for() -> None:
+def test_simulation_covers_the_intended_scenarios() -> None:
     """The first seeds cover snapshot installs, truncation, power cuts, lost disks, handoffs, stops and disconnects."""
     each = [reached(seed) for seed in range(30)]
     calls = sum((one.calls for one in each), Counter[str]())
@@ -107,6 +107,6 @@ def fingerprint(seed: int) -> str:
 
 
 @pytest.mark.full
-def test_a_seed_decides_everything() -> None:
+def test_simulation_is_deterministic() -> None:
     """A seed runs identically in two processes with different hash seeds."""
     assert_decides_everything(7, fingerprint)

@@ -41,7 +41,7 @@ def reached(seed: int) -> Reached:
 
 
 @pytest.mark.campaign
-def test_the_seeds_reach_what_they_are_for() -> None:
+def test_simulation_covers_the_intended_scenarios() -> None:
     """The first seeds cover cutovers, transfers, seals and lagging replicas, with many writes throughout."""
     each = [reached(seed) for seed in range(30)]
     counts = sum((one.counts for one in each), Counter[str]())
@@ -99,7 +99,7 @@ def fingerprint(seed: int) -> str:
 
 
 @pytest.mark.full
-def test_a_seed_decides_everything() -> None:
+def test_simulation_is_deterministic() -> None:
     """A seed runs identically in two processes with different hash seeds."""
     assert_decides_everything(7, fingerprint)
 
@@ -153,7 +153,7 @@ WITHOUT = {
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("name", WITHOUT)
-def test_without_it_a_seed_fails(name: str) -> None:
+def test_disabling_a_protection_fails_a_seed(name: str) -> None:
     """Without each protection, one of a few seeds fails in the expected way. With it, that seed passes."""
     row = WITHOUT[name]
     for seed in range(row.seeds):

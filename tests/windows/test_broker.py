@@ -85,7 +85,7 @@ def test_nothing_happens_without_the_audit_log(allowed: Path, audit: Path) -> No
     assert not (allowed / "unaudited").exists()
 
 
-def test_files(allowed: Path) -> None:
+def test_files_round_trip(allowed: Path) -> None:
     """Files of any allowed size round-trip, also for concurrent callers."""
     for data in (os.urandom(1 << 20), b"short", b""):
         system.write_file(allowed / "file", data)
@@ -106,7 +106,7 @@ def test_links_are_refused(allowed: Path, tmp_path: Path) -> None:
     assert target.read_bytes() == b"intact"
 
 
-def test_registry() -> None:
+def test_registry_values_keep_their_types() -> None:
     """Values keep their types."""
     for value in ("雪", "7", 7, 0xFFFFFFFF):
         system.write_registry(KEY, "name", value)
@@ -114,7 +114,7 @@ def test_registry() -> None:
     win32api.RegDeleteKey(win32con.HKEY_LOCAL_MACHINE, KEY.removeprefix("HKLM\\"))
 
 
-def test_processes() -> None:
+def test_commands_run_without_a_shell_and_stops_are_restricted() -> None:
     """Commands run without a shell, and only processes of a listed program can be stopped."""
     assert system.run("fail", 'a" & b') == (1, b'a" & b\r\n')
     with subprocess.Popen([PYTHON, "-c", "input()"], stdin=subprocess.PIPE) as process:

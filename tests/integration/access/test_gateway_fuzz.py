@@ -35,7 +35,7 @@ parameters = { "path.id" = "FINISHED_TASK" }
 
 @pytest.mark.cpu_bound
 @pytest.mark.full
-def test_generated_requests(tmp_path: Path) -> None:
+def test_generated_requests_cause_no_server_error_or_auth_bypass(tmp_path: Path) -> None:
     """No request causes a server error or bypasses authentication, and every response matches the document."""
     with gateway_cluster(tmp_path / "cluster", {}) as cluster:
         task = cluster.client().tasks.submit("chat", {"message": "a b"}, user="ann")

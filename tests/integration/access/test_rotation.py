@@ -101,7 +101,7 @@ def test_rotation_under_load(cluster: LocalCluster, tmp_path: Path) -> None:
         assert "Traceback" not in log.read_text(), log
 
 
-def test_every_master_knows_a_new_join_token(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_follower_catches_up_to_accept_a_new_join_token(cluster: LocalCluster, tmp_path: Path) -> None:
     """A follower that has not applied the token yet catches up instead of refusing it."""
     for number, master in enumerate(cluster.config.masters * 2):
         token, _ = cluster.client().join_tokens.create()
@@ -110,7 +110,7 @@ def test_every_master_knows_a_new_join_token(cluster: LocalCluster, tmp_path: Pa
             join_cluster(master.http_address, token.encode(), f"new{number}", tmp_path / str(number))
 
 
-def test_a_revoked_leader_is_cut_off(cluster: LocalCluster) -> None:
+def test_revoked_leader_is_disconnected_and_replaced(cluster: LocalCluster) -> None:
     """The other masters close its Raft connections and elect a leader. A new certificate brings it back."""
     revoked = cluster.wait_leader()
     others = cluster.client([name for name in cluster.master_ids if name != revoked])

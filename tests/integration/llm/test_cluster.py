@@ -44,7 +44,7 @@ def settled_tokens(client: ClusterClient, user: str) -> float:
     return client.quotas.usage(user).accounts[0].usage["tokens_per_day"]
 
 
-def test_a_retried_task_pays_once_and_feeds_the_metrics(client: ClusterClient, provider: Provider) -> None:
+def test_retried_task_is_charged_once_and_recorded_in_metrics(client: ClusterClient, provider: Provider) -> None:
     provider.requests.clear()
     assert client.tasks.submit("ask", {**HI, "failures": 2}, user="ann").result(WAIT_S)["text"] == "HI"
     assert (len(provider.requests), provider.authorization) == (1, "Bearer sk-secret")
@@ -53,7 +53,7 @@ def test_a_retried_task_pays_once_and_feeds_the_metrics(client: ClusterClient, p
     wait_until(lambda: all(map(client.metrics.current("pool").get("gpt", {}).get, names)), "the metrics arrive")
 
 
-def test_a_task_with_more_calls_than_its_quota_admits_pays_once_for_each(client: ClusterClient) -> None:
+def test_task_exceeding_its_quota_is_charged_once_per_call(client: ClusterClient) -> None:
     client.quotas.set("user", "bob", limits={"concurrency": 2})
     wait_until(lambda: client.quotas.usage("bob").accounts[0].limits.get("concurrency") == 2, "the limit applies")
     task = client.tasks.submit("ask_all", {"questions": list("abcde")}, user="bob", attempts_max=1)

@@ -167,7 +167,7 @@ async def test_dead_letter_timeline_replay_and_quota(page: Page, client: Cluster
     await expect(row(page, f"Limits of user {MARKUP}", "tokens per day")).to_contain_text("100")
 
 
-async def test_cron(page: Page, client: ClusterClient) -> None:
+async def test_cron_page_pauses_and_triggers_jobs(page: Page, client: ClusterClient) -> None:
     """A skipped run has its reason, and a job can be paused and triggered."""
     skipped = wait_until(lambda: client.cron.history(missed=True).launches, "a run is skipped")[0]
     await page.goto("/cron?missed=1")
@@ -183,7 +183,7 @@ async def test_cron(page: Page, client: ClusterClient) -> None:
     assert not client.cron.history(job_id="report", omit_output=True).launches[0].output
 
 
-async def test_silence(page: Page, client: ClusterClient) -> None:
+async def test_alerts_page_silences_an_alert(page: Page, client: ClusterClient) -> None:
     """An alert appears on an open page, and can be silenced and restored."""
     await click(page, "Alerts")
     client.alerts.apply([AlertRule(name="Always", condition="slots > 0", severity="warning", summary=MARKUP)])
@@ -194,7 +194,7 @@ async def test_silence(page: Page, client: ClusterClient) -> None:
     await expect(alert).to_contain_text("firing")
 
 
-async def test_scaling(page: Page, client: ClusterClient) -> None:
+async def test_scaling_page_shows_decisions_and_plans(page: Page, client: ClusterClient) -> None:
     """A new size is listed as a decision, and a plan has a URL."""
     await click(page, "Scaling")
     await click(page, "Pause autoscaling")

@@ -85,7 +85,7 @@ def test_example_sets_only_masters_and_jobs() -> None:
     assert dataclasses.replace(config, masters=(), cron=cron) == ClusterConfig()
 
 
-def test_http_listens_on_loopback_unless_told_otherwise() -> None:
+def test_http_listens_on_loopback_by_default() -> None:
     """Health and metrics are unauthenticated plaintext, so they listen only on loopback by default."""
     example = parse(EXAMPLE.read_text(), "cluster.toml")
     made = make_config(5, 3)
@@ -96,7 +96,7 @@ def test_http_listens_on_loopback_unless_told_otherwise() -> None:
     assert is_loopback(WorkerSettings("w").http_address)
 
 
-def test_reference_is_the_quickstart_table() -> None:
+def test_example_has_the_documented_masters_and_loops() -> None:
     """The example file has three masters on the documented ports and the fifteen loops of the specification."""
     config = load(EXAMPLE)
     assert [master.grpc_address for master in config.masters] == [f"127.0.0.1:{port}" for port in (7101, 7102, 7103)]
@@ -266,7 +266,7 @@ SINGLE_FAULTS = [
 
 
 @pytest.mark.parametrize(("text", "expected"), SINGLE_FAULTS)
-def test_faults_of_one_option_are_told(text: str, expected: str) -> None:
+def test_invalid_option_gives_a_one_line_error(text: str, expected: str) -> None:
     """One invalid option gives one line with the key, the value and the accepted values."""
     # Keys of the root have to come before the first table.
     problems = problems_of(text + "\n" + MASTER if text.startswith("raft =") else MASTER + text)
@@ -308,7 +308,7 @@ JOB_FAULTS = [
 
 
 @pytest.mark.parametrize(("changes", "expected"), JOB_FAULTS)
-def test_job_faults_are_told_to_the_api_too(changes: dict[str, object], expected: str) -> None:
+def test_api_jobs_get_the_same_validation(changes: dict[str, object], expected: str) -> None:
     """`check_job_spec` applies the file's rules to a job from the API."""
     spec = CronJobSpec(id="job", schedule="*/5 * * * *", python="package.module:function")
     assert check_job_spec(spec) == []
@@ -317,7 +317,7 @@ def test_job_faults_are_told_to_the_api_too(changes: dict[str, object], expected
     assert expected in problems[0]
 
 
-def test_job_of_the_file_takes_every_option() -> None:
+def test_job_in_the_file_accepts_every_option() -> None:
     """A job's strings become the model's enums and classes, and a six-field schedule is accepted."""
     text = """
 [[cron.jobs]]
@@ -386,7 +386,7 @@ def test_syntax_errors_name_the_line(text: str, line: int) -> None:
     assert problems[0].startswith(f"cluster.toml:{line}: is not valid TOML")
 
 
-def test_unreadable_files_are_told(tmp_path: Path) -> None:
+def test_unreadable_file_gives_a_one_line_error(tmp_path: Path) -> None:
     """A missing file, a directory and invalid UTF-8 each give a one-line error."""
     bad = tmp_path / "bad.toml"
     bad.write_bytes(b"[cluster]\nname = '\xff'\n")
@@ -478,7 +478,7 @@ def test_misplaced_secrets_are_not_shown(text: str) -> None:
     assert "hunter2" not in str(problems)
 
 
-def test_workers_inherit_what_they_leave_out() -> None:
+def test_workers_inherit_omitted_options() -> None:
     """A worker's own table comes before [worker]; labels of both are joined; an unlisted worker gets the defaults."""
     text = '[worker]\nweight = 2\nzone = "a"\nlabels = { x = "1", y = "1" }\n'
     text += '[workers.w1]\nzone = "b"\nlabels = { y = "2" }\n'
@@ -494,7 +494,7 @@ def test_workers_inherit_what_they_leave_out() -> None:
             worker_settings(config, bad)
 
 
-def test_master_settings_name_the_known_ones() -> None:
+def test_unknown_master_error_lists_the_configured_ids() -> None:
     """Asking for a master that is not in the table says which ones are."""
     config = valid_config()
     assert master_settings(config, "m1") is config.masters[0]
@@ -502,7 +502,7 @@ def test_master_settings_name_the_known_ones() -> None:
         master_settings(config, "m9")
 
 
-def test_validate_holds_code_to_the_same_rules() -> None:
+def test_validate_applies_the_file_rules_to_built_configs() -> None:
     """A configuration built in code is refused like one from a file, without lines."""
     config = valid_config()
     validate(config)
@@ -531,7 +531,7 @@ def test_rendered_text_reads_back(complete: bool) -> None:
         assert parse(render(each, complete=complete), "cluster.toml") == each
 
 
-def test_the_digest_is_of_what_masters_must_share() -> None:
+def test_digest_covers_only_shared_settings() -> None:
     """The digest ignores order, directories, logging, workers and addresses, but not jobs, timeouts or masters."""
     config = load(EXAMPLE)
     digest = shared_digest(config)

@@ -88,7 +88,7 @@ def test_a_wrong_name_is_refused(tmp_path: Path) -> None:
         handshake(issue(tmp_path, m1, NOW), issue(tmp_path, m2, NOW), id_dns_name(Identity("fleet", Role.MASTER, "m3")))
 
 
-def test_a_foreign_authority_is_refused_on_both_sides(tmp_path: Path) -> None:
+def test_foreign_ca_is_refused_on_both_sides(tmp_path: Path) -> None:
     """A certificate from another CA is rejected, whichever side presents it."""
     m1 = Identity("fleet", Role.MASTER, "m1")
     files = []
@@ -118,7 +118,7 @@ def test_only_daemons_may_serve(tmp_path: Path) -> None:
         handshake(operator, m1, role_dns_name("fleet", Role.MASTER))
 
 
-def test_keys_are_private_and_authorities_are_not_overwritten(tmp_path: Path) -> None:
+def test_keys_are_private_and_the_ca_is_not_overwritten(tmp_path: Path) -> None:
     """Keys have mode 0600, no temporary file remains, and a second CA is refused."""
     create_ca(tmp_path, "fleet", NOW)
     files = issue(tmp_path, Identity("fleet", Role.WORKER, "w1"), NOW)
@@ -167,7 +167,7 @@ def test_channels_are_opened_without_the_files(tmp_path: Path) -> None:
     assert loaded.for_channel()
 
 
-def test_a_certificate_for_somebody_else_is_refused_at_start(tmp_path: Path) -> None:
+def test_certificate_of_another_daemon_is_refused_at_startup(tmp_path: Path) -> None:
     """A daemon with another daemon's certificate, or an invalid one, gets a clear error."""
     create_ca(tmp_path, "fleet", NOW)
     files = issue(tmp_path, Identity("fleet", Role.MASTER, "m1"), NOW)
@@ -206,13 +206,13 @@ def services() -> list[ServiceDescriptor]:
     return [service for module in modules for service in module.DESCRIPTOR.services_by_name.values()]
 
 
-def test_the_table_names_every_call_and_no_other() -> None:
+def test_role_table_lists_exactly_the_served_methods() -> None:
     """The role table lists exactly the methods that daemons serve."""
     methods = {f"/{service.full_name}/{method.name}" for service in services() for method in service.methods}
     assert methods == set(authorization.allowed_roles())
 
 
-def test_the_whole_table() -> None:
+def test_role_table_matches_the_rules_for_every_method() -> None:
     """For every role and method, the table agrees with the rules spelled out here."""
     changes = {"DrainNode", "UndrainNode", "RemoveNode", "SetNodeWeight", "SplitShard", "MergeShards"}
     changes |= {"CreateJoinToken", "ListJoinTokens", "RevokeJoinToken", "ReplaceInstance"}

@@ -45,7 +45,7 @@ def test_a_rate_counts_starts_and_not_due_times() -> None:
     assert per_s([run(1, 1_500), run(2, 100), run(3, 1_500)], 2 * NS_PER_S, 4 * NS_PER_S) == 1.0
 
 
-def test_more_is_asked_until_it_falls_short() -> None:
+def test_search_raises_the_load_until_the_system_falls_behind() -> None:
     """The search returns the highest rate and stops at the first job count where the system falls behind."""
     asked: list[int] = []
 
@@ -57,14 +57,14 @@ def test_more_is_asked_until_it_falls_short() -> None:
     assert asked == [100, 200, 400]
 
 
-def test_the_first_run_after_a_kill_is_of_a_launch_that_was_committed_after_it() -> None:
+def test_failover_time_ignores_launches_committed_before_the_kill() -> None:
     """Launches committed by the killed leader are ignored, and the time is measured from just before the kill."""
     launches = [(9_600, 10_100), (10_005, 10_200), (10_450, 10_900), (10_460, 10_820)]
     assert first_after_s(launches, 10_000, 10_010) == pytest.approx(0.82)
     assert math.isinf(first_after_s([], 0, 0))
 
 
-def test_lines_of_the_sinks() -> None:
+def test_each_sink_format_is_parsed() -> None:
     """Each sink format is parsed: token and start (ours), due and start (APScheduler), sent and start (Celery)."""
     assert parse_ours("a/5000/2 5100000000\n", {"a": 7 * MS}) == [Run("a", 5_007 * MS, 5_100 * MS)]
     assert parse_timed("a 5 7\n") == [Run("a", 5, 7)]

@@ -7,7 +7,7 @@ from tools.benchmarks.raft.ours import JOBS, is_pause, job_id
 from tools.benchmarks.result import Params, emit_quantiles
 
 
-def test_etcd_messages_have_the_numbers_of_its_rpc_proto() -> None:
+def test_etcd_messages_match_the_rpc_proto_encoding() -> None:
     """The messages match wire bytes derived by hand from etcd's rpc.proto."""
     put = _CLASSES["PutRequest"](key=b"a", value=b"b")
     assert put.SerializeToString() == b"\n\x01a\x12\x01b"

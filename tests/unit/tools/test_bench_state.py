@@ -92,7 +92,7 @@ def test_values_have_their_size_and_their_counter() -> None:
         assert counter_of(value_of(counter)) == counter
 
 
-def test_numbers_become_users_and_keys_each_once() -> None:
+def test_numbers_map_to_distinct_keys() -> None:
     """Two numbers never share a key, in our system or in Redis."""
     places = {(user_of(number), key_of(number)) for number in range(1_000)}
     assert len(places) == 1_000
@@ -100,7 +100,7 @@ def test_numbers_become_users_and_keys_each_once() -> None:
     assert len({redis_cluster.redis_key(number) for number in range(1_000)}) == 1_000
 
 
-async def test_the_ledger_finds_what_was_lost() -> None:
+async def test_ledger_detects_lost_writes() -> None:
     """Older and missing values count as lost. Later values from writes with an unknown outcome do not."""
     store, ledger = FakeStore(), Ledger()
     await fill(store, ledger, 1_200)
@@ -112,7 +112,7 @@ async def test_the_ledger_finds_what_was_lost() -> None:
     assert ledger.lost(await read_all(store, 1_200)) == 2
 
 
-async def test_a_timetable_goes_on_while_writes_hang() -> None:
+async def test_open_loop_load_continues_while_writes_hang() -> None:
     """Slow writes delay no others, writes to one number never overlap, and exit waits for all of them."""
     store, ledger = FakeStore(), Ledger()
     store.delay_s = 0.2
@@ -127,7 +127,7 @@ async def test_a_timetable_goes_on_while_writes_hang() -> None:
 
 
 @pytest.mark.parametrize("fault", ["forgetful", "down"])
-async def test_a_timetable_tells_failed_from_lost(fault: str) -> None:
+async def test_open_loop_load_distinguishes_failed_from_lost_writes(fault: str) -> None:
     """A refused write is not counted as lost, but an acknowledged write that disappears is."""
     store, ledger = FakeStore(), Ledger()
     await fill(store, ledger, 10)
@@ -139,7 +139,7 @@ async def test_a_timetable_tells_failed_from_lost(fault: str) -> None:
     assert (failed > 0, lost > 0) == ((False, True) if fault == "forgetful" else (True, False))
 
 
-async def test_a_closed_loop_counts_what_was_done_in_its_time() -> None:
+async def test_closed_loop_excludes_the_warm_up() -> None:
     """The rate and the latencies exclude the warm-up."""
     rng = random.Random(3)
 
@@ -187,7 +187,7 @@ class FakeCluster:
 
 
 @pytest.mark.parametrize("end", [types_pb2.MOVE_PHASE_DONE, types_pb2.MOVE_PHASE_ABORTED])
-async def test_a_pause_is_what_a_cutover_held_up(end: types_pb2.MovePhase.ValueType) -> None:
+async def test_pause_counts_only_reads_delayed_by_the_cutover(end: types_pb2.MovePhase.ValueType) -> None:
     """Slow reads during the copy do not count as a pause, and a rolled-back move has no pause."""
     cluster = FakeCluster()
     watch = PauseWatch(cast("AsyncClusterClient", cluster), cast("AsyncStateClient", cluster), {1: "ann"})
@@ -204,7 +204,7 @@ async def test_a_pause_is_what_a_cutover_held_up(end: types_pb2.MovePhase.ValueT
     assert [150 <= pause_ms < 1_000 for pause_ms in watch.pauses_ms] == [True] * (end == types_pb2.MOVE_PHASE_DONE)
 
 
-def test_the_table_of_a_redis_cluster() -> None:
+def test_redis_cluster_nodes_output_is_parsed() -> None:
     """Ports, roles and slots are parsed from CLUSTER NODES, ignoring slot migration markers."""
     first, second, third = redis_cluster.parse_nodes(NODES)
     assert (first.id, first.port, first.slots) == ("a1", 7000, [range(5461), range(9000, 9001)])

@@ -72,7 +72,7 @@ def test_development_environment_ignores_sources(checkout: Path) -> None:
     assert environments.environment_name(checkout, develop=True) == before
 
 
-def test_half_made_environment_is_made_again(checkout: Path, tmp_path: Path) -> None:
+def test_interrupted_environment_is_rebuilt(checkout: Path, tmp_path: Path) -> None:
     """An environment whose creation was interrupted is removed and rebuilt."""
 
     def cut_off(root: Path, environment: Path, develop: bool) -> None:
@@ -144,7 +144,7 @@ def test_an_environment_in_use_is_never_removed(
     assert not old.exists()
 
 
-def test_failed_installation_is_one_clear_line(tmp_path: Path) -> None:
+def test_failed_installation_gives_a_one_line_error(tmp_path: Path) -> None:
     """A failed program is reported with the last error that it printed."""
     script = "import sys; print('working'); print('ERROR: no such package: nosuch'); sys.exit(3)"
     with pytest.raises(
@@ -153,14 +153,14 @@ def test_failed_installation_is_one_clear_line(tmp_path: Path) -> None:
         environments.run([sys.executable, "-c", script], "installing")
 
 
-def test_unwritable_cache_is_one_clear_line(checkout: Path, tmp_path: Path) -> None:
+def test_unwritable_cache_gives_a_one_line_error(checkout: Path, tmp_path: Path) -> None:
     """If the cache directory cannot be created, the error suggests setting XDG_CACHE_HOME."""
     (tmp_path / "file").write_text("")
     with pytest.raises(environments.InstallError, match="set XDG_CACHE_HOME"):
         environments.ensure_environment(checkout, tmp_path / "file" / "cache", make=bare_environment)
 
 
-def test_missing_python_is_one_clear_line(tmp_path: Path) -> None:
+def test_missing_python_gives_a_one_line_error(tmp_path: Path) -> None:
     """Without Python, the tool prints one line of advice and exits with status 1."""
     for program in ("dirname", "sh"):
         found = next(path for folder in ("/bin", "/usr/bin") if (path := Path(folder) / program).exists())

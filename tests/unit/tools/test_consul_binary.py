@@ -94,7 +94,7 @@ def test_consul_is_found_on_the_path_and_in_the_cache(tmp_path: Path, monkeypatc
         assert install(CONSUL) == program
 
 
-def test_without_apt_one_line_says_what_to_do(
+def test_missing_apt_gives_a_one_line_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Without apt, the tool fails with a one-line error and writes nothing."""

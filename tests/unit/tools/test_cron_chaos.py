@@ -25,13 +25,13 @@ def lines(*texts: str) -> str:
     return "".join(f"{verb} tick/5000/{attempt} {worker}\n" for verb, attempt, worker in parts)
 
 
-def test_one_run_with_its_effect_is_right() -> None:
+def test_single_run_with_its_effect_passes() -> None:
     """A single successful run with its effect passes."""
     sink = read_sink(lines("begin 1 w1", "effect 1 w1"))
     assert check([NEVER], [launch(SUCCEEDED)], sink, 5, 6) == []
 
 
-def test_an_attempt_that_was_given_up_is_fenced() -> None:
+def test_superseded_attempt_is_fenced() -> None:
     """A superseded attempt's effect is fenced. That is a violation only if the job must never be retried."""
     sink = read_sink(lines("begin 1 w2", "begin 2 w1", "effect 1 w2", "effect 2 w1"))
     assert (sink.effects, sink.fenced) == ({("tick", 5_000): 2}, ["tick/5000/1"])
@@ -41,7 +41,7 @@ def test_an_attempt_that_was_given_up_is_fenced() -> None:
     ]
 
 
-def test_of_a_whole_job_no_time_may_be_missed() -> None:
+def test_job_that_must_always_run_may_miss_no_time() -> None:
     """A job that must always run may not miss a time, even with a recorded reason."""
     whole = Expected("tick", never=False, is_whole=True)
     missed = launch(types_pb2.LAUNCH_STATE_MISSED, reason="no leader")
@@ -76,12 +76,12 @@ def test_an_effect_counts_once() -> None:
         ([launch(LOST, reason="r")], "nonsense\n", "a line that no run writes"),
     ],
 )
-def test_what_is_wrong_is_found(entries: list[types_pb2.Launch], sink: str, problem: str) -> None:
+def test_each_kind_of_violation_is_detected(entries: list[types_pb2.Launch], sink: str, problem: str) -> None:
     """Each kind of violation is reported."""
     assert any(problem in found for found in check([AGAIN], entries, read_sink(sink), 5, 6))
 
 
-def test_a_run_that_the_history_does_not_know_is_found() -> None:
+def test_run_missing_from_the_history_is_detected() -> None:
     """A run outside the checked window must also appear in the history."""
     sink = read_sink(lines("begin 1 w1"))
     assert check([AGAIN], [], sink, 6, 6) == ["tick at 5.000 began and is not in the history"]

@@ -88,7 +88,7 @@ def explained_by_brute_force(history: list[Operation]) -> bool:
     return False
 
 
-def test_the_short_search_finds_what_a_full_one_finds() -> None:
+def test_checker_agrees_with_brute_force() -> None:
     """The checker agrees with brute force on small random histories with unanswered writes and repeated values."""
     rng = random.Random(1)
     answers = set()

@@ -77,7 +77,7 @@ def test_the_status_follows_the_table(view: WorkerStatus, status: int, word: str
     assert (got, document["status"]) == (status, word)
 
 
-def test_shards_that_take_no_writes_are_said_with_the_reason() -> None:
+def test_health_document_explains_write_failures() -> None:
     """The health document of a degraded worker includes the cause of the write failures."""
     full = replace(VIEW, metrics=session_pb2.NodeMetrics(unwritable_shards=2), write_problem="shard 3: no space left")
     _, document = health_document(full, WallMs(0))
@@ -85,7 +85,7 @@ def test_shards_that_take_no_writes_are_said_with_the_reason() -> None:
     assert document["services"]["storage"] == "2 shards are unwritable: shard 3: no space left"
 
 
-def test_metrics_are_made_of_the_view() -> None:
+def test_metrics_mirror_the_worker_status() -> None:
     """The metrics mirror the worker's status. An expired lease is exported as 0, not as a negative value."""
     text = generate_latest(make_registry(lambda: replace(VIEW, lease_left_s=float("-inf")))).decode()
     for line in (
@@ -104,7 +104,7 @@ def test_metrics_are_made_of_the_view() -> None:
         assert line in text.splitlines()
 
 
-def test_a_handover_lasts_until_the_next_primary_speaks() -> None:
+def test_handoff_pause_lasts_until_the_next_primary_responds() -> None:
     """A handoff that returns to this worker also counts. A shard that is reopened or never paused does not."""
     times = HandoffTimes()
     for now_s, shard_id, state in (
@@ -140,7 +140,7 @@ def test_cpu_use_is_never_negative_nor_divided_by_zero() -> None:
     assert compute_metrics(high, Counters(cpu_total_s=10.0), {}).cpu_percent == 0.0
 
 
-def test_this_machine_can_be_read() -> None:
+def test_real_resource_sample_is_plausible() -> None:
     """A real reading has plausible values."""
     counters = read_counters(psutil.Process())
     assert 0 < counters.memory_percent <= 100
@@ -148,7 +148,7 @@ def test_this_machine_can_be_read() -> None:
     assert counters.resident_memory_bytes > 1 << 20
 
 
-def test_a_file_is_replaced_whole(tmp_path: Path) -> None:
+def test_file_is_replaced_atomically(tmp_path: Path) -> None:
     """A write leaves the new content and no temporary file. A missing file reads as None."""
     path = tmp_path / "assignment.bin"
     assert read_if_exists(path) is None

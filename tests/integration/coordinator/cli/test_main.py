@@ -15,7 +15,7 @@ from coordinator.common.tls.provision import ensure
 from tests.unit.coordinator.cli.test_cli import free_address
 
 
-def test_a_value_that_no_message_can_carry_is_wrong_usage(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unencodable_value_is_a_usage_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A lone surrogate or a number beyond 64 bits gives one error line and exit status 2."""
     ensure(tmp_path, "fleet", [(Role.OPERATOR, "ann")])
     where = ["--address", free_address(), "--certificate-directory", str(tmp_path)]
@@ -47,7 +47,7 @@ def test_help_imports_no_commands() -> None:
     assert not {"grpc", "rich", "pydantic", "asyncio", "coordinator.features.cron"} & set(modules.split())
 
 
-def test_unreachable_cluster_is_one_clear_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unreachable_cluster_gives_a_one_line_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """An unreachable cluster gives exit status 3 and an error with the address tried and the next step."""
     address = free_address()
     ensure(tmp_path, "fleet", [(Role.OPERATOR, "ann")])

@@ -68,7 +68,7 @@ def some_backup(state: State | None = None) -> Backup:
     return decode_backup(encode_backup(HEADER, state or some_state()), "file")
 
 
-def test_what_was_backed_up_comes_back() -> None:
+def test_backup_round_trips_the_state() -> None:
     """The state round-trips, and the header identifies its origin."""
     state = some_state()
     backup = some_backup(state)
@@ -77,7 +77,7 @@ def test_what_was_backed_up_comes_back() -> None:
     assert (backup.header.term, backup.header.master_id) == (7, "m2")
 
 
-async def test_a_master_rests_while_it_makes_a_backup(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_backup_encoding_releases_the_gil_between_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     """The encoding thread releases the GIL after each piece, as for a snapshot, so that no election starts."""
     rests_s: list[float] = []
     monkeypatch.setattr(interface, "time", SimpleNamespace(sleep=rests_s.append))
@@ -107,7 +107,7 @@ def test_every_corruption_is_found() -> None:
             decode_backup(data, "some file")
 
 
-def test_a_newer_format_is_named() -> None:
+def test_newer_backup_format_is_reported_as_such() -> None:
     """A file of a later version says so, instead of looking corrupted."""
     content = bytearray(encode_backup(HEADER, some_state()))
     content[7] += 1
@@ -115,7 +115,7 @@ def test_a_newer_format_is_named() -> None:
         decode_backup(bytes(content), "file")
 
 
-def test_the_restored_state_is_ahead_of_everything_and_otherwise_the_same() -> None:
+def test_restore_advances_counters_and_keeps_everything_else() -> None:
     """Index, epochs, term and next ids jump ahead; everything else is unchanged, and the state accepts commands."""
     state, backup = some_state(), some_backup()
     restored = restored_state(backup, restored_id(backup, NONCE))
@@ -145,7 +145,7 @@ def test_the_restored_state_is_ahead_of_everything_and_otherwise_the_same() -> N
     assert restored_state(backup, "x", RestoreOptions(pause_cron=True)).settings.cron_paused
 
 
-def test_a_cluster_that_begins_with_cron_paused_runs_nothing_again() -> None:
+def test_restore_with_cron_paused_ends_open_launches() -> None:
     """With cron paused, open launches are ended, since their outcome is unknown; otherwise they continue."""
     driver, at = cluster()
     times = waiting, retried, ordered, running = [at + 60_000 * number for number in range(4)]
@@ -179,7 +179,7 @@ def test_restore_with_user_state_forgets_workers_and_never_reuses_a_shard_id() -
         assert len(set(ids)) == len(ids)
 
 
-def test_an_identity_belongs_to_one_backup() -> None:
+def test_cluster_id_is_valid_only_with_its_backup_file() -> None:
     """A cluster id printed by one restore is accepted only with the same file."""
     backup, other = some_backup(), some_backup(replace(some_state(), next_move_id=99))
     made = restored_id(backup, NONCE)
@@ -190,7 +190,7 @@ def test_an_identity_belongs_to_one_backup() -> None:
             check_restored_id(backup, wrong)
 
 
-def test_a_restored_directory_is_what_a_master_starts_from(tmp_path: Path) -> None:
+def test_master_starts_from_a_restored_directory(tmp_path: Path) -> None:
     """It has the snapshot, the term, no vote, and the identity; a master of another name refuses it."""
     backup = some_backup()
     state = restored_state(backup, restored_id(backup, NONCE))
@@ -241,7 +241,7 @@ def test_a_stopped_masters_disk_gives_a_backup(tmp_path: Path, capsys: pytest.Ca
     assert "start it empty" not in told
 
 
-def test_a_backup_from_a_disk_has_what_came_after_the_snapshot(tmp_path: Path) -> None:
+def test_backup_from_disk_includes_entries_after_the_snapshot(tmp_path: Path) -> None:
     """The whole log is applied, even entries not known to be committed; term and index come from the log."""
     directory, file, state = tmp_path / "m1", tmp_path / "state.backup", some_state()
     restore_data_directory(directory, "local/m1", ["m1", "m2", "m3"], state, 7)
@@ -260,7 +260,7 @@ def test_a_backup_from_a_disk_has_what_came_after_the_snapshot(tmp_path: Path) -
     assert (made.header.term, made.header.index) == (9, snapshot.index + 2)
 
 
-def test_a_directory_with_anything_in_it_is_refused(tmp_path: Path) -> None:
+def test_restore_refuses_a_non_empty_directory(tmp_path: Path) -> None:
     """The error names the directory and one of its files; a leftover lock file does not count."""
     require_empty(tmp_path / "missing")
     (tmp_path / "lock").write_text("1\n")
@@ -270,7 +270,7 @@ def test_a_directory_with_anything_in_it_is_refused(tmp_path: Path) -> None:
         require_empty(tmp_path)
 
 
-def test_half_a_restore_does_not_start(tmp_path: Path) -> None:
+def test_interrupted_restore_does_not_start(tmp_path: Path) -> None:
     """A directory whose restore was interrupted before the snapshot is refused by master and restore."""
     backup = some_backup()
     restore_data_directory(
@@ -299,7 +299,7 @@ def test_an_identity_is_never_changed(tmp_path: Path) -> None:
             Identity(tmp_path)
 
 
-async def test_a_master_does_not_start_among_others(tmp_path: Path) -> None:
+async def test_master_refuses_a_different_set_of_masters(tmp_path: Path) -> None:
     """A disk of a three-master cluster refuses a single-master configuration, in which it would elect itself."""
     masters = tuple(MasterSettings(id, "127.0.0.1:1", "127.0.0.1:0", "127.0.0.1:2") for id in ("m1", "m2", "m3"))
     state = restored_state(some_backup(), "c2")
@@ -325,7 +325,7 @@ async def test_a_master_does_not_start_among_others(tmp_path: Path) -> None:
     await whole.stop()
 
 
-def test_a_disk_learns_its_masters_before_it_votes(tmp_path: Path) -> None:
+def test_master_list_can_change_until_the_first_vote(tmp_path: Path) -> None:
     """The master list can change until the disk votes; a voter from an older version adopts the configured list."""
     Identity(tmp_path).set_masters(["m1", "m2"])
     identity = Identity(tmp_path)
@@ -358,7 +358,9 @@ class TestCommands:
         path.write_bytes(encode_backup(HEADER, some_state()))
         return path
 
-    def test_verify(self, file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_verify_describes_valid_files_and_rejects_corrupt_ones(
+        self, file: Path, capsys: pytest.CaptureFixture[str]
+    ) -> None:
         """A valid file is described; a corrupt or missing one gives a one-line error."""
         assert cli_main.run(["backup", "--verify", str(file)]) == 0
         assert "3 workers, 4 shards, 0 cron jobs" in capsys.readouterr().out
@@ -383,7 +385,7 @@ class TestCommands:
         assert file.read_bytes() == before
         assert [path.name for path in file.parent.iterdir() if path != file.parent / "cluster.toml"] == [file.name]
 
-    def test_restore_of_one_after_the_other(
+    def test_masters_can_be_restored_one_at_a_time(
         self, config: Path, file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
         """The first restore prints the id that the others take; all get the same state; none is overwritten."""
@@ -400,7 +402,7 @@ class TestCommands:
         assert cli_main.run([*arguments, "--id", "m3"]) == 1
         assert "has state" in capsys.readouterr().err
 
-    def test_all_masters_begin_with_the_same_schedules(
+    def test_pause_cron_must_match_on_all_restored_masters(
         self, config: Path, file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
         """The printed command for the other masters includes --pause-cron, and the id is refused without it."""
@@ -412,7 +414,7 @@ class TestCommands:
         assert cli_main.run(following) == 0
         assert len({(tmp_path / "data" / f"m{n}" / "snapshot").read_bytes() for n in (1, 2, 3)}) == 1
 
-    def test_restore_of_all_looks_before_it_writes(
+    def test_restore_all_checks_every_directory_before_writing(
         self, config: Path, file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
         """When the last directory has state, the first one is not written either."""
@@ -434,7 +436,7 @@ class TestCommands:
             (["--all", "--id", "m1"], 2, "name the masters with --id ID, or use --all"),
         ],
     )
-    def test_wrong_restores_write_nothing(
+    def test_invalid_restores_write_nothing(
         self,
         config: Path,
         file: Path,

@@ -47,7 +47,7 @@ def failed(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
     return " ".join(capsys.readouterr().err.split())
 
 
-def test_from_nothing_to_a_certificate(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_init_issue_and_show_work_without_a_cluster(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """init, issue and show work without a cluster or configuration, with text and JSON output."""
     assert cli_main.run(["certs", "init", "--name", "fleet"]) == 0
     assert "keep certificates/authority.key secret" in " ".join(capsys.readouterr().out.replace("\\", "/").split())
@@ -82,7 +82,7 @@ def test_the_cluster_is_named_by_its_configuration(place: Path, capsys: pytest.C
     assert found.files.key == place.resolve() / "keys" / "operator-ann.key"
 
 
-def test_what_cannot_be_is_one_line(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_input_gives_a_one_line_error(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Each missing or invalid input has its own error message."""
     assert "--name CLUSTER" in failed(capsys, "certs", "init")
     assert "create one with `clusterctl certs init`" in failed(
@@ -101,7 +101,7 @@ def test_what_cannot_be_is_one_line(place: Path, capsys: pytest.CaptureFixture[s
     assert sorted(path.name for path in (place / "certificates").iterdir()) == ["authority.crt"]
 
 
-def test_a_client_without_a_certificate_is_told_what_to_do(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_client_certificate_error_gives_advice(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The error differs for no certificate, several certificates, and a missing named one."""
     assert "no cluster configuration or client certificate found" in failed(capsys, "status")
     (place / "cluster.toml").write_text(render(CONFIG))
@@ -116,7 +116,7 @@ def test_a_client_without_a_certificate_is_told_what_to_do(place: Path, capsys: 
         assert found.identity.role is Role.READER
 
 
-def test_where_a_certificate_is_looked_for(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_certificate_lookup_precedence(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The option overrides the environment, which overrides the configuration; plaintext needs no certificate."""
     for name in ("option", "environment", "certificates"):
         ensure(place / name, "fleet", [(Role.OPERATOR, name)])
@@ -146,7 +146,7 @@ def test_another_clusters_certificate_is_refused(tmp_path: Path) -> None:
         issue(tmp_path, Identity("fleet", Role.OPERATOR, "ann"), NOW)
 
 
-def test_keys_that_do_not_go_together_are_told(tmp_path: Path) -> None:
+def test_mismatched_keys_are_rejected(tmp_path: Path) -> None:
     """A certificate or CA with a mismatched key is refused before use."""
     ensure(tmp_path, "fleet", [(Role.MASTER, "m1"), (Role.MASTER, "m2")])
     first, second = (leaf_files(tmp_path, Role.MASTER, name) for name in ("m1", "m2"))
@@ -158,7 +158,7 @@ def test_keys_that_do_not_go_together_are_told(tmp_path: Path) -> None:
         issue(tmp_path, Identity("fleet", Role.MASTER, "m1"), NOW)
 
 
-def test_a_leaf_does_not_outlive_its_authority(tmp_path: Path) -> None:
+def test_certificate_does_not_outlive_its_ca(tmp_path: Path) -> None:
     """A certificate expires no later than its CA, and an expired CA issues nothing."""
     create_ca(tmp_path / "late", "fleet", NOW - datetime.timedelta(days=3_600))
     files = issue(tmp_path / "late", Identity("fleet", Role.READER, "x"), NOW)
@@ -170,7 +170,7 @@ def test_a_leaf_does_not_outlive_its_authority(tmp_path: Path) -> None:
     assert "authority.crt has expired; create a new CA" in certs_text(found, NOW)
 
 
-def test_a_tool_keeps_what_is_good(tmp_path: Path) -> None:
+def test_valid_certificates_are_not_reissued(tmp_path: Path) -> None:
     """A second run changes no file; missing or soon-expiring certificates are reissued."""
     ensure_cluster(tmp_path, CONFIG, ["w1"])
     before = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
@@ -186,7 +186,7 @@ def test_a_tool_keeps_what_is_good(tmp_path: Path) -> None:
     assert (tmp_path / "authority.crt").read_bytes() == before["authority.crt"]
 
 
-def test_node_join_issues_or_says_what_it_needs(tmp_path: Path) -> None:
+def test_node_join_issues_a_certificate_or_names_the_missing_file(tmp_path: Path) -> None:
     """A worker's certificate is issued if the CA key is present; otherwise the error names the file needed."""
     ensure(tmp_path / "ours", "fleet", [(Role.OPERATOR, "ann")])
     first = LocalWorker("w4", tmp_path / "w4")
@@ -229,7 +229,7 @@ mode = "{mode}"
 
 @pytest.mark.parametrize("exposed", ["grpc", "peer", "worker"])
 @pytest.mark.parametrize("host", ["10.0.0.1", "fleet-7.example", "[2001:db8::1]"])
-def test_plain_text_is_refused_where_others_can_connect(exposed: str, host: str) -> None:
+def test_plaintext_requires_loopback_addresses(exposed: str, host: str) -> None:
     """Plaintext requires loopback addresses and mutual TLS does not; HTTP may listen anywhere."""
     loopback = {"grpc": "127.0.0.1", "peer": "localhost", "http": host, "worker": "[::1]"}
     assert parse(CLUSTER_TOML.format(mode="plaintext", **loopback), "cluster.toml").security.mode == "plaintext"
@@ -253,7 +253,7 @@ def test_security_options_are_checked() -> None:
         assert expected in str(caught.value)
 
 
-def test_names_that_cannot_be_are_refused(tmp_path: Path) -> None:
+def test_invalid_ids_are_refused(tmp_path: Path) -> None:
     """An id that is invalid, too long or a path creates no file."""
     create_ca(tmp_path, "fleet", NOW)
     for name in ("../x", "", "x" * 64, "a b"):

@@ -101,7 +101,7 @@ def assert_fits(text: str) -> None:
     assert [line for line in text.splitlines() if len(line) > WIDTH] == []
 
 
-class TestWords:
+class TestFormatting:
     @pytest.mark.parametrize(
         ("seconds", "text"),
         [(0, "0ms"), (0.85, "850ms"), (4.25, "4.2s"), (42, "42s"), (725, "12m5s"), (3_600, "1h"), (273_600, "3d4h")],
@@ -116,13 +116,13 @@ class TestWords:
         assert formatting.local_time(1_700_000_000_000, zone) == "2023-11-15 03:43:20+05:30"
         assert formatting.local_time(0) == "-"
 
-    def test_range_has_both_ends_inside(self) -> None:
+    def test_hash_range_is_shown_with_inclusive_bounds(self) -> None:
         """The last range ends with the last hash, although its `hi` is written as 0."""
         assert formatting.range_text(0, 1 << 56) == "0000000000000000..00ffffffffffffff"
         assert formatting.range_text(255 << 56, 0) == "ff00000000000000..ffffffffffffffff"
         assert formatting.share(0, 0) == 1.0
 
-    def test_enums_are_short_words(self) -> None:
+    def test_enum_names_drop_their_prefix(self) -> None:
         """Enum names lose their protobuf prefix, and an unknown number is kept."""
         assert formatting.enum_name(types_pb2.NodeState.DESCRIPTOR, types_pb2.NODE_STATE_ACTIVE) == "active"
         assert formatting.word(types_pb2.LaunchState.DESCRIPTOR, types_pb2.LAUNCH_STATE_TIMED_OUT) == "timed out"
@@ -140,14 +140,14 @@ class TestTable:
         text = table((Column("ID"), Column("VALUE", wrap=True)), [["日本", "a"], ["b", "[red]x[/red]\n:smile:"]])
         assert text.splitlines() == ["ID    VALUE", "日本  a", "b     [red]x[/red]", "      :smile:"]
 
-    def test_wraps_only_what_may_wrap(self) -> None:
+    def test_long_text_wraps_but_ids_do_not(self) -> None:
         """A long reason wraps, while ids stay whole."""
         text = table((Column("ID"), Column("WHY", wrap=True)), [["w" * 40, "because " * 20]])
         assert_fits(text)
         assert "w" * 40 in text
         assert text.count("because") == 20
 
-    def test_too_wide_becomes_blocks(self) -> None:
+    def test_too_wide_table_is_printed_as_blocks(self) -> None:
         """Ids that do not fit side by side are stacked, not truncated."""
         row = [letter * 60 for letter in "abc"]
         text = table(tuple(Column(title) for title in ("ONE", "TWO", "THREE")), [row])
@@ -168,7 +168,7 @@ class TestTable:
             max_size=5,
         )
     )
-    def test_ids_are_never_cut(self, rows: list[tuple[str, str]]) -> None:
+    def test_ids_are_never_truncated(self, rows: list[tuple[str, str]]) -> None:
         """For any ids and reasons, the table shows every id whole and fits the width if the words allow it."""
         text = table((Column("ID"), Column("WHY", wrap=True)), [list(row) for row in rows])
         for name, why in rows:
@@ -177,15 +177,15 @@ class TestTable:
         if all(len(word) <= 30 for _, why in rows for word in why.split()):
             assert_fits(text)
 
-    def test_facts_wrap_below_their_value(self) -> None:
+    def test_long_values_wrap_with_a_hanging_indent(self) -> None:
         """A long value wraps with a hanging indent."""
         lines = facts([("name", "word " * 40), ("n", "1")]).splitlines()
         assert lines[1].startswith("      word")
         assert lines[-1] == "n     1"
 
 
-class TestStructure:
-    def test_every_field_is_there(self) -> None:
+class TestStructuredOutput:
+    def test_output_includes_every_field(self) -> None:
         """Structured output uses the .proto field names, includes defaults, and keeps numbers as numbers."""
         plain = to_plain(types_pb2.Shard(id=(1 << 63) + 1, hi=1 << 62, in_sync=["w1", "w2"]))
         assert plain == {
@@ -260,7 +260,7 @@ class TestViews:
             assert_fits(text)
             assert pod in text
 
-    def test_a_copy_is_seen_while_it_runs(self) -> None:
+    def test_copy_progress_is_shown(self) -> None:
         """The list and the detail view show a copy's progress, rate and remaining time, or "-" if unknown."""
         moves = [types_pb2.Move(id=number, shard_id=9, source="w1", target="w2", reason="balance") for number in (7, 8)]
         progress = cluster_pb2.MoveProgress(
@@ -279,7 +279,7 @@ class TestViews:
         text = masters_table([master])
         assert text.splitlines()[-1] == "m3: connection refused"
 
-    def test_a_wrong_clock_is_named(self) -> None:
+    def test_skewed_clock_is_reported(self) -> None:
         """The list of masters names each skewed clock, its offset and the consequence."""
         off = cluster_pb2.Master(id="m2", role="follower", clock_offset_ms=-830, clock_is_skewed=True)
         bad = cluster_pb2.Master(
@@ -293,7 +293,7 @@ class TestViews:
 
 
 class TestJobFiles:
-    def test_forms_of_a_file(self, tmp_path: Path) -> None:
+    def test_toml_yaml_and_json_give_the_same_job(self, tmp_path: Path) -> None:
         """TOML, YAML and JSON give the same job, and omitted fields get defaults."""
         (tmp_path / "a.toml").write_text(
             '[[cron.jobs]]\nid = "a"\nschedule = "* * * * *"\ncommand = ["true"]\noverlap = "allow"\ntimeout_s = 5\n'
@@ -317,7 +317,7 @@ class TestJobFiles:
         assert parse_jobs(to_plain(cron_pb2.ListJobsResponse(jobs=[view])), "listed") == [EVERY_OPTION]
         assert parse_jobs(to_plain(view)["job"], "job") == [EVERY_OPTION]
 
-    def test_the_job_with_every_option_has_every_option(self) -> None:
+    def test_sample_job_sets_every_option(self) -> None:
         """The tests here cannot miss a new option, except those that exclude `command`."""
         default = CronJobSpec(id="", schedule="")
         same = {name for name, value in dataclasses.asdict(default).items() if getattr(EVERY_OPTION, name) == value}
@@ -330,7 +330,7 @@ class TestJobFiles:
             text = render(config, complete=complete)
             assert parse_jobs(tomllib.loads(text), "cluster.toml", toml=text) == [EVERY_OPTION]
 
-    def test_every_fault_is_named(self) -> None:
+    def test_all_errors_are_reported_together(self) -> None:
         """All errors in a file are reported at once, each with its job, the value and the accepted values."""
         wrong_form = [
             {"id": "a", "schedule": "* * * * *", "command": "true", "overlp": "skip"},
@@ -356,7 +356,7 @@ class TestJobFiles:
         ):
             assert part in str(caught.value)
 
-    def test_faults_of_toml_have_their_lines(self, tmp_path: Path) -> None:
+    def test_toml_errors_include_line_numbers(self, tmp_path: Path) -> None:
         """Type and validation errors both give file, line, key, value and the fix."""
         file = tmp_path / "jobs.toml"
         file.write_text(
@@ -384,7 +384,7 @@ retry = "sometimes"
         assert "use 0 to 86400" in said[1]
         assert 'use "never", "on_lost" or "on_failure"' in said[2]
 
-    def test_keys_beside_the_jobs_are_refused(self) -> None:
+    def test_keys_at_the_wrong_level_are_refused(self) -> None:
         """A key at the wrong level is not silently ignored."""
         with pytest.raises(ConfigError, match=r"jobs.yaml: unknown key time_zone; only `jobs` is allowed"):
             parse_jobs({"jobs": [], "time_zone": "Europe/Berlin"}, "jobs.yaml")
@@ -419,7 +419,7 @@ class TestProgress:
                 now_s[0] += 1.5
         assert capsys.readouterr().err.splitlines() == ["3 left", "2 left"]
 
-    def test_waiting_ends_in_time(self) -> None:
+    def test_wait_ends_on_completion_or_timeout(self) -> None:
         """Waiting ends when nothing is left, and with False when the time is up."""
         now_s = [0.0]
 
@@ -437,7 +437,7 @@ class TestCommands:
     @pytest.mark.parametrize(
         ("path", "command"), list(all_commands()), ids=[" ".join(path) or "clusterctl" for path, _ in all_commands()]
     )
-    def test_help_teaches(self, path: list[str], command: click.Command) -> None:
+    def test_help_fits_the_width_and_has_examples(self, path: list[str], command: click.Command) -> None:
         """Every command's help fits the width, has no truncated summaries, and includes an example."""
         result = CliRunner().invoke(cli_main.cli, [*path, "--help"], prog_name="clusterctl")
         assert result.exit_code == 0
@@ -446,7 +446,7 @@ class TestCommands:
         if not isinstance(command, click.Group):
             assert "Example" in result.output
 
-    def test_the_tree_is_complete(self) -> None:
+    def test_every_documented_command_exists(self) -> None:
         """Every documented command exists."""
         wanted = """status; nodes list; nodes show; nodes drain; nodes undrain; nodes remove; nodes set-weight;
         shards list; shards show; shards split; shards merge; shards locate; rebalance; moves list; moves show;
@@ -466,19 +466,17 @@ class TestCommands:
             ["rebalance", "--dry-run", "--replicas", "3"],
         ],
     )
-    def test_wrong_usage_is_two(self, arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    def test_usage_errors_exit_with_status_2(self, arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
         """Wrong usage exits with status 2 and prints the usage."""
         assert cli_main.run(arguments) == 2
         assert "Usage: clusterctl" in capsys.readouterr().err
 
-    def test_an_option_of_clusterctl_behind_the_command_says_where_it_goes(
-        self, capsys: pytest.CaptureFixture[str]
-    ) -> None:
+    def test_misplaced_global_option_gets_a_hint(self, capsys: pytest.CaptureFixture[str]) -> None:
         """A misplaced global option gets a hint instead of "no such option"."""
         assert cli_main.run(["nodes", "list", "--timeout", "5"]) == 2
         assert "--timeout goes before the command: clusterctl --timeout" in capsys.readouterr().err
 
-    def test_every_kind_of_event_can_be_asked_for(self) -> None:
+    def test_events_can_be_filtered_by_every_kind(self) -> None:
         """The kinds that the machine records are those of `events --kind`."""
         sources = [path.read_text() for path in Path(machine.__file__).parents[2].rglob("*.py")]
         recorded = {kind for source in sources for kind in re.findall(r"draft\.record\(\s*\"(\w+)\"", source)}
@@ -497,7 +495,7 @@ class TestCommands:
         assert cli_main.run(["config", "check", str(tmp_path / "missing.toml")]) == 1
         assert "missing.toml" in capsys.readouterr().out
 
-    def test_the_reference_configuration_is_good(self, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_example_configuration_passes_config_check(self, capsys: pytest.CaptureFixture[str]) -> None:
         """The cluster.toml of the checkout passes its own check."""
         assert cli_main.run(["config", "check", str(ROOT / "cluster.toml")]) == 0
         assert "15 cron jobs" in " ".join(capsys.readouterr().out.split())

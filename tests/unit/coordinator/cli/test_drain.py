@@ -129,7 +129,7 @@ def test_a_drain_waits_for_a_later_heartbeat() -> None:
     assert monitor.left() is None
 
 
-def test_a_run_that_was_committed_ahead_is_waited_for() -> None:
+def test_drain_waits_for_a_launch_committed_ahead() -> None:
     """A worker that just lost its last job may hold a launch that is not due yet and is not reported as a run."""
     cluster, now_s = FakeCluster(), [0.0]
     waiting = DrainMonitor(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
@@ -142,7 +142,7 @@ def test_a_run_that_was_committed_ahead_is_waited_for() -> None:
     assert waiting.left() is None
 
 
-def test_a_long_run_costs_the_masters_little() -> None:
+def test_drain_polls_rarely_during_a_long_run() -> None:
     """Listing runs queries all jobs, so it happens only every few seconds while the run count is unchanged."""
     cluster, now_s = FakeCluster("nightly"), [0.0]
     waiting = DrainMonitor(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
@@ -152,7 +152,7 @@ def test_a_long_run_costs_the_masters_little() -> None:
     assert cluster.looks == 100 / REFRESH_S
 
 
-def test_drain_says_what_is_left_and_what_becomes_of_it() -> None:
+def test_drain_reports_remaining_runs_and_their_outcome() -> None:
     """On timeout or with --force, the output says whether each run would be lost or retried."""
     fate = f"runs left: nightly since {BEGAN}, tick since {BEGAN}; if w1 is stopped now, nightly is lost, tick starts"
     late = drain(FakeCluster("nightly", "tick"), "--wait", "--wait-timeout", "0")
@@ -176,7 +176,7 @@ def test_drain_says_when_the_worker_can_be_stopped(monkeypatch: pytest.MonkeyPat
         assert drain(FakeCluster(), *options).output.endswith("; it can be stopped\n")
 
 
-def test_node_leave_stops_no_worker_that_runs_something() -> None:
+def test_node_leave_refuses_a_worker_with_active_runs() -> None:
     """node-leave fails with the remaining runs and advice; with --force it continues and names what it ends."""
     with pytest.raises(LocalError, match="nightly is lost; the drain continues; repeat the command, or add --force"):
         wait_drained(FakeCluster("nightly"), "w1", 0.0, False)  # type: ignore[arg-type]

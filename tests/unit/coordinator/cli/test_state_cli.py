@@ -46,7 +46,7 @@ class Terminal:
         return json.loads(printed)
 
 
-async def test_the_whole_tour(
+async def test_put_get_scan_describe_and_delete(
     tmp_path: Path, capsysbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """put, get, scan, describe and delete work with text and JSON output, for every kind of value."""
@@ -93,7 +93,7 @@ async def test_the_whole_tour(
         assert deleted == (0, b"deleted key 'photo' of ann (version 4)\n")
 
 
-async def test_what_is_refused_is_told_in_one_line(
+async def test_rejected_requests_give_a_one_line_error(
     tmp_path: Path, capsysbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A conflict, a missing key and an invalid user each give one line and exit status 1; wrong usage gives 2."""
@@ -133,7 +133,7 @@ async def test_what_is_refused_is_told_in_one_line(
         ("é".encode() * 201, "é" * 200 + " ..."),
     ],
 )
-def test_values_for_people_stay_on_one_line(value: bytes, text: str) -> None:
+def test_text_output_escapes_and_truncates_values(value: bytes, text: str) -> None:
     """Control characters in a value are escaped, and long values are truncated."""
     assert value_text(value) == text
 

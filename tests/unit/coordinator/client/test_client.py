@@ -38,7 +38,7 @@ def dead_address() -> str:
     return f"127.0.0.1:{free_ports(1)[0]}"
 
 
-async def test_asks_the_next_master_when_one_is_away() -> None:
+async def test_unreachable_master_is_skipped() -> None:
     """A master that accepts no connection is passed over without waiting."""
     async with masters(always(STATUS)) as (alive,):
         async with AsyncClusterClient([dead_address(), alive.address]) as client:
@@ -74,7 +74,7 @@ async def test_a_change_is_retried_under_the_same_request_id() -> None:
     assert first.request_id == second.request_id != ""
 
 
-async def test_each_change_has_a_request_id_of_its_own() -> None:
+async def test_each_change_gets_a_distinct_request_id() -> None:
     """Two changes are two requests; the caller's own id is kept where there is one."""
     async with masters(always(REMOVED)) as (master,):
         async with AsyncClusterClient([master.address]) as client:
@@ -95,7 +95,7 @@ async def test_each_change_has_a_request_id_of_its_own() -> None:
     ],
     ids=lambda error: type(error).__name__,
 )
-async def test_a_refusal_stays_a_refusal(error: errors.CoordinatorError) -> None:
+async def test_permanent_error_is_not_retried(error: errors.CoordinatorError) -> None:
     """A permanent error is raised at once, as the class that the master raised."""
     async with masters(always(error)) as (master,):
         async with AsyncClusterClient([master.address]) as client:
@@ -104,7 +104,7 @@ async def test_a_refusal_stays_a_refusal(error: errors.CoordinatorError) -> None
     assert len(master.requests) == 1
 
 
-async def test_no_master_at_all_is_one_line_with_all_addresses() -> None:
+async def test_error_lists_all_addresses_if_no_master_is_reachable() -> None:
     """If no master accepts a connection, the client fails long before its timeout and names the addresses."""
     addresses = [dead_address(), dead_address(), dead_address()]
     async with AsyncClusterClient(addresses, timeout_s=2 * WAIT_S) as client, asyncio.timeout(WAIT_S):
@@ -121,7 +121,7 @@ async def test_a_master_that_hangs_does_not_use_up_the_deadline() -> None:
     assert len(hanging.requests) == 1
 
 
-async def test_who_waits_when_the_client_is_closed_hears_so() -> None:
+async def test_pending_call_fails_when_the_client_is_closed() -> None:
     """A call pending at close fails with an error; it is not cancelled and does not reconnect."""
     has_come = asyncio.Event()
     async with masters(lambda _: has_come.set()) as (hanging,):
@@ -134,7 +134,7 @@ async def test_who_waits_when_the_client_is_closed_hears_so() -> None:
     assert len(hanging.requests) == 1
 
 
-async def test_the_deadline_holds_and_says_who_was_asked() -> None:
+async def test_call_times_out_and_names_the_masters_tried() -> None:
     """If all masters hang, the call raises TimedOut at its timeout."""
     async with masters(always(None)) as (hanging,):
         async with AsyncClusterClient([hanging.address], timeout_s=0.5) as client:
@@ -144,7 +144,7 @@ async def test_the_deadline_holds_and_says_who_was_asked() -> None:
     assert time.monotonic() - began_s > 0.3
 
 
-async def test_no_leader_for_long_is_told_as_that() -> None:
+async def test_prolonged_election_raises_no_leader() -> None:
     """The caller gets the masters' last error, not a timeout."""
     async with masters(always(NoLeader("no master leads"))) as (master,):
         async with AsyncClusterClient([master.address], timeout_s=2.0) as client:
@@ -152,7 +152,7 @@ async def test_no_leader_for_long_is_told_as_that() -> None:
                 await client.status()
 
 
-async def test_what_a_master_says_counts_more_than_that_others_are_away() -> None:
+async def test_master_error_takes_precedence_over_connection_errors() -> None:
     """With one master left, which knows no leader, the answer is that there is no leader, not that nobody answers."""
     async with masters(always(NoLeader("no master leads"))) as (alive,):
         async with AsyncClusterClient([alive.address, dead_address()], timeout_s=2.0) as client:
@@ -178,7 +178,7 @@ async def test_no_retry_is_scheduled_just_before_the_deadline() -> None:
     assert len(master.requests) == 1
 
 
-async def test_a_change_in_doubt_stays_in_doubt() -> None:
+async def test_unknown_outcome_is_not_turned_into_a_definite_failure() -> None:
     """A change whose reply was lost may be applied, even if the next attempt definitely fails.
 
     A read has no such doubt, so it raises the latest error.
@@ -191,7 +191,7 @@ async def test_a_change_in_doubt_stays_in_doubt() -> None:
                     await (client.nodes.remove("w1") if change else client.nodes.list())
 
 
-async def test_a_consistency_travels_with_the_request() -> None:
+async def test_consistency_level_is_sent_with_the_request() -> None:
     """A stale read is asked for as such; the default is linearizable."""
     async with masters(always(STATUS)) as (master,):
         async with AsyncClusterClient([master.address]) as client:
@@ -206,7 +206,7 @@ def _events(*sequences: int) -> cluster_pb2.StreamEventsResponse:
     return cluster_pb2.StreamEventsResponse(events=[types_pb2.Event(sequence=sequence) for sequence in sequences])
 
 
-async def test_a_event_log_that_is_followed_goes_on_where_it_was_cut() -> None:
+async def test_followed_event_log_resumes_after_a_stream_failure() -> None:
     """A failed stream resumes after the last delivered event, without gaps or duplicates."""
     script = in_turn([_events(5, 6), NoLeader("stopping")], [_events(7), NoLeader("stopping")], [_events(8)])
     async with masters(script) as (master,):
@@ -222,7 +222,7 @@ async def test_a_event_log_that_is_followed_goes_on_where_it_was_cut() -> None:
     ]
 
 
-async def test_a_quiet_event_log_outlives_failures_that_are_far_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_event_log_stream_survives_infrequent_failures(monkeypatch: pytest.MonkeyPatch) -> None:
     """The search for another master begins when the stream breaks, however long ago the last event was."""
     loop, hours = asyncio.get_running_loop(), [0]
     real_time = loop.time
@@ -242,7 +242,7 @@ async def test_a_quiet_event_log_outlives_failures_that_are_far_apart(monkeypatc
             await stream.aclose()
 
 
-async def test_a_event_log_with_a_hole_ends_with_an_error() -> None:
+async def test_gap_in_the_event_log_raises_an_error() -> None:
     """A reader that fell behind gets an error after trying all masters, and no events from after the gap."""
     behind = Overloaded("this reader fell behind")
     async with masters(in_turn([_events(5), behind], [behind])) as (master,):
@@ -253,14 +253,14 @@ async def test_a_event_log_with_a_hole_ends_with_an_error() -> None:
                 await anext(stream)
 
 
-async def test_a_event_log_that_is_not_followed_ends() -> None:
+async def test_event_log_ends_without_follow() -> None:
     """Without follow, the stream ends after the current events."""
     async with masters(always([_events(1, 2), _events(3)])) as (master,):
         async with AsyncClusterClient([master.address]) as client:
             assert [event.sequence async for event in client.events(latest=3)] == [1, 2, 3]
 
 
-async def test_the_client_without_a_loop_has_the_same_answers() -> None:
+async def test_blocking_client_returns_the_same_results() -> None:
     """The synchronous client works from any thread and passes answers, errors and streams through."""
     async with masters(always(STATUS), always([_events(1, 2)])) as (status, event_log):
 
@@ -271,7 +271,7 @@ async def test_the_client_without_a_loop_has_the_same_answers() -> None:
         assert await asyncio.to_thread(use) == ("m1", [1, 2])
 
 
-def test_the_client_without_a_loop_can_be_closed_unused_and_twice() -> None:
+def test_blocking_client_can_be_closed_unused_and_twice() -> None:
     """Closing what was never used starts nothing."""
     client = ClusterClient(["127.0.0.1:1"])
     client.close()
@@ -284,7 +284,7 @@ def test_a_client_needs_an_address() -> None:
         ClusterClient([])
 
 
-def test_waits_grow_and_stay_below_their_bounds() -> None:
+def test_retry_backoff_grows_within_its_bounds() -> None:
     """Full jitter: each wait is between 0 and a bound that doubles up to WAIT_S_MAX."""
     backoff = Backoff(WAIT_S_FIRST, WAIT_S_MAX, random.Random(7))
     bound_s = WAIT_S_FIRST
@@ -318,7 +318,7 @@ def test_the_budget_bounds_the_retries_and_refills_with_time() -> None:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_what_may_be_retried(error: errors.CoordinatorError, expected: bool) -> None:
+def test_only_transient_errors_are_retried(error: errors.CoordinatorError, expected: bool) -> None:
     """Only failures that waiting or another master can fix are retried."""
     assert may_retry(error) is expected
 

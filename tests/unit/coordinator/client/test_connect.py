@@ -67,7 +67,7 @@ def test_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert ClusterLocator("~/b.toml").find_config() == tmp_path / "b.toml"
 
 
-def test_only_a_running_quickstart_overrides_the_reference_file(quickstart: socket.socket) -> None:
+def test_only_a_running_quickstart_overrides_the_example_file(quickstart: socket.socket) -> None:
     """A ./cluster.toml without certificates does not hide a running quickstart."""
     write_config(LOCAL)
     assert ClusterLocator().find_config() == quickstart_config()

@@ -20,7 +20,7 @@ async def _nothing() -> None:
     pass
 
 
-def test_who_waits_when_it_is_closed_hears_so() -> None:
+def test_waiting_thread_gets_an_error_on_close() -> None:
     """A thread waiting at close gets an exception with the reason; the next call restarts the loop."""
     thread, has_begun = LoopThread("test", _nothing), threading.Event()
 
@@ -38,7 +38,7 @@ def test_who_waits_when_it_is_closed_hears_so() -> None:
     thread.close()
 
 
-def test_ctrl_c_while_an_answer_is_waited_for_ends_the_iteration() -> None:
+def test_ctrl_c_ends_a_blocked_iteration() -> None:
     """Ctrl-C raises KeyboardInterrupt, even if the stream takes a moment to cancel."""
     ended: list[bool] = []
 
@@ -65,7 +65,7 @@ def test_ctrl_c_while_an_answer_is_waited_for_ends_the_iteration() -> None:
         signal.signal(signal.SIGINT, handler)
 
 
-def test_an_iteration_that_is_collected_in_the_loops_own_thread_holds_nothing_up() -> None:
+def test_iterator_collected_in_the_loop_thread_does_not_deadlock() -> None:
     """The garbage collector may close an iteration in any thread, so the loop must not wait for itself."""
     ended = threading.Event()
 
@@ -87,7 +87,7 @@ def test_an_iteration_that_is_collected_in_the_loops_own_thread_holds_nothing_up
         assert ended.wait(WAIT_S)
 
 
-def test_a_forked_process_is_told_why_nothing_works(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_call_after_fork_raises_a_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """A call in a forked process would hang, since neither the loop's thread nor gRPC's threads exist there."""
     with closing(LoopThread("test", _nothing)) as thread:
         thread.run(_nothing())

@@ -75,7 +75,7 @@ async def test_no_operation_waits_for_another() -> None:
         assert await writing == state_pb2.WriteResponse(version=2)
 
 
-async def test_operations_gather_while_their_worker_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_operations_are_batched_while_the_worker_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     """Operations for a worker that is not reading are batched into a few messages, and all are answered."""
     monkeypatch.setattr("worker_agent.state.pipeline.IN_FLIGHT_MAX", 1)
     async with pipeline() as (shard, _worker, client), pipeline() as (_, _, other):
@@ -92,7 +92,7 @@ async def test_operations_gather_while_their_worker_is_behind(monkeypatch: pytes
         assert client._stream._outbox._sent_part <= 2 + UNREAD_MAX
 
 
-async def test_messages_that_were_read_hold_nothing_up() -> None:
+async def test_unanswered_messages_do_not_block_the_next_one() -> None:
     """Messages that the worker has read do not block the next one, however many are unanswered."""
     async with pipeline() as (shard, _worker, client), asyncio.timeout(WAIT_S):
         shard.is_held = True
@@ -106,7 +106,7 @@ async def test_messages_that_were_read_hold_nothing_up() -> None:
         await asyncio.gather(*writes)
 
 
-async def test_an_outbox_waits_for_acks_but_not_to_give_one() -> None:
+async def test_outbox_waits_for_acks_but_sends_its_own_immediately() -> None:
     """While the window is full, parts wait but acks are still sent."""
     outbox: Outbox[state_pb2.Item] = Outbox()
     item = state_pb2.Item(key="a")
@@ -122,7 +122,7 @@ async def test_an_outbox_waits_for_acks_but_not_to_give_one() -> None:
     assert await outbox.take() == [item, item]
 
 
-async def test_a_write_whose_shard_stops_goes_on_where_it_serves_next() -> None:
+async def test_write_is_retried_when_its_shard_serves_again() -> None:
     """A write submitted when the shard stopped is retried once it serves again, as a unary call would be."""
     async with pipeline() as (shard, worker, client):
         shard.is_held = True
@@ -137,7 +137,7 @@ async def test_a_write_whose_shard_stops_goes_on_where_it_serves_next() -> None:
         assert await writing == state_pb2.WriteResponse(version=1)
 
 
-async def test_a_broken_stream_leaves_open_only_what_was_sent() -> None:
+async def test_broken_stream_makes_only_sent_operations_indefinite() -> None:
     """A sent operation has an unknown outcome; one that was never sent fails definitely."""
     async with pipeline() as (shard, worker, client):
         shard.is_held = True
@@ -148,7 +148,7 @@ async def test_a_broken_stream_leaves_open_only_what_was_sent() -> None:
         assert isinstance(await error_of(client.ask(write(), 5.0, 1, 1)), Unreachable)
 
 
-async def test_a_worker_that_dies_fails_nobody_for_good(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_worker_death_gives_a_retryable_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """If a write fails with the connection, gRPC loses the cause; the error must still be retryable."""
     said = IndefiniteError("Internal error from Core")
     monkeypatch.setattr("coordinator.common.rpc.state.pipeline.error_of", lambda failure, address: said)
@@ -162,7 +162,7 @@ async def test_a_worker_that_dies_fails_nobody_for_good(monkeypatch: pytest.Monk
         assert not error.DEFINITE
 
 
-async def test_what_was_given_up_before_it_was_sent_is_not_sent() -> None:
+async def test_cancelled_operation_is_not_sent() -> None:
     """An operation cancelled before it is sent never reaches the worker."""
     async with pipeline() as (_, worker, client):
         client.ask(write(), 5.0, 1, 1).cancel()
@@ -170,7 +170,7 @@ async def test_what_was_given_up_before_it_was_sent_is_not_sent() -> None:
         assert worker.asked == ["read"]
 
 
-async def test_who_waits_in_vain_hears_of_it_in_time() -> None:
+async def test_unanswered_operation_times_out() -> None:
     """An unanswered operation raises TimedOut, a cancelled one is forgotten, and the others continue."""
     async with pipeline() as (shard, _, client):
         shard.is_held = True
@@ -185,7 +185,7 @@ async def test_who_waits_in_vain_hears_of_it_in_time() -> None:
         assert await client.ask(write(), 5.0, 1, 1) == state_pb2.WriteResponse(version=3)
 
 
-async def test_an_exception_that_nobody_expected_ends_one_operation(
+async def test_unexpected_exception_fails_only_one_operation(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A bug in the worker fails one operation with an error id that is also logged; the stream continues."""
@@ -204,7 +204,7 @@ async def test_an_exception_that_nobody_expected_ends_one_operation(
         assert await client.ask(write(), 5.0, 1, 1) == state_pb2.WriteResponse(version=2)
 
 
-async def test_a_bug_while_writing_holds_nobody_up(
+async def test_exception_in_the_stream_writer_unblocks_callers(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The stream ends, so that waiting callers can retry on a new one."""
@@ -221,7 +221,7 @@ async def test_a_bug_while_writing_holds_nobody_up(
         assert await client.ask(read("nobody"), 5.0, 1, 1) == state_pb2.ReadResponse()
 
 
-async def test_a_worker_that_stops_answers_what_it_has_begun() -> None:
+async def test_stopping_worker_finishes_in_flight_operations() -> None:
     """A clean stop finishes operations in flight and refuses later ones with a definite error."""
     async with pipeline() as (shard, worker, client):
         shard.is_held = True
@@ -237,7 +237,7 @@ async def test_a_worker_that_stops_answers_what_it_has_begun() -> None:
         assert isinstance(await error_of(client.ask(write(), 5.0, 1, 1)), NotPrimary)
 
 
-async def test_a_clean_stop_leaves_nothing_open() -> None:
+async def test_clean_stop_leaves_no_unknown_outcomes() -> None:
     """Every operation sent while a worker stops either completes or fails definitely."""
     async with pipeline() as (shard, worker, client):
         answers = [client.ask(write(), 5.0, 1, 1) for _ in range(100)]
@@ -254,7 +254,7 @@ async def test_a_clean_stop_leaves_nothing_open() -> None:
         assert all(error.DEFINITE for error in errors), {type(error) for error in errors}
 
 
-async def test_an_operation_that_is_too_large_harms_nobody_else() -> None:
+async def test_oversized_operation_fails_alone() -> None:
     """It is refused before it is sent: gRPC would end the stream."""
     async with pipeline() as (shard, _, client):
         shard.is_held = True
@@ -266,7 +266,7 @@ async def test_an_operation_that_is_too_large_harms_nobody_else() -> None:
         assert await writing == state_pb2.WriteResponse(version=1)
 
 
-async def test_what_was_given_up_is_not_begun_later(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_timed_out_operations_are_not_started(monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy worker does not start operations whose callers timed out, except those already on the wire."""
     monkeypatch.setattr("worker_agent.state.pipeline.IN_FLIGHT_MAX", 1)
     async with pipeline() as (shard, _, client):
@@ -283,7 +283,7 @@ async def test_what_was_given_up_is_not_begun_later(monkeypatch: pytest.MonkeyPa
         assert shard.rows.sequence <= 15, "a part of 4 MiB was read, the rest of the 5 MB was on the wire"
 
 
-async def test_a_write_that_does_not_end_frees_its_place(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_timed_out_write_frees_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     """When a write times out, the worker reports it and takes the next operation."""
     monkeypatch.setattr("worker_agent.state.pipeline.IN_FLIGHT_MAX", 1)
     async with pipeline() as (shard, _, client):
@@ -296,7 +296,7 @@ async def test_a_write_that_does_not_end_frees_its_place(monkeypatch: pytest.Mon
         assert "before the write was confirmed" in str(await error_of(stuck))
 
 
-async def test_who_waits_when_the_client_is_closed_hears_it() -> None:
+async def test_pending_operations_fail_when_the_client_is_closed() -> None:
     """Pending operations fail on close, even those just submitted, and are not retried."""
     async with pipeline() as (shard, _, client):
         shard.is_held = True
@@ -311,7 +311,7 @@ async def test_who_waits_when_the_client_is_closed_hears_it() -> None:
 
 
 @pytest.mark.parametrize("runs_by_itself", [True, False])
-async def test_a_closed_client_leaves_nothing_to_other_event_loops(runs_by_itself: bool) -> None:
+async def test_closed_client_leaks_no_events_to_other_loops(runs_by_itself: bool) -> None:
     """gRPC delivers a closed loop's late events to another loop in the process, which prints a traceback for each."""
     problems: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: problems.append(context))
@@ -362,7 +362,7 @@ async def test_closing_waits_for_the_end_of_the_last_write(is_ever_told: bool, m
         assert is_heard.is_set() == is_ever_told
 
 
-async def test_who_asks_faster_than_he_is_answered_is_held_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_worker_limits_concurrent_operations(monkeypatch: pytest.MonkeyPatch) -> None:
     """The worker limits its concurrent operations and eventually answers all of them."""
     monkeypatch.setattr("worker_agent.state.pipeline.IN_FLIGHT_MAX", 3)
     async with pipeline() as (shard, worker, client):
@@ -380,7 +380,7 @@ async def test_who_asks_faster_than_he_is_answered_is_held_up(monkeypatch: pytes
         assert len(worker.asked) == 20
 
 
-async def test_many_messages_leave_in_parts() -> None:
+async def test_queued_messages_are_batched_up_to_the_part_size() -> None:
     """Queued items are batched up to the part size, a larger item goes alone, and `end` stops sending."""
     outbox: Outbox[state_pb2.Item] = Outbox()
     small = state_pb2.Item(key="a", value=b"x")
@@ -397,7 +397,7 @@ async def test_many_messages_leave_in_parts() -> None:
     assert outbox.rest() == [small]
 
 
-async def test_a_connection_that_is_followed_is_never_idle(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_streaming_connection_has_no_idle_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Output may be followed for days on a connection with no other calls."""
     monkeypatch.setattr(workers, "IDLE_S", 0.0)
     links = WorkerLinks(None)

@@ -53,7 +53,7 @@ LOW = next(name for name in map(str, range(99)) if key_hash(name) < HALF)
 HIGH = next(name for name in map(str, range(99)) if key_hash(name) >= HALF)
 
 
-async def test_what_was_written_is_read() -> None:
+async def test_basic_operations_share_one_shard_map_fetch() -> None:
     """Put, get, batch, delete, scan and describe do what they say, and the map is fetched once for all of them."""
     async with cluster(one_shard()) as c:
         assert await c.client.put(ANN, "a", b"1") == Written(1, False)
@@ -70,7 +70,7 @@ async def test_what_was_written_is_read() -> None:
 
 
 @pytest.mark.parametrize("timeout_s", [1e9, float("inf")])
-async def test_who_waits_for_ever_may_say_so(timeout_s: float) -> None:
+async def test_very_large_timeout_is_accepted(timeout_s: float) -> None:
     """A timeout too large to encode affects neither the operation nor concurrent ones."""
     async with cluster(one_shard()) as c:
         patient = c.client.put(ANN, "a", b"1", timeout_s=timeout_s)
@@ -78,7 +78,7 @@ async def test_who_waits_for_ever_may_say_so(timeout_s: float) -> None:
         assert sorted(one.version for one in written) == [1, 2]
 
 
-async def test_refusals_arrive_as_they_are() -> None:
+async def test_rejections_keep_their_details_and_are_not_retried() -> None:
     """A conflict names the version found, a limit what is allowed; neither is retried."""
     async with cluster(one_shard(), settings=StateSettings(user_keys_max=1)) as c:
         await c.client.put(ANN, "a", b"1", expected_version=0)
@@ -108,7 +108,7 @@ async def _no_way(address: str, timeout_s: float) -> None:
     raise errors.NotPrimary("w1 does not answer for shard 1; ask w2", "w2", address, 1)
 
 
-async def test_who_was_passed_on_goes_straight_there_the_next_time() -> None:
+async def test_client_remembers_the_primary_after_a_forwarded_call() -> None:
     """A former primary forwards a call and names the new one, which the client then uses without asking a master."""
     async with cluster(*two_replicas()) as c:
         await c.client.put(ANN, "a", b"1")
@@ -126,7 +126,7 @@ async def test_who_was_passed_on_goes_straight_there_the_next_time() -> None:
         assert [type(request).__name__ for request in c.master.requests].count("ListShardsRequest") == 1
 
 
-async def test_who_went_ahead_of_the_masters_is_left_in_peace(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_call_to_a_newer_primary_is_not_abandoned_for_the_old_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """A slow call to a primary that the masters do not know yet is not abandoned for the old primary."""
     monkeypatch.setattr(state_calls, "WATCH_S", 0.05)
     async with cluster(*two_replicas()) as c:
@@ -152,7 +152,7 @@ async def test_who_went_ahead_of_the_masters_is_left_in_peace(monkeypatch: pytes
         assert await reading is not None
 
 
-async def test_a_killed_primary_is_left_for_its_successor() -> None:
+async def test_client_fails_over_from_a_killed_primary() -> None:
     """When the primary is gone, a client's calls share map fetches until a new primary appears."""
     async with cluster(*two_replicas()) as c:
         await c.client.put(ANN, "a", b"1")
@@ -203,7 +203,7 @@ async def test_a_frozen_primary_costs_no_more_than_a_killed_one(monkeypatch: pyt
             assert isinstance((await batch)[0], Entries)
 
 
-async def test_a_worker_that_stops_turns_everybody_away_for_free(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_redirects_from_a_stopping_worker_use_no_retry_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     """All operations go to the successor at once, because the first retry after NotPrimary needs no budget."""
     monkeypatch.setattr(state_calls, "RETRY_BURST", 0.0)
     monkeypatch.setattr(state_calls, "RETRIES_PER_S", 1e-9)
@@ -216,7 +216,7 @@ async def test_a_worker_that_stops_turns_everybody_away_for_free(monkeypatch: py
         assert sorted(one.version for one in written) == list(range(2, 302))
 
 
-async def test_who_waits_for_the_masters_hears_that_the_client_was_closed() -> None:
+async def test_call_waiting_for_the_shard_map_fails_on_close() -> None:
     """The caller gets an error, not a cancellation that it did not request."""
     async with cluster(one_shard()) as c:
         is_asked = asyncio.Event()
@@ -242,7 +242,7 @@ async def test_stale_reads_go_to_any_replica() -> None:
         assert ages == {0.0, 0.25}
 
 
-async def test_what_no_message_can_carry_is_refused_clearly() -> None:
+async def test_unencodable_value_is_an_invalid_request() -> None:
     """A lone surrogate or a number beyond 64 bits is an invalid request, and fails only its own batch operation."""
     async with cluster(one_shard()) as c:
         with pytest.raises(InvalidRequest, match="is not valid Unicode"):
@@ -253,7 +253,7 @@ async def test_what_no_message_can_carry_is_refused_clearly() -> None:
         assert [type(outcome) for outcome in outcomes] == [InvalidRequest, Written]
 
 
-async def test_a_write_in_doubt_stays_so_whatever_the_masters_say() -> None:
+async def test_indefinite_write_stays_indefinite_if_the_map_fetch_fails() -> None:
     """A write whose reply was lost stays indefinite, even if the map fetch is then forbidden."""
     async with cluster(*two_replicas()) as c:
         await c.client.put(ANN, "a", b"0")
@@ -289,7 +289,7 @@ async def test_a_batch_is_split_by_worker_and_keeps_its_order() -> None:
         assert await c.client.execute([]) == []
 
 
-async def test_a_batch_outlives_a_worker() -> None:
+async def test_batch_survives_a_worker_failure() -> None:
     """Operations whose worker is gone wait for its successor; the others are done at once, and none is done twice."""
     async with cluster(*two_replicas()) as c:
         await c.client.put(ANN, "a", b"1")
@@ -302,7 +302,7 @@ async def test_a_batch_outlives_a_worker() -> None:
         assert sorted(one.version for one in outcomes if isinstance(one, Written)) == list(range(2, 12))
 
 
-async def test_without_masters_the_last_map_serves() -> None:
+async def test_cached_shard_map_works_without_masters() -> None:
     """Once the map is known, calls need no master; and a fetch that fails does not take the map away."""
     async with cluster(one_shard()) as c:
         await c.client.put(ANN, "a", b"1")
@@ -327,7 +327,7 @@ async def test_the_first_call_outlasts_busy_masters(error: CoordinatorError, mon
         assert await c.client.get(ANN, "a") is None
 
 
-async def test_a_client_without_any_master_says_so() -> None:
+async def test_first_call_fails_if_no_master_is_reachable() -> None:
     """Without a first map, the call fails with the error from the masters."""
     async with AsyncClusterClient(["127.0.0.1:9"], timeout_s=0.5) as connection:
         client = connection.state
@@ -335,7 +335,7 @@ async def test_a_client_without_any_master_says_so() -> None:
             await client.get(ANN, "a")
 
 
-async def test_a_silent_machine_of_a_master_keeps_nobody_out() -> None:
+async def test_unresponsive_master_does_not_block_a_new_client() -> None:
     """A new client works even if its first master accepts connections but never answers."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         async with cluster(one_shard()) as c:
@@ -410,7 +410,7 @@ def doubtful(request: Any, *failures: CoordinatorError) -> CoordinatorError:
         (None, errors.TimedOut("late"), OutcomeUnknown),
     ],
 )
-def test_doubt_stays_until_it_is_answered(
+def test_unknown_outcome_persists_until_it_is_resolved(
     expected_version: int | None, last: CoordinatorError, expected: type[CoordinatorError]
 ) -> None:
     """After an unknown outcome, an error is reported as definite only if it also applies to that attempt."""
@@ -445,7 +445,7 @@ def run_example(example: doctest.Example, names: dict[str, Any]) -> Any:
     return eval(code, names)
 
 
-async def test_the_examples_of_the_asynchronous_client_are_true(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_async_client_docstring_examples_pass(capsys: pytest.CaptureFixture[str]) -> None:
     """Every docstring example produces its documented output."""
     async with cluster(one_shard()) as c:
         names: dict[str, Any] = {**NAMES, "state": c.client, "VersionConflict": VersionConflict}

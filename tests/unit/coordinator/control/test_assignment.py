@@ -27,7 +27,7 @@ def roles(assignment: session_pb2.Assignment) -> dict[int, tuple[int, str, int]]
     return {entry.shard.id: (entry.role, entry.handoff_to, entry.move_id) for entry in assignment.shards}
 
 
-def test_roles_epochs_and_jobs_by_rank() -> None:
+def test_assignment_lists_roles_epochs_and_job_ranks() -> None:
     """A worker learns its role in each of its shards, and its rank for each of its jobs."""
     machine = make_machine()
     assignment = build_assignment(machine.state, "w2")
@@ -50,7 +50,7 @@ def test_an_unknown_worker_holds_nothing() -> None:
     assert assignment.generation == machine.state.index
 
 
-def test_nobody_waits_for_what_goes_from_hand_to_hand() -> None:
+def test_cutover_after_a_direct_handoff_is_not_urgent() -> None:
     """A cutover after a direct handoff may be batched; one made without the old primary's confirmation is urgent."""
     machine = make_machine()
     move = machine.start_move(1, "w1", "w3", types_pb2.MOVE_KIND_BALANCE)
@@ -77,7 +77,7 @@ def test_a_move_shows_as_joining_then_as_hand_off() -> None:
     assert roles(build_assignment(machine.state, "w2"))[1] == (session_pb2.REPLICA_ROLE_IN_SYNC, "w3", move)
 
 
-def test_a_transfer_concerns_its_workers_although_no_shard_changes() -> None:
+def test_transfer_notifies_its_workers_without_a_shard_change() -> None:
     """Starting a transfer changes only a move, but the primary must still be notified."""
     machine = make_machine()
     index = AssignmentIndex(machine.state)
@@ -89,7 +89,7 @@ def test_a_transfer_concerns_its_workers_although_no_shard_changes() -> None:
     assert roles(build_assignment(machine.state, "w1", index))[1][1] == "w2"
 
 
-def test_launches_concern_no_assignment() -> None:
+def test_launches_change_no_assignment() -> None:
     """A launch moves the job's watermark but changes no assignment."""
     machine = make_machine()
     index = AssignmentIndex(machine.state)
@@ -98,7 +98,7 @@ def test_launches_concern_no_assignment() -> None:
     assert index.take(transition.state, transition.changes) == set()
 
 
-def test_what_is_lost_raises_the_generation_too() -> None:
+def test_losing_a_shard_raises_the_generation() -> None:
     """A worker that no longer holds a shard is told so under a higher generation."""
     machine = make_machine()
     index = AssignmentIndex(machine.state)
@@ -111,7 +111,7 @@ def test_what_is_lost_raises_the_generation_too() -> None:
     assert index.holds_nothing("w2")
 
 
-def test_a_cut_seals_its_primary_and_names_the_parents() -> None:
+def test_split_seals_the_primary_and_names_the_parent() -> None:
     """Only the primary is told to seal; every replica learns the parent of the halves."""
     machine = make_machine()
     index = AssignmentIndex(machine.state)
@@ -129,7 +129,7 @@ def test_a_cut_seals_its_primary_and_names_the_parents() -> None:
     assert [(list(entry.parents), entry.initialized, entry.seal) for entry in halves] == [([1], True, False)] * 2
 
 
-def test_the_forming_of_a_shard_is_told() -> None:
+def test_replicas_are_notified_of_shard_initialization() -> None:
     """Replicas learn that the shard is initialized, without a new epoch."""
     machine = MachineDriver()
     machine.bootstrap()
@@ -143,7 +143,7 @@ def test_the_forming_of_a_shard_is_told() -> None:
     assert build_assignment(machine.state, "w1", index).shards[0].initialized
 
 
-def test_peers_are_told_with_their_addresses() -> None:
+def test_assignment_includes_peer_addresses() -> None:
     """An assignment lists all peers, including joining ones, and is resent when an address changes."""
     machine = make_machine()
     index = AssignmentIndex(machine.state)
@@ -159,7 +159,7 @@ def test_peers_are_told_with_their_addresses() -> None:
     assert peers("w2") == [("w1", "w1:1"), ("w3", "w3:9")]
 
 
-def test_the_copy_rate_is_told_to_everybody() -> None:
+def test_copy_rate_change_reaches_every_worker() -> None:
     """A change at run time reaches every worker."""
     machine = make_machine()
     index = AssignmentIndex(machine.state)

@@ -90,7 +90,7 @@ class Scene(ControlDriver):
         self.settle(self.advance(0.2))
 
 
-def test_first_replicas_wait_until_no_more_workers_come() -> None:
+def test_initial_assignment_waits_for_workers_to_stop_joining() -> None:
     """Three workers that join within a second all get shards in one initial command."""
     scene = Scene()
     for name in ("w1", "w2", "w3"):
@@ -104,7 +104,7 @@ def test_first_replicas_wait_until_no_more_workers_come() -> None:
     assert {name for shard in scene.machine.state.shards.values() for name in shard.in_sync} == {"w1", "w2", "w3"}
 
 
-def test_a_single_worker_waits_longest_and_then_holds_everything() -> None:
+def test_single_worker_gets_all_shards_after_the_maximum_wait() -> None:
     """With fewer workers than replicas, shards are assigned after five seconds anyway."""
     scene = Scene()
     scene.come("w1")
@@ -133,7 +133,7 @@ def test_a_large_map_is_assigned_in_parts() -> None:
     assert all(shard.epoch == 1 for shard in scene.machine.state.shards.values())
 
 
-def test_an_assignment_that_failed_is_decided_again() -> None:
+def test_failed_assignment_is_recomputed() -> None:
     """A failed assignment is recomputed from the current state after a second."""
     scene = Scene()
     scene.come("w1")
@@ -179,7 +179,7 @@ def test_the_next_move_of_a_plan_starts_without_another_plan() -> None:
     assert scene.planner.plans == plans + 2
 
 
-def test_no_plan_is_made_while_proposals_are_on_their_way() -> None:
+def test_no_plan_is_made_while_proposals_are_in_flight() -> None:
     """The state does not show pending proposals yet, so a new plan would spend the budgets twice."""
     scene = Scene()
     scene.assign_all("w1", "w2")
@@ -212,7 +212,7 @@ def test_a_steady_cluster_is_not_planned() -> None:
     assert scene.planner.plans == plans
 
 
-def test_a_lost_workers_place_is_looked_at_when_the_hold_ends() -> None:
+def test_repair_is_scheduled_for_the_end_of_the_repair_delay() -> None:
     """With a spare copy, repair waits for repair_delay_s, and the controller sets a timer for it."""
     scene = Scene()
     settings = types_pb2.Settings(replicas=3)
@@ -230,7 +230,7 @@ def test_a_lost_workers_place_is_looked_at_when_the_hold_ends() -> None:
     assert set(operations(scene.settle(scene.advance(31.0)))) == {"start_move"}
 
 
-def test_a_replica_that_was_taken_out_is_brought_back() -> None:
+def test_dropped_replica_triggers_a_plan() -> None:
     """Dropping a lagging replica triggers a plan, since no other event would."""
     scene = Scene()
     scene.assign_all("w1", "w2")
@@ -244,7 +244,7 @@ def test_a_replica_that_was_taken_out_is_brought_back() -> None:
     assert operations(scene.advance(0.2)) == ["start_move"]
 
 
-def test_who_took_nothing_of_a_copy_is_passed_over() -> None:
+def test_target_of_a_stalled_copy_is_avoided() -> None:
     """A worker whose copy stalled is avoided for a while: the repair goes to another worker or waits."""
     scene = Scene()
     scene.assign_all("w1", "w2", "w3")
@@ -276,7 +276,7 @@ def test_who_took_nothing_of_a_copy_is_passed_over() -> None:
     assert start.target == lost
 
 
-def test_a_new_worker_that_receives_no_copy_is_named() -> None:
+def test_plan_blames_an_unreachable_new_worker() -> None:
     """The plan blames a worker that its peers cannot reach, not the workers that stay overloaded because of it."""
     scene = Scene()
     scene.assign_all("w1", "w2")
@@ -291,7 +291,7 @@ def test_a_new_worker_that_receives_no_copy_is_named() -> None:
     assert "clusterctl doctor" in problem
 
 
-def test_a_shard_that_cannot_be_read_waits_alone() -> None:
+def test_unreadable_shard_does_not_delay_other_repairs() -> None:
     """The repair of an unreadable shard is deferred with a reason; other repairs to the same worker start at once."""
     scene = Scene()
     scene.assign_all("w1", "w2")
@@ -313,7 +313,7 @@ def test_a_shard_that_cannot_be_read_waits_alone() -> None:
     assert (start.shard_id, start.target) == (corrupted.id, "w2")
 
 
-def test_a_refused_move_does_not_make_a_storm() -> None:
+def test_refused_move_is_retried_after_a_delay() -> None:
     """A move that fails to start is retried after a second, not at once."""
     scene = Scene()
     scene.assign_all("w1", "w2")
@@ -325,7 +325,7 @@ def test_a_refused_move_does_not_make_a_storm() -> None:
     assert operations(scene.advance(0.6)) == ["start_move", "start_move"]
 
 
-def test_a_new_leader_knows_what_is_unassigned() -> None:
+def test_new_leader_assigns_unassigned_shards() -> None:
     """A leader that begins with workers and unassigned shards settles and assigns."""
     scene = Scene()
     scene.come("w1")

@@ -84,7 +84,7 @@ def founded(*names: str) -> Scene:
     return scene
 
 
-def test_the_first_leader_founds_the_cluster() -> None:
+def test_first_leader_bootstraps_the_cluster() -> None:
     """The first leader bootstraps the cluster from the configuration, then applies its jobs."""
     scene = Scene()
     first = scene.advance()
@@ -96,7 +96,7 @@ def test_the_first_leader_founds_the_cluster() -> None:
     assert JOBS.of(state)["loop"].source == "config"
 
 
-def test_the_bootstrap_is_tried_until_it_is_done() -> None:
+def test_failed_bootstrap_is_retried() -> None:
     """A failed bootstrap is proposed again with the same cluster id."""
     scene = Scene()
     (first,) = scene.advance()
@@ -107,7 +107,7 @@ def test_the_bootstrap_is_tried_until_it_is_done() -> None:
     assert first.command.bootstrap_cluster == second.command.bootstrap_cluster
 
 
-def test_a_later_leader_finds_nothing_to_do() -> None:
+def test_later_leader_with_the_same_configuration_changes_nothing() -> None:
     """The same configuration again changes nothing, whatever the order of its tables."""
     scene = Scene()
     scene.settle(scene.advance())
@@ -133,7 +133,7 @@ def test_jobs_of_the_configuration_follow_the_file_unless_the_api_changed_them()
     }
 
 
-def test_a_job_that_the_machine_refuses_is_told_and_not_repeated() -> None:
+def test_refused_job_is_reported_and_not_retried() -> None:
     """A configuration that cannot be applied shows in the leader's problems."""
     scene = Scene(replace(CONFIG, cron=CronSettings(jobs=(replace(LOOP, id="bad name"),))))
     scene.settle(scene.advance())
@@ -152,7 +152,7 @@ def test_the_assignment_follows_the_welcome() -> None:
     assert welcomes(done) == [1]
 
 
-def test_only_the_workers_concerned_hear_of_a_change() -> None:
+def test_only_affected_workers_are_notified_of_a_change() -> None:
     """A move is sent only to the three workers involved."""
     scene = founded("w1", "w2", "w3", "w4")
     shard = scene.machine.shard(1)
@@ -195,7 +195,7 @@ def test_changes_close_together_are_sent_as_one() -> None:
     assert len(only(scene.advance(PAUSE_S_MIN), SendAssignment)) == 2
 
 
-def test_workers_hear_of_a_move_together() -> None:
+def test_workers_are_notified_of_a_move_together() -> None:
     """An idle worker is not told early, since it could close a shard that its primary still writes to."""
     scene = founded("w1", "w2", "w3")
     scene.advance(1.0)
@@ -217,7 +217,7 @@ def test_workers_hear_of_a_move_together() -> None:
     assert sorted(action.node_id for action in later) == ["w2", "w3"]
 
 
-def test_an_order_goes_only_to_a_worker_that_was_welcomed() -> None:
+def test_launch_is_dispatched_only_after_the_welcome() -> None:
     """A launch for a worker without a session stays committed and is dispatched after its Welcome."""
     scene = founded("w1", "w2")
     owner = JOBS.of(scene.machine.state)["loop"].owner
@@ -230,7 +230,7 @@ def test_an_order_goes_only_to_a_worker_that_was_welcomed() -> None:
     assert kinds.index(SendToNode) < kinds.index(SendAssignment) < kinds.index(SendLaunch)
 
 
-def test_a_replaced_session_does_not_speak_for_its_worker() -> None:
+def test_reports_from_a_replaced_session_are_ignored() -> None:
     """Reports of a session that a newer one has replaced are ignored by every controller."""
     scene = founded("w1", "w2")
     scene.settle(scene.tell(SessionOpened(9, hello("w1"))))
@@ -274,7 +274,7 @@ def test_with_consul_a_new_worker_waits_for_consul() -> None:
     assert states == [NodeState.JOINING, NodeState.ACTIVE]
 
 
-def test_what_the_api_asks() -> None:
+def test_leader_exposes_stats_plan_and_sessions() -> None:
     """Live stats, the latest plan and all sessions can be read at any time."""
     scene = founded("w1", "w2")
     live = scene.leader.live("w1")
@@ -286,7 +286,7 @@ def test_what_the_api_asks() -> None:
     assert scene.leader.plan() is not None
 
 
-def test_what_was_applied_in_a_row_is_one_event() -> None:
+def test_consecutive_applied_events_are_merged() -> None:
     """Consecutive Applied events are merged with their changes in order; other events are kept."""
     before, after = Node(id="w1"), Node(id="w1", weight=2.0)
     first, second = NodeChanged(None, before), NodeChanged(before, after)

@@ -102,7 +102,7 @@ def test_a_new_worker_registers_is_welcomed_and_admitted_after_its_first_heartbe
     assert (live.connected, live.heartbeat_age_s, live.applied_generation, live.incarnation) == (True, 0.0, 7, "1")
 
 
-def test_the_welcome_tells_the_terms_of_the_lease() -> None:
+def test_welcome_includes_the_lease_parameters() -> None:
     """A Welcome carries leader, term, cluster and durations."""
     scene = Scene(workers=("w1",))
     actions = scene.settle(scene.tell(SessionOpened(1, hello("w1"))))
@@ -151,7 +151,7 @@ def test_a_silent_worker_is_suspected_after_suspect_s_and_cleared_when_heard() -
     assert scene.machine.state.nodes["w1"].is_serving
 
 
-def test_a_closed_stream_counts_from_the_last_word() -> None:
+def test_suspicion_timer_starts_at_the_last_message() -> None:
     """A worker that reconnects within suspect_s is unaffected; one that does not is suspected."""
     scene = Scene()
     scene.join(1, "w1")
@@ -177,7 +177,7 @@ def test_a_worker_expires_a_lease_and_its_margin_after_the_last_grant() -> None:
     assert [(action.session, action.final) for action in only(done, CloseSession)] == [(1, False)]
 
 
-def test_no_lease_is_granted_once_the_end_is_proposed() -> None:
+def test_no_lease_is_granted_while_expiry_is_in_flight() -> None:
     """A heartbeat does not renew the lease while ExpireNode is in flight."""
     scene = Scene()
     scene.join(1, "w1")
@@ -191,7 +191,7 @@ def test_no_lease_is_granted_once_the_end_is_proposed() -> None:
     assert operations(again) == ["expire_node"]
 
 
-def test_an_end_that_was_definitely_not_applied_is_forgotten_when_the_worker_is_heard() -> None:
+def test_heartbeat_renews_the_lease_after_a_failed_expiry() -> None:
     """After a definite failure of ExpireNode a heartbeat earns a lease again."""
     scene = Scene()
     scene.join(1, "w1")
@@ -203,7 +203,7 @@ def test_an_end_that_was_definitely_not_applied_is_forgotten_when_the_worker_is_
     assert grants(heard) == [(1, 3)]
 
 
-def test_the_leaders_own_stall_is_not_the_workers_silence() -> None:
+def test_leader_stall_does_not_make_workers_suspect() -> None:
     """A controller that wakes up late allows time to read pending heartbeats before suspecting a worker."""
     scene = Scene()
     scene.join(1, "w1")
@@ -213,7 +213,7 @@ def test_the_leaders_own_stall_is_not_the_workers_silence() -> None:
     assert scene.advance(1.0) == []
 
 
-def test_a_new_leader_gives_unheard_workers_time_and_a_whole_lease() -> None:
+def test_new_leader_gives_silent_workers_a_grace_period_and_a_lease() -> None:
     """A new leader suspects a silent worker after twice suspect_s and expires it after a lease plus margin."""
     scene = Scene(workers=("w1",))
     began = scene.now
@@ -265,7 +265,7 @@ def test_new_workers_do_not_delay_a_failover() -> None:
     assert operations(scene.advance(0.2)) == ["suspect_node"]
 
 
-def test_a_worker_heard_by_a_new_leader_keeps_the_old_leaders_lease() -> None:
+def test_new_leader_honors_the_previous_leaders_lease() -> None:
     """A Hello without a heartbeat does not shorten the lease that the predecessor may have granted."""
     scene = Scene(workers=("w1",))
     began = scene.now
@@ -276,7 +276,7 @@ def test_a_worker_heard_by_a_new_leader_keeps_the_old_leaders_lease() -> None:
     assert scene.now >= began + LEASE_S
 
 
-def test_a_restart_wins_at_once() -> None:
+def test_restarted_worker_replaces_its_old_session_immediately() -> None:
     """A new process at the same address replaces the old one's session and registers without delay."""
     scene = Scene()
     scene.join(1, "w1")
@@ -301,7 +301,7 @@ def test_a_second_live_process_with_the_same_id_is_refused() -> None:
     assert operations(scene.tell(SessionOpened(3, hello("w1", "2", "elsewhere:1")))) == ["register_node"]
 
 
-def test_a_worker_that_cannot_be_registered_is_told_why() -> None:
+def test_refused_registration_closes_the_session_with_the_reason() -> None:
     """A refused registration closes the session with the state machine's message."""
     scene = Scene()
     done = scene.settle(scene.tell(SessionOpened(1, hello("bad name"))))
@@ -344,7 +344,7 @@ def test_a_goodbye_that_fails_is_tried_again() -> None:
     assert operations(scene.advance(0.2)) == ["expire_node"]
 
 
-def test_a_removed_worker_registers_anew_when_it_says_hello() -> None:
+def test_removed_worker_can_register_again() -> None:
     """Removal does not ban a worker, even if it is applied while the registration is in flight."""
     scene = Scene()
     scene.join(1, "w1")
@@ -360,7 +360,7 @@ def test_a_removed_worker_registers_anew_when_it_says_hello() -> None:
     ("healthy", "admitted"),
     [(None, False), (frozenset[str](), False), (frozenset({"w2"}), False), (frozenset({"w1"}), True)],
 )
-def test_discovery_admits(healthy: frozenset[str] | None, admitted: bool) -> None:
+def test_new_worker_waits_for_discovery_to_report_it_healthy(healthy: frozenset[str] | None, admitted: bool) -> None:
     """With Consul, a new worker waits until Consul reports it healthy."""
     scene = Scene(needs_discovery=True)
     scene.join(1, "w1")
@@ -370,7 +370,7 @@ def test_discovery_admits(healthy: frozenset[str] | None, admitted: bool) -> Non
 
 
 @pytest.mark.parametrize("healthy", [None, frozenset[str]()])
-def test_discovery_never_drops(healthy: frozenset[str] | None) -> None:
+def test_discovery_never_removes_an_admitted_worker(healthy: frozenset[str] | None) -> None:
     """An admitted worker with a live session stays, even if Consul is down or reports it unhealthy."""
     scene = Scene(needs_discovery=True)
     scene.tell(DiscoveryReported(frozenset({"w1"})))

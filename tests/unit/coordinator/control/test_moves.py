@@ -127,7 +127,7 @@ def test_a_transfer_cuts_over_when_the_primary_has_handed_off() -> None:
 
 
 @pytest.mark.parametrize(("progress", "lagging"), [(ACCEPTED, "w2"), (LOST, "")])
-def test_who_took_over_and_cannot_serve_is_put_on_record(
+def test_cutover_is_recorded_even_if_the_target_cannot_serve(
     progress: session_pb2.ReplicaProgress.ValueType, lagging: str
 ) -> None:
     """The cutover is recorded so that a blocking replica can be dropped; the source stays until the target serves."""
@@ -192,7 +192,7 @@ def test_a_new_session_voids_old_reports() -> None:
         (types_pb2.MOVE_KIND_TRANSFER, "w2", 5.0, "w1 did not hand off within 5 s", 2),
     ],
 )
-def test_before_the_cutover_a_deadline_rolls_back(
+def test_deadline_before_the_cutover_rolls_back(
     kind: types_pb2.MoveKind.ValueType, target: str, deadline_s: float, why: str, epochs: int
 ) -> None:
     """A copy or handoff that misses its deadline aborts the move and restores the replicas."""
@@ -208,7 +208,7 @@ def test_before_the_cutover_a_deadline_rolls_back(
     assert shard.epoch == epoch + epochs
 
 
-def test_after_the_cutover_a_deadline_goes_forward() -> None:
+def test_deadline_after_the_cutover_completes_the_move() -> None:
     """A new primary that does not confirm its role delays the removal only until the deadline."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")
@@ -219,7 +219,7 @@ def test_after_the_cutover_a_deadline_goes_forward() -> None:
     assert scene.ended(move)[0] is MovePhase.DONE
 
 
-def test_a_source_that_is_not_heard_has_not_handed_off() -> None:
+def test_suspect_source_fails_over_without_a_cutover() -> None:
     """A suspect source loses its role by failover, which ends the move without a cutover."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")
@@ -230,7 +230,7 @@ def test_a_source_that_is_not_heard_has_not_handed_off() -> None:
     assert scene.machine.shard(1).primary == "w3"
 
 
-def test_a_drain_that_is_taken_back_rolls_its_copies_back() -> None:
+def test_cancelled_drain_aborts_its_copies() -> None:
     """Cancelling a drain aborts its copies."""
     scene = Scene()
     scene.settle(scene.run(drain_node=command_pb2.DrainNode(node_id="w2")))
@@ -240,7 +240,7 @@ def test_a_drain_that_is_taken_back_rolls_its_copies_back() -> None:
 
 
 @pytest.mark.parametrize("kind", [types_pb2.MOVE_KIND_REPAIR, types_pb2.MOVE_KIND_BALANCE])
-def test_a_copy_gives_way_to_a_replica_that_is_back(kind: types_pb2.MoveKind.ValueType) -> None:
+def test_returning_replica_preempts_a_copy(kind: types_pb2.MoveKind.ValueType) -> None:
     """A returning replica lacks only seconds of log, so it preempts the copy, but only once, so that copies finish."""
     scene = Scene()
     lost = command_pb2.SuspectNode(node_id="w2", incarnation="1", reason="killed")
@@ -258,7 +258,7 @@ def test_a_copy_gives_way_to_a_replica_that_is_back(kind: types_pb2.MoveKind.Val
     assert again in scene.machine.state.moves
 
 
-def test_a_copy_gives_way_to_nobody_who_was_away_for_long() -> None:
+def test_long_absent_replica_does_not_preempt_a_copy() -> None:
     """After a long absence the log may no longer cover the replica, and the copy is well advanced."""
     scene = Scene()
     scene.settle(scene.run(expire_node=command_pb2.ExpireNode(node_id="w2", incarnation="1")))
@@ -271,7 +271,7 @@ def test_a_copy_gives_way_to_nobody_who_was_away_for_long() -> None:
     assert move in scene.machine.state.moves
 
 
-def test_a_copy_to_a_worker_that_is_to_be_drained_is_rolled_back() -> None:
+def test_copy_to_a_draining_worker_is_aborted() -> None:
     """A copy to a draining worker is aborted, since it would have to move again."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w2", "w4")
@@ -294,7 +294,7 @@ def test_a_new_leader_resumes_from_the_state(steps: int) -> None:
     assert scene.ended(move)[0] is MovePhase.DONE
 
 
-def test_a_new_leader_counts_deadlines_anew() -> None:
+def test_new_leader_restarts_deadlines() -> None:
     """Deadlines run on the leader's own monotonic clock, from when it first saw the phase."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_TRANSFER, "w1", "w2")
@@ -327,7 +327,7 @@ def test_reports_on_shards_that_do_not_move_cost_nothing() -> None:
 
 
 @pytest.mark.parametrize("kind", ["split", "merge"])
-def test_a_reshape_waits_for_every_seal(kind: str) -> None:
+def test_split_and_merge_wait_for_every_seal(kind: str) -> None:
     """A split waits for its primary's seal and a merge for both; reports for another epoch are ignored."""
     scene = Scene()
     scene.machine.assign(3, "w1", "w2")
@@ -356,7 +356,7 @@ def test_a_primary_that_does_not_seal_serves_again() -> None:
     assert scene.machine.shard(1).epoch == epoch + 1
 
 
-def test_a_new_leader_finishes_a_join() -> None:
+def test_new_leader_finishes_a_merge() -> None:
     """A new leader finishes a merge from the state and the resent reports."""
     scene = Scene()
     scene.machine.assign(3, "w1", "w2")
@@ -369,7 +369,7 @@ def test_a_new_leader_finishes_a_join() -> None:
     assert scene.said("w1", HANDED_OFF, shard_id=3) == ["finish_split_merge"]
 
 
-def test_a_copy_that_gets_no_further_is_given_up() -> None:
+def test_stalled_copy_is_aborted() -> None:
     """If the primary reports the target as stalled, the move aborts with its reason and the target is avoided."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")
@@ -405,7 +405,7 @@ def test_a_copy_that_its_primary_cannot_read_is_not_the_targets_fault() -> None:
     assert scene.stalls.unreadable(Monotonic(scene.now + AVOID_S)) == frozenset()
 
 
-def test_of_a_lost_last_copy_no_others_are_made() -> None:
+def test_copy_from_a_lost_last_replica_is_aborted() -> None:
     """The move is aborted at once so that it blocks no others, and the shard is deferred as unreadable."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_REPAIR, "", "w3")

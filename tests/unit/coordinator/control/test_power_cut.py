@@ -90,7 +90,7 @@ def test_a_power_cut_leaves_all_copies_in_sync(dark: Scene) -> None:
     assert dark.roles() == [("w1", BOTH), ("w1", ("w1",))]
 
 
-def test_who_comes_back_without_its_disk_takes_nothing_over(dark: Scene) -> None:
+def test_worker_that_returns_without_its_disk_is_not_promoted(dark: Scene) -> None:
     """User state survives a power cut that destroys one disk, whichever worker is back first."""
     dark.join("w2", "2")
     dark.says("w2", LOST)
@@ -101,14 +101,14 @@ def test_who_comes_back_without_its_disk_takes_nothing_over(dark: Scene) -> None
     assert dark.roles() == [("w1", ("w1",)), ("w1", ("w1",))]
 
 
-def test_a_new_leader_hands_nothing_to_whom_it_has_not_heard() -> None:
+def test_new_leader_does_not_promote_a_replica_it_has_not_heard_from() -> None:
     """A restarted worker keeps its roles while the leader has not heard from any other replica."""
     scene = Scene()
     scene.join("w1", "2")
     assert scene.roles() == [("w1", BOTH), ("w2", BOTH)]
 
 
-def test_a_late_heartbeat_costs_a_failover_no_more_than_its_delay() -> None:
+def test_late_heartbeat_delays_failover_only_until_it_arrives() -> None:
     """A replica whose heartbeat was late when the primary failed takes over as soon as it is heard."""
     scene = Scene()
     scene.join("w1")

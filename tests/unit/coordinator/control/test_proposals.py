@@ -33,7 +33,7 @@ def propose(book: Proposals, now: float = NOW, index: int = 5) -> Propose | None
     return actions[0] if actions else None
 
 
-def test_one_proposal_for_each_subject_with_a_cause() -> None:
+def test_one_proposal_per_subject_is_in_flight() -> None:
     """A second proposal for a subject waits for the first; other subjects do not wait."""
     book = Proposals("moves", Tokens())
     first = propose(book)
@@ -44,7 +44,7 @@ def test_one_proposal_for_each_subject_with_a_cause() -> None:
     assert len(book) == 2
 
 
-def test_after_success_the_subject_rests_until_the_state_shows_it() -> None:
+def test_subject_stays_blocked_until_the_result_is_applied() -> None:
     """The result may come before the state; nothing is decided in between."""
     book = Proposals("moves", Tokens())
     first = propose(book)
@@ -55,7 +55,7 @@ def test_after_success_the_subject_rests_until_the_state_shows_it() -> None:
     assert book.is_free(NOW, 6, "s")
 
 
-def test_failures_in_a_row_rest_longer_and_longer() -> None:
+def test_consecutive_failures_back_off() -> None:
     """A command that can never succeed is proposed a few times a minute, not a thousand times a second."""
     book = Proposals("moves", Tokens())
     now: float = NOW
@@ -72,7 +72,7 @@ def test_failures_in_a_row_rest_longer_and_longer() -> None:
     assert book.next_free(Monotonic(now + 60)) is None
 
 
-def test_outcomes_are_told_apart() -> None:
+def test_proposal_outcomes_are_distinguished() -> None:
     """Stale, refused, definitely not applied and unknown are distinct outcomes."""
     book = Proposals("moves", Tokens())
     ends = [
@@ -92,13 +92,13 @@ def test_outcomes_are_told_apart() -> None:
         assert ended.outcome is outcome
 
 
-def test_the_ends_of_others_are_not_taken() -> None:
+def test_results_of_other_controllers_are_ignored() -> None:
     """A controller ignores the results of other controllers' proposals."""
     book = Proposals("moves", Tokens())
     assert book.end(NOW, ProposalEnded(77, applied(6), None)) is None
 
 
-def test_timers_ring_once_at_their_last_time() -> None:
+def test_timers_fire_once_at_their_latest_deadline() -> None:
     """A timer that was replaced or cleared does not fire at its old time."""
     timers = Timers[str]()
     timers.set("a", Monotonic(5.0))
@@ -112,7 +112,7 @@ def test_timers_ring_once_at_their_last_time() -> None:
     assert timers.take_due(Monotonic(9.0)) == []
 
 
-def test_earliest_of_some_times() -> None:
+def test_earliest_treats_none_as_never() -> None:
     """None stands for never."""
     assert earliest(None, Monotonic(2.0), Monotonic(1.0)) == 1.0
     assert earliest(None) is None

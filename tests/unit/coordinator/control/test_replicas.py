@@ -86,7 +86,7 @@ def test_a_new_cluster_is_initialized_by_one_command() -> None:
     assert scene.next_wake is None
 
 
-def test_stores_that_are_made_slowly_share_commands() -> None:
+def test_slow_store_reports_are_batched() -> None:
     """Reports that trickle in cost one command per batch interval, not one per shard."""
     scene = Scene(shards=60, is_initialized=False)
     scene.all_say("w1")
@@ -100,7 +100,7 @@ def test_stores_that_are_made_slowly_share_commands() -> None:
     assert len(commands) <= 60 * 0.02 / BATCH_INTERVAL_S + 2
 
 
-def test_a_new_leader_forms_from_the_reports_that_come_again() -> None:
+def test_new_leader_initializes_shards_from_resent_reports() -> None:
     """Initialization does not depend on the previous leader's memory."""
     scene = Scene(is_initialized=False)
     scene.all_say("w1")
@@ -110,7 +110,7 @@ def test_a_new_leader_forms_from_the_reports_that_come_again() -> None:
     assert operations(scene.settle(scene.advance(BATCH_DELAY_S))) == ["initialize_shards"]
 
 
-def test_who_says_that_its_copy_is_lost_does_not_form() -> None:
+def test_replica_without_a_store_blocks_initialization_until_dropped() -> None:
     """An initial replica without a store blocks the shard until it is dropped; then the others initialize it."""
     scene = Scene(shards=1, is_initialized=False)
     scene.all_say("w1")
@@ -121,7 +121,7 @@ def test_who_says_that_its_copy_is_lost_does_not_form() -> None:
     assert operations(scene.settle(scene.advance(BATCH_DELAY_S))) == ["initialize_shards"]
 
 
-def test_what_was_said_before_the_cutover_counts_after_it() -> None:
+def test_lag_report_before_the_cutover_applies_after_it() -> None:
     """A lag report that the new primary sends once, before its epoch is committed, takes effect after the cutover."""
     scene = Scene(shards=1)
     move_id = scene.machine.start_move(1, "w1", "w2", types_pb2.MOVE_KIND_TRANSFER)
@@ -133,7 +133,7 @@ def test_what_was_said_before_the_cutover_counts_after_it() -> None:
     assert scene.machine.shard(1).in_sync == ("w1", "w2")
 
 
-def test_changes_that_come_together_may_name_who_is_gone() -> None:
+def test_batched_changes_may_name_a_removed_worker() -> None:
     """A batch of changes may name a former primary that is no longer a worker."""
     scene = Scene(shards=1)
     machine = scene.machine
@@ -145,7 +145,7 @@ def test_changes_that_come_together_may_name_who_is_gone() -> None:
     assert scene.tell(Applied(machine.state, tuple(changes))) == []
 
 
-def test_the_parents_of_a_cut_are_forgotten_the_same_way() -> None:
+def test_split_parents_are_cleared_once_all_replicas_have_stores() -> None:
     """The parents of a split are cleared once every replica reports stores for the halves."""
     scene = Scene(shards=1)
     move_id = scene.machine.accept(split_shard=command_pb2.SplitShard(shard_id=1)).result.applied.move_id
@@ -157,7 +157,7 @@ def test_the_parents_of_a_cut_are_forgotten_the_same_way() -> None:
     assert [scene.machine.shard(shard_id).parents for shard_id in halves] == [(), ()]
 
 
-def test_a_replica_that_lags_is_taken_out() -> None:
+def test_lagging_replica_is_dropped() -> None:
     """Only the primary's report for the current epoch drops a replica."""
     scene = Scene()
     assert scene.says("w2", ACCEPTED, lagging="w3") == []
@@ -167,7 +167,7 @@ def test_a_replica_that_lags_is_taken_out() -> None:
     assert (shard.primary, shard.in_sync, shard.absent) == ("w1", ("w1", "w2"), ("w3",))
 
 
-def test_a_primary_that_lost_its_data_hands_its_role_on() -> None:
+def test_primary_that_lost_its_data_is_replaced() -> None:
     """The replica with the longest log becomes primary."""
     scene = Scene()
     epoch = scene.machine.shard(1).epoch
@@ -186,7 +186,7 @@ def test_the_last_copy_stays() -> None:
     assert scene.machine.shard(1).in_sync == ("w1",)
 
 
-def test_a_shard_that_was_released_while_nobody_served_gets_a_primary_later() -> None:
+def test_released_shard_gets_a_primary_once_a_replica_serves() -> None:
     """The other replica takes over once it serves, is responsive, and has reported its copy."""
     scene = Scene(shards=1)
     rules = command_pb2.LossRules(quarantine_workers=2, quarantine_window_ms=60_000)
@@ -203,7 +203,7 @@ def test_a_shard_that_was_released_while_nobody_served_gets_a_primary_later() ->
     assert (scene.machine.shard(1).primary, scene.machine.shard(1).in_sync) == ("w3", ("w3",))
 
 
-def test_the_first_one_back_waits_once_for_a_second() -> None:
+def test_first_returning_replica_waits_once_for_another() -> None:
     """Neither expiry nor lag reports drop the other replicas during the wait; afterwards each is dropped at once."""
     scene = Scene(shards=1)
     scene.is_back("w2")
@@ -217,7 +217,7 @@ def test_the_first_one_back_waits_once_for_a_second() -> None:
     assert (scene.machine.shard(1).in_sync, scene.replicas.problems()) == (("w2",), ())
 
 
-def test_of_two_that_are_back_the_longer_log_wins_at_once() -> None:
+def test_longer_log_wins_between_two_returning_replicas() -> None:
     """The longer log wins, whichever replica came back first."""
     scene = Scene(shards=1)
     scene.lose("w1")
@@ -226,7 +226,7 @@ def test_of_two_that_are_back_the_longer_log_wins_at_once() -> None:
     assert scene.machine.shard(1).primary == "w3"
 
 
-def test_a_primary_that_is_back_first_has_nobody_taken_out_before_it_is_confirmed() -> None:
+def test_unconfirmed_primary_cannot_drop_replicas() -> None:
     """An unconfirmed primary cannot drop replicas, but one that reports its own copy lost is dropped at once."""
     scene = Scene(shards=1)
     assert scene.is_back("w1", lagging="w2 w3") == []
@@ -235,7 +235,7 @@ def test_a_primary_that_is_back_first_has_nobody_taken_out_before_it_is_confirme
     assert scene.says("w1", ACCEPTED, lagging="w2") == ["drop_replica"]
 
 
-def test_the_longer_log_wins_also_where_two_that_are_back_do_not_reach_each_other() -> None:
+def test_longer_log_wins_even_if_returning_replicas_are_partitioned() -> None:
     """After the wait, the primary is dropped, not the replica that it reports as lagging."""
     scene = Scene(shards=1)
     scene.says("w3", LOST)
@@ -244,7 +244,7 @@ def test_the_longer_log_wins_also_where_two_that_are_back_do_not_reach_each_othe
     assert scene.machine.shard(1).in_sync == ("w2",)
 
 
-def test_nothing_waits_beside_a_confirmed_copy() -> None:
+def test_confirmed_primary_drops_replicas_without_waiting() -> None:
     """A confirmed primary drops a replica at once, even if another is unconfirmed and silent."""
     scene = Scene(shards=1)
     scene.is_back("w3")
@@ -262,7 +262,7 @@ def test_a_drop_that_failed_is_proposed_again() -> None:
     assert operations(scene.settle(scene.advance(0.2))) == ["drop_replica"]
 
 
-def test_wishes_go_with_the_commands_that_take_a_worker_out() -> None:
+def test_successor_hints_accompany_commands_that_remove_a_worker() -> None:
     """Hints are added only where the longest log is not the default successor, up to the command's limit."""
     scene = Scene(shards=4)
     for shard_id, furthest in ((1, "w3"), (2, "w2"), (3, "w3"), (4, "w3")):

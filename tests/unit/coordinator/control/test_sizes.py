@@ -70,10 +70,10 @@ class Scene(ControlDriver):
         return self.tell(StatsReported(1, name, tuple(stats)))
 
 
-class TestFigures:
+class TestShardStats:
     """Shard stats reported by primaries."""
 
-    def test_only_the_present_primary_counts(self) -> None:
+    def test_only_stats_of_the_current_primary_are_used(self) -> None:
         """The stats of a worker that is no longer primary are not shown."""
         scene = Scene()
         scene.users(s1=7)
@@ -107,10 +107,10 @@ class TestFigures:
         assert third.bytes_per_s == 0.0
 
 
-class TestCuts:
+class TestSplits:
     """A shard with too many users is split."""
 
-    def test_at_the_median_of_its_users(self) -> None:
+    def test_shard_splits_at_its_median_user(self) -> None:
         """A shard above the limit is split at its median; a shard at the limit is not."""
         scene = Scene()
         assert scene.users(s1=100) == []
@@ -120,7 +120,7 @@ class TestCuts:
         assert (split.shard_id, split.at, split.expected_epoch) == (1, (shard.lo + shard.hi) // 2 + 1, shard.epoch)
         assert "101 users" in split.reason
 
-    def test_one_at_a_time_the_largest_first(self) -> None:
+    def test_largest_shard_splits_first_and_alone(self) -> None:
         """The next one waits until the first has ended."""
         scene = Scene()
         scene.settle(scene.users(s1=200, s2=300))
@@ -133,7 +133,7 @@ class TestCuts:
         )
         assert [move.shard_id for move in scene.machine.state.moves.values()] == [1]
 
-    def test_one_that_was_rolled_back_rests(self) -> None:
+    def test_failed_split_backs_off(self) -> None:
         """A failed split is retried with growing backoff, since each attempt pauses the shard."""
         scene = Scene()
         scene.settle(scene.users(s1=200))
@@ -145,7 +145,7 @@ class TestCuts:
             scene.settle(scene.advance(2))
 
     @pytest.mark.parametrize("users", [1_200, 1_201])
-    def test_the_limit_of_the_specification(self, users: int) -> None:
+    def test_default_limit_matches_the_specification(self, users: int) -> None:
         """By default, a shard with 1,200 users stays whole and one with 1,201 is split."""
         scene = Scene(PlacementSettings(shards=2))
         proposals = only(scene.users(s1=users), Propose)
@@ -154,7 +154,7 @@ class TestCuts:
     @pytest.mark.parametrize(
         "reason", ["paused", "short of a replica", "median at the end", "quarantine", "corruption"]
     )
-    def test_not_while_there_is_a_reason_against_it(self, reason: str) -> None:
+    def test_blocking_conditions_prevent_a_split(self, reason: str) -> None:
         """Each of these conditions prevents the split of a large shard."""
         scene = Scene()
         if reason == "paused":
@@ -174,7 +174,7 @@ class TestCuts:
         else:
             assert scene.users(s1=500) == []
 
-    def test_what_would_stop_for_long_is_left_whole(self) -> None:
+    def test_shard_with_much_data_is_not_split_automatically(self) -> None:
         """A shard with a lot of data is not split automatically; an operator may still split it."""
         scene = Scene()
         scene.bytes_per_user = SPLIT_MERGE_BYTES_MAX // 200
@@ -187,10 +187,10 @@ class TestCuts:
         assert scene.controller.problems() == ()
 
 
-class TestJoins:
+class TestMerges:
     """Two neighbours with few users become one shard."""
 
-    def test_when_they_were_small_for_long(self) -> None:
+    def test_neighbors_merge_after_staying_small(self) -> None:
         """Neighbors merge after staying small for merge_after_s; growth restarts the wait."""
         scene = Scene()
         assert scene.users(s1=10, s2=20, s3=90) == []
@@ -202,7 +202,7 @@ class TestJoins:
         merge = proposal.command.merge_shards
         assert (merge.lower_shard_id, merge.upper_shard_id) == (1, 2)
 
-    def test_not_when_they_would_stop_for_long(self) -> None:
+    def test_shards_with_much_data_are_not_merged(self) -> None:
         """Neighbors with a lot of data in total are not merged."""
         scene = Scene()
         scene.bytes_per_user = SPLIT_MERGE_BYTES_MAX // 20
@@ -211,7 +211,7 @@ class TestJoins:
         merge = proposal.command.merge_shards
         assert (merge.lower_shard_id, merge.upper_shard_id) == (3, 4)
 
-    def test_launches_are_none_of_its_business(self) -> None:
+    def test_launches_trigger_no_merge_scan(self) -> None:
         """Job entries, which are frequent, trigger neither a scan of all pairs nor a wake-up."""
         scene = Scene()
         scene.users(s1=1, s2=1, s3=90, s4=90)
@@ -223,7 +223,7 @@ class TestJoins:
         assert scene.next_wake == wanted_at
         assert operations(scene.advance()) == ["merge_shards"]
 
-    def test_never_below_the_number_that_the_cluster_was_made_with(self) -> None:
+    def test_merges_stop_at_the_initial_shard_count(self) -> None:
         """A new cluster without users keeps its shards."""
         scene = Scene(replace(SETTINGS, shards=4))
         scene.users(s1=0, s2=0, s3=0, s4=0)
@@ -279,7 +279,7 @@ class TestMemoryPressure:
         assert (move.shard_id, move.source, move.target) == (2, "w1", "w3")
         assert "91 %" in move.reason
 
-    def test_who_was_full_gets_nothing_before_it_has_room(self) -> None:
+    def test_worker_that_shed_shards_is_not_refilled_immediately(self) -> None:
         """Hysteresis keeps the balancer from refilling a worker that has just shed shards."""
         scene = Scene()
         control = scene.relieve()
@@ -289,7 +289,7 @@ class TestMemoryPressure:
             assert ("w1" in control.crowded()) is is_crowded, percent
 
     @pytest.mark.parametrize("memory", [{"w3": 75.0}, {"w1": 79.0}, {"w1": 95.0, "w3": 95.0}])
-    def test_nothing_moves_without_need_or_room(self, memory: dict[str, float]) -> None:
+    def test_nothing_moves_without_pressure_or_spare_memory(self, memory: dict[str, float]) -> None:
         """Nothing moves if no worker is over the limit, or if all others are over or just below it."""
         scene = Scene()
         scene.memory |= {"w1": 90.0, "w2": 90.0, **memory} if "w1" not in memory else memory
@@ -297,14 +297,14 @@ class TestMemoryPressure:
         assert self.wait(scene, SUSTAINED_S * 3) == []
 
     @pytest.mark.parametrize("percent", [80.0, 80.5])
-    def test_the_limit_of_the_specification(self, percent: float) -> None:
+    def test_default_limit_matches_the_specification(self, percent: float) -> None:
         """By default, a worker may use 80 % of its memory and gives a shard away above that."""
         scene = Scene(PlacementSettings())
         scene.relieve()
         scene.memory["w1"] = percent
         assert self.wait(scene, SUSTAINED_S + COOLDOWN_S) == (["start_move"] if percent > 80.0 else [])
 
-    def test_who_cannot_write_loses_its_roles_and_gets_none_back(self) -> None:
+    def test_unwritable_worker_loses_its_roles_and_gets_none_back(self) -> None:
         """Only replicas that can write take over, even while rebalancing is paused."""
         scene = Scene()
         control = scene.relieve()
@@ -321,7 +321,7 @@ class TestMemoryPressure:
         self.have_stores(scene, "w2")
         assert self.wait(scene, CHECK_S * 3) == []
 
-    def test_nobody_takes_over_who_has_no_store(self) -> None:
+    def test_replica_without_a_store_is_not_promoted(self) -> None:
         """If neither worker has room for a new shard, neither is dropped, although one reports it first."""
         scene = Scene()
         scene.relieve()

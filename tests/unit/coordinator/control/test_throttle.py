@@ -62,7 +62,7 @@ def test_a_slow_worker_takes_part_in_one_move_at_a_time() -> None:
     assert started(throttle, 100.0 + COOLDOWN_S, urgent) == [4, 5]
 
 
-def test_people_hear_why_moves_wait() -> None:
+def test_status_explains_why_moves_are_throttled() -> None:
     """`clusterctl status` names the worker and its latency while that blocks moves."""
     throttle, moves = MoveThrottle(PlacementSettings()), [move(1, "w1", "w2"), move(2, "w1", "w3")]
     throttle.take(Monotonic(100.0), "w1", 312.0)
@@ -77,7 +77,7 @@ def test_people_hear_why_moves_wait() -> None:
     assert throttle.problems(Monotonic(110.0)) == ()
 
 
-def test_moves_feel_their_way() -> None:
+def test_move_window_adapts_to_write_latency() -> None:
     """A worker with writes starts with a small window; fast writes double it and slow ones halve it, down to one."""
     throttle, now = MoveThrottle(PlacementSettings()), Monotonic(100.0)
     moves = [move(shard_id, "w1", f"w{shard_id}") for shard_id in range(2, 30)]
@@ -91,7 +91,7 @@ def test_moves_feel_their_way() -> None:
     assert len(started(throttle, now + IDLE_RESET_S, moves)) == WINDOW_INITIAL
 
 
-def test_it_is_the_primary_that_sends() -> None:
+def test_throttle_applies_to_the_sending_primary() -> None:
     """The primary sends the data whichever replica moves, so a slow primary's shards move one at a time."""
     planner = Planner(SETTINGS)
     state = assigned(cluster(named(3), 64), planner)
@@ -103,7 +103,7 @@ def test_it_is_the_primary_that_sends() -> None:
     assert [turn.may_start(one) for one in moves] == [True, False, False]
 
 
-def test_zero_means_that_moves_never_give_way() -> None:
+def test_zero_latency_limit_disables_throttling() -> None:
     """throttle_latency_ms = 0 disables throttling."""
     throttle = MoveThrottle(PlacementSettings(throttle_latency_ms=0.0))
     throttle.take(Monotonic(0.0), "w1", 1e9)
@@ -111,7 +111,7 @@ def test_zero_means_that_moves_never_give_way() -> None:
     assert len(started(throttle, 0.0, moves)) == 8
 
 
-def test_what_is_held_back_takes_nothing_of_the_budgets() -> None:
+def test_throttled_moves_use_no_budget() -> None:
     """Moves between fast workers start although those of a slow one are first in the plan."""
     settings = PlacementSettings(moves_max=2)
     throttle = MoveThrottle(settings)
@@ -121,7 +121,7 @@ def test_what_is_held_back_takes_nothing_of_the_budgets() -> None:
     assert [one.shard_id for one in marked if one.within_budget] == [1, 4]
 
 
-def test_moves_that_were_held_back_start_when_there_is_room() -> None:
+def test_throttled_moves_start_when_the_window_allows() -> None:
     """The balance controller rechecks on a timer and fills a new worker one move at a time."""
     scene = Scene()
     throttle = MoveThrottle(SETTINGS)
@@ -145,7 +145,7 @@ def test_moves_that_were_held_back_start_when_there_is_room() -> None:
     assert all(later - earlier >= COOLDOWN_S for earlier, later in pairwise(begun))
 
 
-def test_the_mean_is_of_the_last_seconds() -> None:
+def test_mean_latency_covers_only_recent_writes() -> None:
     """Old writes drop out of the mean, at once after an idle period; a hanging write counts with its growing age."""
     times = WriteTimes()
     assert times.mean_ms(5.0) == 0.0

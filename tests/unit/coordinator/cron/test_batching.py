@@ -24,7 +24,7 @@ def proposed(harness: CronHarness) -> list[str | None]:
     return [command.WhichOneof("operation") for command in harness.proposed]
 
 
-def test_a_report_waits_for_others_and_no_longer_than_said() -> None:
+def test_reports_are_batched_until_the_window_ends() -> None:
     """Two starts within the batch window are proposed together when it ends."""
     harness = batching_harness(every_second(id="tick"), every_second(id="tock"))
     for order in harness.orders:
@@ -46,7 +46,7 @@ def test_a_run_that_ends_meanwhile_needs_one_command() -> None:
     assert [ack.refusal for ack in harness.acks] == [""]
 
 
-def test_a_decision_takes_reports_along() -> None:
+def test_pending_reports_are_proposed_with_a_new_launch() -> None:
     """Pending reports are proposed together with a new launch."""
     harness = batching_harness(every_second(overlap=OverlapPolicy.ALLOW))
     harness.advance(1 - REPORT_BATCH_S / 2)
@@ -56,7 +56,7 @@ def test_a_decision_takes_reports_along() -> None:
 
 
 @pytest.mark.parametrize("overlap", [OverlapPolicy.SKIP, OverlapPolicy.QUEUE, OverlapPolicy.CANCEL_PREVIOUS])
-def test_a_result_that_is_known_is_in_nobodys_way(overlap: OverlapPolicy) -> None:
+def test_uncommitted_result_causes_no_overlap_skip(overlap: OverlapPolicy) -> None:
     """A run that ended just before the next time causes no skip: its result is committed at once, then the launch."""
     harness = batching_harness(every_second(overlap=overlap))
     harness.advance(1 - REPORT_BATCH_S / 2)
@@ -67,7 +67,7 @@ def test_a_result_that_is_known_is_in_nobodys_way(overlap: OverlapPolicy) -> Non
     assert harness.event_log() == [(1, "SUCCEEDED"), (2, "COMMITTED")]
 
 
-def test_an_end_that_a_launch_waits_for_is_committed_at_once() -> None:
+def test_result_that_blocks_a_queued_launch_is_committed_at_once() -> None:
     """A result that a queued launch waits for is committed without the batching delay."""
     harness = batching_harness(every_second(overlap=OverlapPolicy.QUEUE))
     harness.advance(1.2)
@@ -89,7 +89,7 @@ def test_a_result_whose_proposal_fails_is_waited_for() -> None:
     assert harness.event_log()[:2] == [(1, "SUCCEEDED"), (2, "COMMITTED")]
 
 
-def test_a_result_that_no_longer_counts_ends_the_wait() -> None:
+def test_obsolete_result_stops_blocking_the_due_time() -> None:
     """If the launch is lost before its result is committed, the due time is decided from the state."""
     harness = batching_harness(every_second(overlap=OverlapPolicy.SKIP))
     harness.advance(1 - REPORT_BATCH_S / 2)

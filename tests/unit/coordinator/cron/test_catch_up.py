@@ -51,7 +51,7 @@ def gaps(times: Sequence[int]) -> list[int]:
     return [later - earlier for earlier, later in pairwise(times)]
 
 
-def test_an_outage_of_many_jobs_does_not_end_in_a_flood() -> None:
+def test_catch_up_after_an_outage_is_rate_limited() -> None:
     """Twenty jobs that missed ten minutes start two launches per second in total, each once.
 
     A late launch that is still within its start deadline starts by that deadline, even if no slot is free.
@@ -78,7 +78,7 @@ def test_an_outage_of_many_jobs_does_not_end_in_a_flood() -> None:
     assert min(gaps(throttled)) >= 490
 
 
-def test_pacing_goes_on_under_the_next_leader() -> None:
+def test_catch_up_throttling_continues_under_the_next_leader() -> None:
     """Catch-up slots are in the state, so the next leader honors them and adds new ones after them."""
     harness = CronHarness(minutely())
     harness.clock.advance(603)
@@ -104,7 +104,7 @@ def test_pacing_goes_on_under_the_next_leader() -> None:
     assert min(gaps(starts)) >= 990
 
 
-def test_slots_are_apart_whatever_the_wall_clock_does() -> None:
+def test_slot_spacing_ignores_wall_clock_steps() -> None:
     """Slots follow the monotonic clock: a wall-clock step shifts their wall times but not their spacing."""
     slots = StartThrottle((), 4.0, Monotonic(100.0), WallMs(START_MS))
     assert [slots.take(Monotonic(100.0), WallMs(START_MS)) - START_MS for _ in range(3)] == [0, 250, 500]
@@ -112,7 +112,7 @@ def test_slots_are_apart_whatever_the_wall_clock_does() -> None:
     assert slots.take(Monotonic(200.0), WallMs(START_MS)) == START_MS
 
 
-def test_slots_go_on_after_the_latest_that_waits() -> None:
+def test_new_slots_follow_the_latest_waiting_slot() -> None:
     """Only launches waiting for a future slot count, not retries or past slots."""
     turn = Launch("a", WallMs(START_MS), 0, state=LaunchState.WAITING, not_before_ms=WallMs(START_MS + 5_000))
     retry = Launch("b", WallMs(START_MS), 1, state=LaunchState.WAITING, not_before_ms=WallMs(START_MS + 90_000))
@@ -148,7 +148,7 @@ def test_a_catch_up_runs_one_after_the_other(overlap: OverlapPolicy) -> None:
     assert ended == [LaunchState.SUCCEEDED] * 4
 
 
-def test_what_is_on_time_goes_before_a_turn_with_skip() -> None:
+def test_on_time_launch_precedes_catch_up_with_skip_policy() -> None:
     """A due time is not skipped because a catch-up launch is waiting; the catch-up launch waits for it to end."""
     harness = CronHarness(minutely(catch_up=CatchUpPolicy.LATEST, overlap=OverlapPolicy.SKIP), minutely("other"))
     harness.clock.advance(659)
@@ -161,7 +161,7 @@ def test_what_is_on_time_goes_before_a_turn_with_skip() -> None:
     assert list(states.values()).count("COMMITTED") == 1
 
 
-def test_a_turn_that_finds_no_worker_is_missed_after_its_deadline() -> None:
+def test_throttled_launch_without_a_worker_misses_its_deadline() -> None:
     """If its worker is merely busy, a throttled launch's start deadline counts from its slot."""
     harness = CronHarness(minutely(catch_up=CatchUpPolicy.LATEST, start_deadline_s=10.0), workers=("w1",))
     harness.clock.advance(650)
@@ -193,7 +193,7 @@ def counted_looks(monkeypatch: pytest.MonkeyPatch, rule: type[Every] | type[Cron
 @pytest.mark.parametrize(
     ("catch_up", "jobs"), [(CatchUpPolicy.NONE, 20), (CatchUpPolicy.LATEST, 20), (CatchUpPolicy.ALL, 200)]
 )
-def test_no_step_makes_the_plans_of_many_jobs(
+def test_catch_up_planning_is_spread_over_steps(
     catch_up: CatchUpPolicy, jobs: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a day without a leader, catch-up plans are made a few per step, with the same result as if made alone."""
@@ -230,7 +230,7 @@ def test_no_step_makes_the_plans_of_many_jobs(
         assert made.summary_reason == alone.summary_reason
 
 
-def test_a_schedule_that_rests_for_a_season_is_not_walked_through(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_idle_schedule_needs_a_bounded_number_of_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
     """The latest times of a schedule that has been idle for weeks are found with a bounded number of lookups."""
     schedule = compile_schedule("* * * 12 *", "UTC")
     looks = counted_looks(monkeypatch, CronCalendar)
@@ -242,7 +242,7 @@ def test_a_schedule_that_rests_for_a_season_is_not_walked_through(monkeypatch: p
     assert schedule.latest(from_ms, WallMs(START_MS + 40 * 86_400_000), 0) == []
 
 
-def test_an_outage_within_the_start_deadline_ends_in_no_flood() -> None:
+def test_late_launches_within_the_deadline_are_throttled() -> None:
     """Launches later than a failover are throttled too, within their deadline; the others start at once."""
     for gap_s, at_once in ((62.0, 200), (80.0, 1)):
         specs = [minutely(f"job_{number:03}", catch_up=CatchUpPolicy.NONE) for number in range(200)]
@@ -256,7 +256,7 @@ def test_an_outage_within_the_start_deadline_ends_in_no_flood() -> None:
         assert gap_s == 62.0 or min(gaps(starts)) >= 90
 
 
-def test_late_turns_go_on_under_the_next_leader() -> None:
+def test_late_launch_slots_continue_under_the_next_leader() -> None:
     """A new leader gives late launches the slots after those already waiting, regardless of catch-up slots."""
     old, late = minutely(catch_up_limit=9), [minutely(f"job_{n}", catch_up=CatchUpPolicy.NONE) for n in range(4)]
     harness = CronHarness(old, workers=("w1",))
@@ -273,7 +273,7 @@ def test_late_turns_go_on_under_the_next_leader() -> None:
     assert turns == [0 - START_MS, 671_000, 672_000, 674_000]
 
 
-def test_a_late_turn_is_not_later_than_the_deadline() -> None:
+def test_late_launch_slot_never_exceeds_the_deadline() -> None:
     """If there are more late launches than slots, the rest start at the deadline, whatever the policy."""
     for catch_up in CatchUpPolicy:
         harness = CronHarness(*[minutely(f"job_{number}", catch_up=catch_up) for number in range(9)], workers=("w1",))
@@ -295,7 +295,7 @@ def test_a_late_turn_is_not_later_than_the_deadline() -> None:
         (OverlapPolicy.CANCEL_PREVIOUS, {"COMMITTED": 1, "CANCELLED": 38, "WAITING": 1}),
     ],
 )
-def test_turns_do_not_change_what_overlaps(overlap: OverlapPolicy, expected: dict[str, int]) -> None:
+def test_throttling_does_not_change_overlap_decisions(overlap: OverlapPolicy, expected: dict[str, int]) -> None:
     """For the overlap policy, a late launch that waits for its slot counts as started."""
     spec = minutely(schedule="* * * * * *", overlap=overlap, overlap_limit=10, catch_up=CatchUpPolicy.NONE)
     harness = CronHarness(minutely("a", catch_up=CatchUpPolicy.NONE, schedule="1 * * * * *"), spec, workers=("w1",))
@@ -337,7 +337,7 @@ def test_a_pause_or_an_edit_within_a_catch_up() -> None:
         assert states == {LaunchState.CANCELLED if change == "pause" else LaunchState.COMMITTED}
 
 
-def test_jitter_counts_for_what_is_too_old() -> None:
+def test_start_deadline_includes_jitter() -> None:
     """The start deadline counts from the jittered start time."""
     spec = minutely(jitter_s=30.0, catch_up=CatchUpPolicy.NONE, start_deadline_s=20.0)
     harness = CronHarness(spec)

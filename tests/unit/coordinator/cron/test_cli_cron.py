@@ -49,7 +49,7 @@ def spec_of(**fields: object) -> CronJobSpec:
 
 
 class TestList:
-    def test_what_runs_and_waits_and_how_late_it_was(self) -> None:
+    def test_list_shows_running_waiting_and_lateness(self) -> None:
         """The list has NOW and LATE columns, counts ages from the due time, and fits the width."""
         latest = types_pb2.Launch(
             job_id="tick",
@@ -64,7 +64,7 @@ class TestList:
         assert "in 5.0s  1 running, 2 waiting  waiting 50s ago  42ms" in text
         assert max(map(len, text.splitlines())) <= WIDTH
 
-    def test_a_clock_that_is_behind_makes_no_start_early(self) -> None:
+    def test_lateness_is_never_negative(self) -> None:
         """A worker clock 3 ms behind the leader's gives a lateness of 0 ms, not a negative one."""
         launch = types_pb2.Launch(job_id="tick", scheduled_at_unix_ms=NOW_MS, worker="w1", attempt=1)
         launch.started_unix_ms, launch.state = NOW_MS - 3, types_pb2.LAUNCH_STATE_RUNNING
@@ -72,7 +72,7 @@ class TestList:
         view = view_of(spec_of(), NOW_MS + HOUR_MS, latest=launch, lateness_ms=-3)
         assert "last start was 0ms late" in job_text(view)
 
-    def test_the_last_result_and_who_waits_for_a_worker(self) -> None:
+    def test_list_shows_last_result_and_jobs_without_a_worker(self) -> None:
         """The output has the last result although another run is active, and since when and why a job has no worker."""
         failed = types_pb2.Launch(scheduled_at_unix_ms=NOW_MS - 120_000, state=types_pb2.LAUNCH_STATE_FAILED)
         running = types_pb2.Launch(scheduled_at_unix_ms=NOW_MS - 60_000, state=types_pb2.LAUNCH_STATE_RUNNING)
@@ -86,7 +86,7 @@ class TestList:
         assert "now no worker for 1m30s: w1 is down" in shown
         assert "last failed 2m ago; the latest launch: running 1m ago" in shown
 
-    def test_a_pause_of_all_is_the_first_line(self) -> None:
+    def test_global_pause_is_shown_first(self) -> None:
         """A global pause is announced first, since it explains why nothing is due."""
         text = jobs_text(cron_pb2.ListJobsResponse(jobs=[view_of(spec_of())], cron_paused=True))
         assert text.startswith("all schedules are paused; `clusterctl cron resume --all` resumes them\n\nJOB")
@@ -104,7 +104,7 @@ class TestShow:
         assert "does not exist, runs once at 03:00" in " ".join(text.split()).replace("02:30 ", "")
         assert max(map(len, text.splitlines())) <= WIDTH
 
-    def test_a_change_of_clocks_after_the_next_times_is_told(self) -> None:
+    def test_upcoming_dst_change_is_announced(self) -> None:
         """A later DST change is announced in advance, but only for jobs that it affects."""
         text = next_times_text(view_of(spec_of(time_zone="Europe/Berlin"), 1_711_931_400_000))
         said = " ".join(text.split())
@@ -122,7 +122,7 @@ class TestShow:
         spec = spec_of(schedule="@fortnightly", time_zone="Mars/Olympus")
         assert "2024-03-30 20:00:00" in next_times_text(view_of(spec, NOW_MS + HOUR_MS))
 
-    def test_every_option_is_told(self) -> None:
+    def test_every_option_is_shown(self) -> None:
         """The output has limits, labels, the jitter amount, and the policies with their parameters."""
         spec = spec_of(
             working_directory="/srv",
@@ -193,7 +193,7 @@ class TestHistory:
             ({"state": 4, "exit_status": 3, "reason": "exit status 3 after 5 s"}, "-  exit status 3 after 5 s"),
         ],
     )
-    def test_why(self, fields: dict[str, object], words: str) -> None:
+    def test_why_column_explains_waits_and_stops(self, fields: dict[str, object], words: str) -> None:
         """The WHY column says what a launch waits for or why it stops, without repeating a reason."""
         launch = types_pb2.Launch(job_id="t", scheduled_at_unix_ms=NOW_MS, **fields)  # type: ignore[arg-type]
         row = launches_table([launch]).splitlines()[1]
@@ -207,7 +207,7 @@ class TestApply:
         cron_pb2.JobFieldChange(job_id="old", field="environment.NAME", before='"x"', after=""),
     )
 
-    def test_the_difference_is_told_field_by_field(self) -> None:
+    def test_diff_is_shown_field_by_field(self) -> None:
         """The output lists created, changed, deleted and unchanged jobs, with the fields that differ."""
         answer = cron_pb2.ApplyJobsResponse(
             created=["new"], changed=["old"], deleted=["gone"], unchanged=["a", "b"], changes=self.CHANGES
@@ -224,7 +224,7 @@ class TestApply:
         assert applied_text(answer, dry_run=False).splitlines()[::2][:2] == ["created new", "changed old"]
 
 
-class TestMoments:
+class TestTimeArguments:
     @pytest.mark.parametrize(
         ("text", "unix_ms"),
         [
@@ -240,7 +240,7 @@ class TestMoments:
         assert MOMENT.convert(text, None, None) == unix_ms
 
     @pytest.mark.parametrize("text", ["", "yesterday", "5", "-1h", "2024-13-01", "9999-12-31T23:59:59-12:00"])
-    def test_what_is_no_time(self, text: str) -> None:
+    def test_invalid_time_is_rejected(self, text: str) -> None:
         """An invalid time gives a one-line error with the accepted formats."""
         with pytest.raises(click.BadParameter, match='is not a valid time; use "2026'):
             MOMENT.convert(text, None, None)
@@ -326,7 +326,7 @@ class TestCommands:
         [(_, fields)] = self.run("history")[0]
         assert fields == {"job_id": "", "latest": 20, "missed": False, "since_unix_ms": 0}
 
-    def test_keep_says_and_changes_how_much(self) -> None:
+    def test_keep_shows_and_changes_retention(self) -> None:
         """Without options `keep` changes nothing; with options it changes only those given."""
         asked, _, said = self.run("keep")
         assert (asked, said) == ([], "keeping 200 launches per job for up to 30d\n")
@@ -334,13 +334,13 @@ class TestCommands:
         assert asked == [("all", {"launches_kept": None, "launches_kept_s": 43_200.0})]
         assert said == "keeping 9 launches per job for up to 1m\n"
 
-    def test_history_with_outputs_says_what_had_no_room(self) -> None:
+    def test_history_marks_omitted_output(self) -> None:
         """A run whose output was omitted is not shown as having printed nothing."""
         said = self.run("history", "tick", "--output-of-runs")[2]
         assert said.count("\ntick at ") == 1
         assert "output of 1 earlier launches omitted" in " ".join(said.split())
 
-    def test_history_says_what_is_no_longer_kept(self) -> None:
+    def test_history_notes_pruned_launches(self) -> None:
         """A note follows the table only if --since reaches back into pruned history."""
         for arguments, kept, line in (
             (("tick", "--since", "1h"), 2, f"before {NOW} for job tick has been pruned (launches_kept = 2)"),

@@ -25,7 +25,7 @@ def leading(*, workers: tuple[str, ...] = ("w1", "w2", "w3"), **fields: object) 
     return harness
 
 
-def test_the_order_says_how_long_it_is_until_the_launch_is_due() -> None:
+def test_dispatch_includes_the_time_until_the_launch_is_due() -> None:
     """A launch is committed `commit_ahead_s` early, and every leader dispatches it with the remaining time."""
     harness = leading()
     harness.advance(0.001)
@@ -40,7 +40,7 @@ def test_the_order_says_how_long_it_is_until_the_launch_is_due() -> None:
     assert [order.start_in_ms for order in harness.orders] == [500, 300, 0]
 
 
-def test_what_comes_due_within_a_tenth_of_a_second_is_decided_in_one_go() -> None:
+def test_launches_due_within_100_ms_are_decided_together() -> None:
     """Jittered jobs due within the same 100 ms are decided together, and each is dispatched with its own start time."""
     harness = CronHarness(*(every_second(id=f"job-{n}", jitter_s=1.0) for n in range(40)))
     harness.lead(commit_ahead_s=AHEAD_S)
@@ -53,7 +53,7 @@ def test_what_comes_due_within_a_tenth_of_a_second_is_decided_in_one_go() -> Non
         assert 500 <= order.start_in_ms < 600 or order.launch.committed_ms == START_MS
 
 
-def test_a_wall_clock_that_steps_back_delays_no_order() -> None:
+def test_backward_clock_step_delays_no_dispatch() -> None:
     """After the clock steps back an hour, a dispatch waits at most `commit_ahead_s` plus 100 ms."""
     harness = leading()
     harness.advance(0.1)
@@ -97,7 +97,7 @@ def test_without_a_free_worker_nothing_is_decided_ahead(hinder: Callable[[CronHa
 
 
 @pytest.mark.parametrize("once", [{"retry": RetryPolicy.NEVER}, {"attempts_max": 1}])
-def test_a_job_that_is_never_tried_again_is_committed_when_it_is_due(once: dict[str, Any]) -> None:
+def test_job_without_retries_is_not_committed_ahead(once: dict[str, Any]) -> None:
     """A launch dispatched early would be lost with its worker before it had started."""
     harness = leading(**once)
     harness.advance(0.5)
@@ -118,7 +118,7 @@ def test_the_most_urgent_job_gets_the_last_slot_though_it_is_committed_later() -
 
 
 @pytest.mark.parametrize("everything", [False, True])
-def test_a_pause_takes_back_what_is_not_due_yet(everything: bool) -> None:
+def test_pause_withdraws_launches_that_are_not_yet_due(everything: bool) -> None:
     """The worker is told not to start it; a due but unconfirmed launch continues."""
     harness = leading(overlap=OverlapPolicy.ALLOW)
     harness.advance(1.1)
@@ -135,7 +135,7 @@ def test_a_pause_takes_back_what_is_not_due_yet(everything: bool) -> None:
 
 
 @pytest.mark.parametrize("backups", [("w2",), ()])
-def test_a_pause_takes_back_what_lost_its_worker_before_it_was_due(backups: tuple[str, ...]) -> None:
+def test_pause_cancels_an_early_launch_that_lost_its_worker(backups: tuple[str, ...]) -> None:
     """A pause also cancels an early launch that was reassigned or is waiting for a worker."""
     harness = leading(workers=("w1", *backups))
     harness.advance(0.1)
@@ -155,7 +155,7 @@ def test_a_deleted_job_does_not_start_any_more() -> None:
     assert harness.stops == [StopLaunch("w1", *key, 1, "the job was deleted")]
 
 
-def test_a_job_that_is_made_anew_does_not_lose_its_first_time() -> None:
+def test_recreated_job_keeps_its_first_scheduled_time() -> None:
     """The worker was told to drop a launch with the same token, so the new job's launch gets another attempt."""
     harness = leading()
     harness.advance(0.1)
@@ -180,7 +180,7 @@ def test_a_change_of_schedule_neither_repeats_nor_loses_a_time() -> None:
     assert harness.event_log() == [(1, "SUCCEEDED"), (2, "COMMITTED")]
 
 
-def test_an_attempt_that_an_earlier_agent_took_with_it_goes_on_at_once() -> None:
+def test_attempt_lost_in_an_agent_restart_is_retried_at_once() -> None:
     """A restarted agent reports the run as lost, so the retry does not wait for `dispatch_timeout_s`."""
     harness = leading()
     harness.advance(0.1)

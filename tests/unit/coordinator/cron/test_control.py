@@ -41,7 +41,7 @@ def started(harness: CronHarness) -> SendLaunch:
 # When and where
 
 
-def test_commits_before_it_orders() -> None:
+def test_launch_is_committed_before_dispatch() -> None:
     """A due launch is first committed with its worker, and dispatched only once that is applied."""
     harness = CronHarness(every_second())
     harness.hold = True
@@ -74,7 +74,7 @@ def test_wakes_exactly_when_due_and_at_least_every_second() -> None:
     assert harness.wake == pytest.approx(harness.clock.monotonic() + 0.75)
 
 
-def test_one_decision_per_job_is_on_its_way() -> None:
+def test_one_proposal_per_job_is_in_flight() -> None:
     """However often it is called, a job has one proposal in flight, and jobs do not wait for each other."""
     harness = CronHarness(every_second(), every_second(id="tock"))
     harness.hold = True
@@ -122,7 +122,7 @@ def test_records_that_no_worker_could_run_it() -> None:
 @pytest.mark.parametrize(
     ("policy", "launched"), [(CatchUpPolicy.LATEST, [540, 600]), (CatchUpPolicy.ALL, [*range(60, 601, 60)])]
 )
-def test_a_time_without_a_worker_is_caught_up_with_once_one_serves(policy: CatchUpPolicy, launched: list[int]) -> None:
+def test_time_without_a_worker_is_caught_up_later(policy: CatchUpPolicy, launched: list[int]) -> None:
     """While no worker serves, times of a job with catch-up stay undecided; afterwards its policy applies."""
     harness = CronHarness(minutely(catch_up=policy), workers=("w1", "w2"))
     harness.lead()
@@ -148,7 +148,7 @@ def test_a_time_without_a_worker_is_caught_up_with_once_one_serves(policy: Catch
     assert len(set(times)) == len(times)
 
 
-def test_a_catch_up_that_loses_its_workers_goes_on_when_one_is_back() -> None:
+def test_catch_up_resumes_when_a_worker_returns() -> None:
     """When the last worker is lost, undecided times go to the next plan and throttled launches keep waiting."""
     spec = minutely(catch_up=CatchUpPolicy.ALL, start_deadline_s=10.0, overlap_limit=99)
     harness = CronHarness(spec, workers=("w1",))
@@ -209,7 +209,7 @@ def test_allows_overlapping_launches() -> None:
 
 
 @pytest.mark.parametrize("everything", [False, True])
-def test_a_pause_launches_nothing_and_says_so(everything: bool) -> None:
+def test_paused_job_records_skipped_times(everything: bool) -> None:
     """Nothing is launched during a pause; the skipped times are recorded with the reason after the resume."""
     harness = CronHarness(every_second(overlap=OverlapPolicy.ALLOW))
     harness.lead()
@@ -319,7 +319,7 @@ def test_a_wall_clock_that_steps_back_launches_nothing_twice() -> None:
     assert [second for second, _ in harness.event_log()] == list(range(1, 13))
 
 
-def test_a_wall_clock_that_steps_forward_is_caught_up_with() -> None:
+def test_forward_clock_step_follows_the_catch_up_policy() -> None:
     """Times skipped by a forward step follow the catch-up policy, and their records name the step."""
     harness = CronHarness(minutely(catch_up=CatchUpPolicy.NONE))
     harness.lead()
@@ -398,7 +398,7 @@ def test_an_unconfirmed_dispatch_is_resent_to_the_same_worker() -> None:
     assert [(order.node_id, order.launch.attempt) for order in harness.orders] == [("w1", 1), ("w1", 1)]
 
 
-def test_attempts_end() -> None:
+def test_launch_is_lost_after_its_last_attempt() -> None:
     """After the last attempt the launch is lost, and says so."""
     harness = CronHarness(every_second(attempts_max=2))
     harness.lead(dispatch_timeout_s=5.0)
@@ -410,7 +410,7 @@ def test_attempts_end() -> None:
     assert launch.reason == "w2 is down; attempt 2 was the last"
 
 
-def test_never_retried_is_never_given_to_another_worker() -> None:
+def test_retry_never_policy_keeps_the_launch_on_its_worker() -> None:
     """With `never` a launch that may have started stays with its worker, and is lost with it."""
     harness = CronHarness(every_second(retry=RetryPolicy.NEVER))
     harness.lead()
@@ -424,7 +424,7 @@ def test_never_retried_is_never_given_to_another_worker() -> None:
     assert {order.node_id for order in harness.orders if order.launch.scheduled_at_ms == START_MS + 1_000} == {"w1"}
 
 
-def test_a_suspect_worker_loses_what_it_never_received() -> None:
+def test_undelivered_launch_is_reassigned_from_a_suspect_worker() -> None:
     """A launch committed after its worker disconnected moves on suspicion; a running one waits for the lease."""
     harness = CronHarness(every_second(overlap=OverlapPolicy.ALLOW))
     order = started(harness)
@@ -472,7 +472,7 @@ def test_a_lost_run_goes_to_the_first_worker_that_appears() -> None:
     assert (launch.attempt, launch.worker, launch.state) == (2, "w1", LaunchState.COMMITTED)
 
 
-def test_reports_are_committed_before_they_are_receipted() -> None:
+def test_reports_are_committed_before_they_are_acked() -> None:
     """Start and result become commands; each ack follows the entry that holds what was reported."""
     harness = CronHarness(every_second())
     harness.lead()
@@ -491,7 +491,7 @@ def test_reports_are_committed_before_they_are_receipted() -> None:
     assert harness.launch(1).state is LaunchState.SUCCEEDED
 
 
-def test_what_needs_no_command_is_receipted_at_once() -> None:
+def test_reports_that_need_no_command_are_answered_at_once() -> None:
     """Repeated reports are acked and those for unknown, foreign or ended launches are refused, without a proposal."""
     harness = CronHarness(every_second())
     order = started(harness)
@@ -535,7 +535,7 @@ def test_a_lost_report_proposal_is_proposed_again() -> None:
 # Sessions and leaders
 
 
-def test_a_new_session_gets_the_orders_again() -> None:
+def test_dispatches_are_resent_on_a_new_session() -> None:
     """A committed launch missing from the Hello is dispatched again, and its timeout restarts."""
     harness = CronHarness(minutely())
     harness.lead(dispatch_timeout_s=5.0)
@@ -546,7 +546,7 @@ def test_a_new_session_gets_the_orders_again() -> None:
     assert harness.launch(60).attempt == 1
 
 
-def test_what_a_hello_names_counts_as_reported() -> None:
+def test_result_in_a_hello_counts_as_reported() -> None:
     """A result in a Hello is committed, and the launch is not dispatched again."""
     harness = CronHarness(minutely())
     harness.lead()
@@ -574,7 +574,7 @@ def test_a_worker_that_comes_back_without_the_run_has_lost_it() -> None:
     assert launch.earlier_attempts[0].reason == "w1 reconnected without the run"
 
 
-def test_a_new_leader_orders_what_is_committed_and_finds_what_was_lost() -> None:
+def test_new_leader_resends_dispatches_and_retries_lost_launches() -> None:
     """A new leader dispatches committed launches again and retries those whose worker is down."""
     harness = CronHarness(every_second(overlap=OverlapPolicy.ALLOW))
     started(harness)
@@ -600,7 +600,7 @@ def test_a_deleted_job_is_forgotten() -> None:
     assert harness.acks[-1].refusal.startswith("unknown launch")
 
 
-def test_a_manual_launch_is_ordered_like_any_other() -> None:
+def test_manual_launch_is_dispatched_like_a_scheduled_one() -> None:
     """A manual launch committed through the API is dispatched like a scheduled one."""
     harness = CronHarness(MINUTELY)
     harness.lead()

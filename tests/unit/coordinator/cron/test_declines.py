@@ -44,7 +44,7 @@ def test_a_declined_launch_goes_to_a_backup_at_once(retry: RetryPolicy) -> None:
 
 
 @pytest.mark.parametrize("retry", RetryPolicy)
-def test_what_all_decline_waits_for_the_first_free_slot(retry: RetryPolicy) -> None:
+def test_launch_declined_by_all_waits_for_a_free_slot(retry: RetryPolicy) -> None:
     """Nothing is dispatched or proposed until a worker has a free slot; that worker gets the launch."""
     harness = declined_by_all(retry=retry)
     assert attempts(harness) == [(3, "", "WAITING")]
@@ -61,7 +61,7 @@ def test_what_all_decline_waits_for_the_first_free_slot(retry: RetryPolicy) -> N
     assert attempts(harness) == [(4, "w3", "SUCCEEDED")]
 
 
-def test_what_finds_no_slot_until_its_start_deadline_is_missed() -> None:
+def test_launch_without_a_slot_is_missed_at_its_start_deadline() -> None:
     """The deadline counts from the first decline, however often the launch is declined until then."""
     harness = declined_by_all(start_deadline_s=30.0)
     for _ in range(29):
@@ -104,7 +104,7 @@ def test_one_free_slot_gets_one_launch_the_most_urgent() -> None:
     assert [it.launch.job_id for it in harness.orders[seen:]] == ["job-2", "job-2"]
 
 
-def test_the_end_of_what_was_given_up_frees_its_slot() -> None:
+def test_result_of_an_abandoned_attempt_frees_its_slot() -> None:
     """The result of an abandoned attempt is refused, but frees its slot without waiting for a heartbeat."""
     harness = CronHarness(minutely(retry=RetryPolicy.NEVER, start_deadline_s=2.0), workers=("w1",))
     harness.lead()
@@ -123,7 +123,7 @@ def test_the_end_of_what_was_given_up_frees_its_slot() -> None:
     assert attempts(harness, 120) == [(1, "w1", "COMMITTED")]
 
 
-def test_an_order_on_its_way_counts() -> None:
+def test_in_flight_dispatch_occupies_a_slot() -> None:
     """A heartbeat sent before the dispatch arrived does not make the slot available again."""
     harness = declined_by_all(overlap=OverlapPolicy.ALLOW, start_deadline_s=300.0)
     harness.advance(60)
@@ -134,7 +134,7 @@ def test_an_order_on_its_way_counts() -> None:
     assert len(harness.orders) == seen
 
 
-def test_a_full_owner_is_not_asked() -> None:
+def test_owner_without_free_slots_is_skipped() -> None:
     """A due launch goes to the first worker that reported a free slot, or waits if none did."""
     harness = CronHarness(minutely(overlap=OverlapPolicy.ALLOW))
     harness.lead()
@@ -150,7 +150,7 @@ def test_a_full_owner_is_not_asked() -> None:
     assert attempts(harness, 120) == [(0, "", "WAITING")]
 
 
-def test_an_unfit_worker_is_not_asked_again() -> None:
+def test_worker_that_rejected_the_job_is_skipped() -> None:
     """Workers that rejected the job are skipped; once all have, the launch is missed with their reasons."""
     harness = ordered(start=False, start_deadline_s=20.0)
     for name in ("w1", "w2", "w3"):
@@ -169,7 +169,7 @@ def test_an_unfit_worker_is_not_asked_again() -> None:
     )
 
 
-def test_declines_leave_the_policy_its_attempts() -> None:
+def test_declines_do_not_count_as_attempts() -> None:
     """A decline does not count toward attempts_max; a lost attempt does."""
     harness = ordered(start=False, attempts_max=2)
     harness.decline(harness.orders[-1])
@@ -183,7 +183,7 @@ def test_declines_leave_the_policy_its_attempts() -> None:
     assert launch.reason.endswith("attempt 3 was the last")
 
 
-def test_what_was_told_to_stop_ends_with_the_decline() -> None:
+def test_declined_cancelled_launch_is_not_redispatched() -> None:
     """A cancelled launch that is declined is not dispatched to another worker."""
     harness = ordered(start=False)
     harness.cancel(60)
@@ -195,7 +195,7 @@ def test_what_was_told_to_stop_ends_with_the_decline() -> None:
 
 
 @pytest.mark.parametrize("retry", RetryPolicy)
-def test_a_decline_in_doubt_is_never_ordered_again(retry: RetryPolicy) -> None:
+def test_dispatch_is_not_resent_while_a_decline_is_unresolved(retry: RetryPolicy) -> None:
     """While the outcome of a decline is unknown, the old dispatch is not resent on a new session."""
     harness = ordered(start=False, retry=retry)
     harness.hold = True
@@ -212,7 +212,7 @@ def test_a_decline_in_doubt_is_never_ordered_again(retry: RetryPolicy) -> None:
     assert attempts(harness) == [(2, "w2", "COMMITTED")]
 
 
-def test_a_decline_is_answered_whatever_became_of_its_launch() -> None:
+def test_decline_of_an_ended_attempt_is_answered() -> None:
     """A repeated decline of an ended attempt is acked; one from another worker is refused."""
     harness = ordered(start=False)
     first = harness.orders[0]
@@ -246,7 +246,7 @@ def test_slots_are_a_hint() -> None:
     assert slots.has_free("w1")
 
 
-def test_a_worker_that_could_not_run_it_may_later() -> None:
+def test_rejected_launch_is_retried_after_a_job_or_session_change() -> None:
     """A rejected launch is tried again after the job changes or the worker opens a new session."""
     harness = ordered(start=False, start_deadline_s=300.0)
     for name in ("w1", "w2", "w3"):
@@ -262,7 +262,7 @@ def test_a_worker_that_could_not_run_it_may_later() -> None:
     assert orders(harness)[4:] == [("w1", 5)]
 
 
-def test_a_new_leader_does_not_flood_workers_that_have_not_said_how_much_they_take() -> None:
+def test_new_leader_limits_dispatches_until_workers_report_slots() -> None:
     """A worker that has not reported its slots gets at most SLOTS_ASSUMED launches, the most urgent first."""
     allow = {"overlap": OverlapPolicy.ALLOW, "overlap_limit": 50, "command": ("true",), "start_deadline_s": 300.0}
     specs = [
@@ -284,7 +284,7 @@ def test_a_new_leader_does_not_flood_workers_that_have_not_said_how_much_they_ta
     assert max(classes) == 3
 
 
-def test_starved_launches_stand_by_urgency() -> None:
+def test_starved_launches_are_ordered_by_priority() -> None:
     """Starved launches are ordered by priority class, then due time; adding one twice has no effect."""
     harness = CronHarness(*(replace(minutely(), id=f"job-{n}", priority_class=n % 3) for n in range(6)))
     harness.lead()

@@ -28,7 +28,7 @@ PIECES = (
 )
 
 
-def test_people_get_the_bytes_and_a_word_about_what_was_not_kept(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+def test_text_output_prints_raw_bytes_and_reports_gaps(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     """Bytes are printed unchanged, even for a character split across pieces; gaps are reported on stderr."""
     printer = Printer("table")
     for piece in PIECES:
@@ -40,7 +40,7 @@ def test_people_get_the_bytes_and_a_word_about_what_was_not_kept(capfdbinary: py
 
 
 @pytest.mark.parametrize("output", ["json", "yaml"])
-def test_scripts_get_one_document_for_each_piece(output: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_structured_output_has_one_document_per_chunk(output: str, capsys: pytest.CaptureFixture[str]) -> None:
     """Each document has a byte offset and text; a split character belongs to the piece where it ends."""
     printer = Printer(output)
     for piece in PIECES:
@@ -73,7 +73,7 @@ class _Kept:
         return cron_pb2.ListLaunchesResponse(launches=self._launches)
 
 
-def test_the_latest_is_one_that_has_begun() -> None:
+def test_latest_launch_prefers_one_that_has_started() -> None:
     """A launch held until it is due has no output, so it is chosen only if no other has started."""
     held = types_pb2.Launch(scheduled_at_unix_ms=3_000, worker="w1", state=types_pb2.LAUNCH_STATE_COMMITTED)
     running = types_pb2.Launch(scheduled_at_unix_ms=2_000, worker="w1", started_unix_ms=2_001)
@@ -83,7 +83,7 @@ def test_the_latest_is_one_that_has_begun() -> None:
         assert find_launch(session, "tick", None) == latest
 
 
-async def test_a_worker_that_is_away_is_named() -> None:
+async def test_error_names_the_worker_that_is_down() -> None:
     """The error for a worker that is down names the worker and does not suggest starting masters."""
 
     async def find_launch() -> types_pb2.Launch:
@@ -142,7 +142,7 @@ async def test_a_quiet_run_is_followed_across_connections_that_break_hours_apart
     assert b"".join([piece.data async for piece in Quiet([runs], {}).read(0, follow=True)]) == b"done"
 
 
-async def test_following_the_latest_goes_on_with_the_attempt_after_one_that_was_declined() -> None:
+async def test_follow_continues_with_the_attempt_after_a_decline() -> None:
     """Following waits while no worker has the launch, and fails with the reason if none ever gets it."""
     declined = types_pb2.Launch(job_id="tick", attempt=1, worker="w1", state=types_pb2.LAUNCH_STATE_COMMITTED)
     waits = types_pb2.Launch(job_id="tick", attempt=1, state=types_pb2.LAUNCH_STATE_WAITING)

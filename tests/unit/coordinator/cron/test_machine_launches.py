@@ -91,7 +91,7 @@ def test_a_launch_waits_until_it_is_assigned() -> None:
         assert driver.refuse(assign_launch=assign(at, attempt, "a")).code == command_pb2.REFUSAL_CODE_STALE
 
 
-def test_a_launch_that_nobody_can_begin_is_missed() -> None:
+def test_launch_abandoned_before_its_first_attempt_is_missed() -> None:
     """A launch that is given up before its first attempt is MISSED with the reason."""
     driver, at = cluster()
     commit(driver, at)
@@ -124,7 +124,7 @@ def test_only_failures_are_retried_by_a_finish() -> None:
         assert "cannot retry" in refusal.message
 
 
-def test_a_retry_that_nobody_takes_ends_as_its_last_attempt() -> None:
+def test_unassigned_retry_ends_with_its_last_attempts_state() -> None:
     """A launch that waits after a loss ends as LOST, with both reasons."""
     driver, at = cluster()
     commit(driver, at, "a")
@@ -137,7 +137,7 @@ def test_a_retry_that_nobody_takes_ends_as_its_last_attempt() -> None:
 
 
 @pytest.mark.parametrize("attempts", [0, 1])
-def test_cancelling_what_waits_ends_it_at_once(attempts: int) -> None:
+def test_cancelling_a_waiting_launch_ends_it_at_once(attempts: int) -> None:
     """A launch that waits, for its first or its next attempt, is CANCELLED by the command alone."""
     driver, at = cluster()
     commit(driver, at, "a" if attempts else "")
@@ -168,7 +168,7 @@ def test_a_cancelled_launch_makes_no_further_attempt(end: str) -> None:
 
 
 @pytest.mark.parametrize("everything", [False, True])
-def test_a_pause_drops_what_the_schedule_committed_and_nobody_began(everything: bool) -> None:
+def test_pause_cancels_scheduled_launches_that_have_not_started(everything: bool) -> None:
     """A pause cancels launches that wait for their first attempt, and leaves retries and manual ones."""
     driver, at = cluster()
     commit(driver, at, "a")
@@ -262,7 +262,7 @@ def decline(at: int, attempt: int, worker: str = "") -> command_pb2.DeclineLaunc
     )
 
 
-def test_a_declined_attempt_uses_up_its_number_and_nothing_else() -> None:
+def test_declined_attempt_only_consumes_its_number() -> None:
     """After a decline, the next attempt goes to another worker or waits; the declined one is not recorded."""
     driver, at = cluster()
     commit(driver, at, "a")
@@ -287,7 +287,7 @@ def test_a_declined_attempt_uses_up_its_number_and_nothing_else() -> None:
     assert (launch.state, launch.attempt, launch.reason) == (LaunchState.LOST, 3, "gone; gone")
 
 
-def test_what_runs_cannot_be_declined_and_what_shall_stop_ends() -> None:
+def test_decline_is_refused_if_running_and_ends_a_cancelled_launch() -> None:
     """A running launch cannot be declined, and declining a cancelled launch ends it."""
     driver, at = cluster()
     commit(driver, at, "a")
@@ -302,7 +302,7 @@ def test_what_runs_cannot_be_declined_and_what_shall_stop_ends() -> None:
 
 @pytest.mark.parametrize("everything", [False, True])
 @pytest.mark.parametrize("is_offered", [False, True])
-def test_a_pause_ends_what_is_declined_after_it(everything: bool, is_offered: bool) -> None:
+def test_launch_declined_during_a_pause_is_cancelled(everything: bool, is_offered: bool) -> None:
     """A scheduled launch declined during a pause is cancelled; a retry continues."""
     driver, at = cluster()
     commit(driver, at, "a")

@@ -66,7 +66,7 @@ def launch(at_ms: int, **fields: Any) -> command_pb2.CommitLaunch:
     return command_pb2.CommitLaunch(job_id="j", scheduled_at_unix_ms=at_ms, worker="a", **fields)
 
 
-def test_what_passed_in_a_pause_is_recorded_in_order_and_never_launched() -> None:
+def test_paused_times_are_recorded_in_order_and_never_launched() -> None:
     """After a resume, times in the pause can be recorded but not launched; later times launch normally."""
     driver = cluster()
     before = job(driver).decided_until_ms
@@ -106,7 +106,7 @@ def test_one_command_records_many_times_or_none() -> None:
     assert driver.refuse(record_no_launch=late).code == STALE
 
 
-def test_a_later_launch_forgets_what_had_no_times() -> None:
+def test_empty_skipped_interval_is_dropped_by_the_next_launch() -> None:
     """A skipped interval without scheduled times is dropped by the next decision."""
     driver = cluster()
     pause(driver)
@@ -116,7 +116,7 @@ def test_a_later_launch_forgets_what_had_no_times() -> None:
     assert job(driver).skipped_intervals == ()
 
 
-def test_an_edit_leaves_times_of_the_schedule_before_it() -> None:
+def test_skipped_interval_keeps_its_original_schedule() -> None:
     """Each skipped interval keeps its own schedule, time zone and reason."""
     driver = cluster()
     apply_job(driver, schedule=OTHER)
@@ -134,7 +134,7 @@ def test_an_edit_leaves_times_of_the_schedule_before_it() -> None:
     ]
 
 
-def test_a_resume_of_all_leaves_paused_jobs_to_their_own() -> None:
+def test_global_resume_leaves_individually_paused_jobs_alone() -> None:
     """A job paused on its own gets its skipped interval, and the reason, from its own resume."""
     driver = cluster("j", "k")
     pause(driver)
@@ -146,7 +146,7 @@ def test_a_resume_of_all_leaves_paused_jobs_to_their_own() -> None:
     assert [past.reason for past in job(driver).skipped_intervals] == ["the job was paused"]
 
 
-def test_pauses_in_a_row_are_one() -> None:
+def test_consecutive_pauses_merge_into_one_interval() -> None:
     """Repeated pauses and resumes merge into one skipped interval."""
     driver = cluster()
     for _ in range(3 * SKIPPED_INTERVALS_MAX):
@@ -155,7 +155,7 @@ def test_pauses_in_a_row_are_one() -> None:
     assert job(driver).skipped_intervals == (SkippedInterval(driver.time_ms, MINUTELY, "UTC", "the job was paused"),)
 
 
-def test_edits_within_a_second_are_one() -> None:
+def test_edits_within_a_second_add_no_interval() -> None:
     """An edit within the same second adds no interval but still closes the times up to it."""
     driver = cluster()
     for number in range(3 * SKIPPED_INTERVALS_MAX):
@@ -165,7 +165,7 @@ def test_edits_within_a_second_are_one() -> None:
         assert len(job(driver).skipped_intervals) <= 1
 
 
-def test_edits_beyond_count_forget_the_first_and_say_so() -> None:
+def test_oldest_skipped_interval_is_dropped_at_the_limit() -> None:
     """The number of skipped intervals is bounded, and the event log notes when one is dropped."""
     driver = cluster()
     for number in range(SKIPPED_INTERVALS_MAX):
@@ -182,7 +182,7 @@ def test_edits_beyond_count_forget_the_first_and_say_so() -> None:
 
 
 @pytest.mark.parametrize("command", ["launch", "record"])
-def test_what_was_decided_before_an_edit_is_refused_after_it(command: str) -> None:
+def test_decision_made_before_an_edit_is_refused_as_stale(command: str) -> None:
     """A decision made before an edit of the schedule is refused as stale."""
     driver = cluster()
     seen_ms = job(driver).closed_until_ms
@@ -195,7 +195,7 @@ def test_what_was_decided_before_an_edit_is_refused_after_it(command: str) -> No
     driver.accept(**{operation: make(at_ms, closed_until_unix_ms=job(driver).closed_until_ms)})
 
 
-def test_a_record_of_what_was_closed_already_counts_after_another_pause() -> None:
+def test_in_flight_records_survive_another_pause() -> None:
     """Records in flight survive another pause, and log entries without `closed_until` still replay."""
     driver = cluster()
     pause(driver)
@@ -208,7 +208,7 @@ def test_a_record_of_what_was_closed_already_counts_after_another_pause() -> Non
     driver.accept(commit_launch=launch(driver.time_ms + 60_000))
 
 
-def test_what_passed_is_in_the_snapshot() -> None:
+def test_skipped_intervals_survive_a_snapshot() -> None:
     """Skipped intervals survive a snapshot, and a job from an older version has none."""
     driver = cluster()
     apply_job(driver, schedule=OTHER, time_zone="Europe/Berlin")

@@ -74,7 +74,7 @@ def test_a_launch_is_counted_once_as_it_starts_and_once_as_it_ends() -> None:
     assert counted.value("cron_launches_ended_total", state="missed") == 0
 
 
-def test_retries_are_told_by_what_they_follow() -> None:
+def test_retries_are_counted_by_cause() -> None:
     """A second attempt counts as one retry and adds no lateness sample; the launch ends once."""
     counted = Counted()
     lost = (LaunchAttempt(1, "w1", LaunchState.LOST, started_ms=WallMs(DUE_MS + 2)),)
@@ -95,7 +95,7 @@ def test_retries_are_told_by_what_they_follow() -> None:
     assert counted.value("cron_launches_ended_total", state="lost") == 0
 
 
-def test_the_first_attempt_of_one_that_waited_is_no_retry() -> None:
+def test_first_attempt_after_waiting_is_not_a_retry() -> None:
     """Going from attempt 0 to 1 is not a retry, and a manual launch adds no lateness sample."""
     counted = Counted()
     counted.see(launch(LaunchState.WAITING, attempt=0), launch(COMMITTED), launch(RUNNING, started_ms=DUE_MS + 1))
@@ -107,7 +107,7 @@ def test_the_first_attempt_of_one_that_waited_is_no_retry() -> None:
     assert counted.value("cron_launch_lateness_seconds_count") == 1
 
 
-def test_declines_are_no_retries() -> None:
+def test_declines_are_not_counted_as_retries() -> None:
     """A decline is counted whether the next attempt is dispatched or waits; a loss is not a decline."""
     counted = Counted()
     waiting = launch(LaunchState.WAITING, attempt=2)

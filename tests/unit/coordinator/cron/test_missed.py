@@ -76,7 +76,7 @@ def test_a_pause_of_a_week_makes_few_records(catch_up: CatchUpPolicy) -> None:
     assert JOBS.of(harness.state)["tick"].skipped_intervals == ()
 
 
-def test_the_next_leader_goes_on_with_the_records() -> None:
+def test_next_leader_finishes_recording_skipped_times() -> None:
     """After a leader change with a record in flight, the next leader finishes without loss or duplicates."""
     for is_applied in (True, False):
         harness = CronHarness(every_second())
@@ -97,7 +97,7 @@ def test_the_next_leader_goes_on_with_the_records() -> None:
         assert "this record covers 10 times since 2026-01-01T12:00:01Z" in reasons(harness)[0][1]
 
 
-def test_a_leader_that_comes_after_pause_and_edit_knows_all() -> None:
+def test_new_leader_records_times_skipped_by_a_pause_and_an_edit() -> None:
     """Times skipped without a leader are recorded in order, each by the schedule then in effect."""
     spec = every_second(overlap=OverlapPolicy.ALLOW)
     harness = CronHarness(spec)
@@ -131,7 +131,7 @@ def test_an_edit_within_a_pause_is_recorded_at_once() -> None:
 
 
 @pytest.mark.parametrize("is_edited_first", [False, True])
-def test_a_decision_on_its_way_does_not_survive_an_edit(is_edited_first: bool) -> None:
+def test_in_flight_decision_is_refused_after_an_edit(is_edited_first: bool) -> None:
     """A launch by the old schedule that reaches the log after an edit is refused; the new schedule's times launch.
 
     This also holds if the edit has the earlier timestamp and its entry was still in flight.
@@ -152,7 +152,7 @@ def test_a_decision_on_its_way_does_not_survive_an_edit(is_edited_first: bool) -
     assert harness.event_log() == ([(2, "COMMITTED")] if is_edited_first else [(1, "SKIPPED"), (2, "COMMITTED")])
 
 
-def test_a_clock_that_steps_over_a_pause_launches_nothing_of_it() -> None:
+def test_clock_step_over_a_pause_launches_no_paused_time() -> None:
     """Whatever the wall clock does around a resume, times before its log time are recorded and not launched."""
     for step_s in (-20.0, 20.0):
         harness = CronHarness(every_second(catch_up=CatchUpPolicy.ALL, overlap=OverlapPolicy.ALLOW))
@@ -184,7 +184,7 @@ def test_a_job_that_waits_for_a_worker_says_why_it_was_not_launched() -> None:
     assert harness.launch(4).reason == "no worker can run it: w1 is unresponsive"
 
 
-def test_many_jobs_that_go_on_together_leave_the_event_loop_its_turns() -> None:
+def test_resuming_many_jobs_does_not_block_the_event_loop() -> None:
     """Work per step and the number of jobs recording at once are bounded, and every job finishes soon."""
     specs = [every_second(id=f"job_{number:02}") for number in range(JOBS_AT_ONCE + 10)]
     harness = CronHarness(*specs)
@@ -206,7 +206,7 @@ def test_many_jobs_that_go_on_together_leave_the_event_loop_its_turns() -> None:
         assert JOBS.of(harness.state)[spec.id].skipped_intervals == ()
 
 
-def test_records_are_those_of_each_stretch() -> None:
+def test_records_cover_each_skipped_interval() -> None:
     """Each interval starts where the previous one ended; one without times or a valid schedule has no records."""
     spec = every_second(schedule="*/10 * * * * *")
     ends = [(15, "*/5 * * * * *"), (16, "* * * *"), (18, "*/30 * * * * *"), (21, "* * * * * *")]

@@ -34,7 +34,7 @@ def begun(harness: CronHarness) -> list[tuple[int, int]]:
 # Allow
 
 
-def test_allow_is_bounded() -> None:
+def test_allow_policy_respects_the_overlap_limit() -> None:
     """With `allow`, at most `overlap_limit` launches run at once; further times are skipped until one ends."""
     harness = led(3, overlap=OverlapPolicy.ALLOW, overlap_limit=2)
     assert harness.event_log() == [(1, "RUNNING"), (2, "COMMITTED"), (3, "SKIPPED")]
@@ -44,7 +44,7 @@ def test_allow_is_bounded() -> None:
     assert harness.event_log()[3:] == [(4, "COMMITTED"), (5, "SKIPPED")]
 
 
-def test_a_retry_that_waits_has_not_ended() -> None:
+def test_waiting_retry_counts_as_overlap() -> None:
     """A launch between two attempts counts for the overlap policy as if it ran."""
     fields = {"retry": RetryPolicy.ON_FAILURE, "retry_backoff_s": 2.0}
     harness = led(1, overlap=OverlapPolicy.ALLOW, overlap_limit=1, **fields)
@@ -144,7 +144,7 @@ def test_cancel_previous_stops_the_run_and_then_launches() -> None:
     assert begun(harness) == [(1, 1), (2, 1)]
 
 
-def test_the_newest_wins() -> None:
+def test_cancel_previous_keeps_only_the_newest_waiting_launch() -> None:
     """While the old run is stopping, only the newest waiting launch is kept."""
     harness = led(4, overlap=CANCEL)
     assert harness.event_log() == [(1, "RUNNING"), (2, "CANCELLED"), (3, "CANCELLED"), (4, "WAITING")]
@@ -154,7 +154,7 @@ def test_the_newest_wins() -> None:
     assert begun(harness) == [(1, 1), (4, 1)]
 
 
-def test_the_next_leader_cancels_what_is_to_be_replaced() -> None:
+def test_next_leader_cancels_the_run_being_replaced() -> None:
     """A leader that finds a launch waiting to replace another one tells that one to stop."""
     harness = led(1, overlap=CANCEL)
     harness.hold = True
@@ -173,7 +173,7 @@ def test_the_next_leader_cancels_what_is_to_be_replaced() -> None:
 
 
 @pytest.mark.parametrize("overlap", ONE_AT_A_TIME)
-def test_one_at_a_time(overlap: OverlapPolicy) -> None:
+def test_only_allow_policy_runs_attempts_concurrently(overlap: OverlapPolicy) -> None:
     """With every policy but `allow` a job never has two attempts at once, through retries and lost workers."""
     harness = led(1, overlap=overlap, retry=RetryPolicy.ON_FAILURE, attempts_max=2)
     for round_number in range(30):
@@ -187,7 +187,7 @@ def test_one_at_a_time(overlap: OverlapPolicy) -> None:
     assert len(begun(harness)) > 3
 
 
-def test_a_change_of_the_policy_keeps_what_waits_in_order() -> None:
+def test_policy_change_keeps_queued_launches_in_order() -> None:
     """After an edit from `queue` to `skip`, queued launches still run in order; later times are skipped meanwhile."""
     harness = led(3, overlap=OverlapPolicy.QUEUE)
     edited = types_pb2.CronJobSpec(
@@ -254,7 +254,7 @@ def test_a_trigger_that_races_with_the_schedule_does_not_overlap() -> None:
     assert len(harness.orders) == 2
 
 
-def test_a_pause_launches_nothing_that_waits() -> None:
+def test_pause_cancels_waiting_launches() -> None:
     """A pause cancels waiting launches, and the resume does not bring them back."""
     harness = led(3, overlap=OverlapPolicy.QUEUE)
     harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=True))
@@ -266,7 +266,7 @@ def test_a_pause_launches_nothing_that_waits() -> None:
     assert begun(harness) == [(1, 1), (6, 1)]
 
 
-def test_a_pause_meets_a_begin_that_is_on_its_way() -> None:
+def test_in_flight_assignment_is_refused_after_a_pause() -> None:
     """An assignment of a queued launch applied after the pause is refused, and the launch stays cancelled."""
     harness = led(2, overlap=OverlapPolicy.QUEUE)
     harness.hold = True
@@ -331,7 +331,7 @@ def test_the_start_deadline_counts_from_when_it_is_due() -> None:
     assert harness.event_log() == [(60, "MISSED")]
 
 
-def test_clock_steps_with_jitter_double_and_lose_nothing() -> None:
+def test_clock_steps_with_jitter_neither_repeat_nor_lose_launches() -> None:
     """A step back before the due time waits; one forward over several times is caught up; none is doubled."""
     spec = jittered(catch_up=CatchUpPolicy.NONE, start_deadline_s=10.0)
     harness = CronHarness(spec)
@@ -373,7 +373,7 @@ def test_another_schedule_or_a_resume_within_the_jitter_never_launches_retroacti
         assert harness.event_log()[1:] == [(120, "COMMITTED")]
 
 
-def test_an_edit_that_leaves_the_times_alone_drops_none() -> None:
+def test_edit_with_the_same_schedule_drops_no_times() -> None:
     """A time that was scheduled before an edit and is decided after it is launched, or recorded, by the new rules."""
     spec = jittered()
     for edited in (replace(spec, description="better"), replace(spec, jitter_s=0.0)):

@@ -93,7 +93,7 @@ def test_an_owner_lost_after_the_run_and_before_its_report(retry: RetryPolicy) -
 
 
 @pytest.mark.parametrize("retry", RetryPolicy)
-def test_an_owner_that_is_back_in_time_tells_its_result(retry: RetryPolicy) -> None:
+def test_suspect_owner_can_still_report_its_result(retry: RetryPolicy) -> None:
     """A result that comes while the worker is only suspected counts, whatever the policy; nothing is tried again."""
     harness = ordered(start=True, retry=retry)
     harness.suspect("w1")
@@ -105,7 +105,7 @@ def test_an_owner_that_is_back_in_time_tells_its_result(retry: RetryPolicy) -> N
 
 
 @pytest.mark.parametrize("retry", RetryPolicy)
-def test_a_run_that_a_heartbeat_does_not_name_is_lost(retry: RetryPolicy) -> None:
+def test_run_missing_from_a_heartbeat_is_lost(retry: RetryPolicy) -> None:
     """A running launch missing from a heartbeat is lost; a listed or unconfirmed one is not."""
     harness = ordered(start=False, retry=retry)
     harness.heartbeat("w1")
@@ -122,7 +122,7 @@ def test_a_run_that_a_heartbeat_does_not_name_is_lost(retry: RetryPolicy) -> Non
 
 
 @pytest.mark.parametrize("retry", RetryPolicy)
-def test_an_order_that_waits_at_its_worker_is_not_given_up(retry: RetryPolicy) -> None:
+def test_dispatch_listed_in_heartbeats_is_not_resent(retry: RetryPolicy) -> None:
     """A dispatch is resent only after heartbeats have not listed it for the timeout."""
     harness = ordered(start=False, retry=retry)
     for _ in range(40):
@@ -138,7 +138,7 @@ def test_an_order_that_waits_at_its_worker_is_not_given_up(retry: RetryPolicy) -
     assert [order.node_id for order in harness.orders] == ["w1", "w1"]
 
 
-def test_a_result_on_its_way_is_not_lost_by_a_heartbeat() -> None:
+def test_heartbeat_does_not_lose_a_run_with_a_pending_result() -> None:
     """While a result waits to be committed, a heartbeat without the run changes nothing."""
     harness = ordered(start=True)
     harness.hold = True
@@ -154,7 +154,7 @@ def test_a_result_on_its_way_is_not_lost_by_a_heartbeat() -> None:
 
 @pytest.mark.parametrize("state", [LaunchState.FAILED, LaunchState.TIMED_OUT])
 @pytest.mark.parametrize("retry", RetryPolicy)
-def test_a_run_that_fails(retry: RetryPolicy, state: LaunchState) -> None:
+def test_failed_run_is_retried_only_with_on_failure(retry: RetryPolicy, state: LaunchState) -> None:
     """Only `on_failure` retries a failed run, after a backoff; the report is acked at once."""
     harness = ordered(start=True, retry=retry)
     harness.report("w1", report_of(harness.orders[0].launch, state))
@@ -173,7 +173,7 @@ def test_a_run_that_fails(retry: RetryPolicy, state: LaunchState) -> None:
     assert attempts(harness) == [(1, "w1", state.name), (2, "w1", "COMMITTED")]  # The owner is still the first choice.
 
 
-def test_pauses_double_up_to_the_cap_and_attempts_end() -> None:
+def test_backoff_doubles_up_to_the_cap_until_attempts_run_out() -> None:
     """Four attempts back off for about 2, 4 and 5 seconds; the last failure is the launch's result."""
     harness = ordered(
         start=True, retry=RetryPolicy.ON_FAILURE, attempts_max=4, retry_backoff_s=2.0, retry_backoff_s_max=5.0
@@ -191,7 +191,7 @@ def test_pauses_double_up_to_the_cap_and_attempts_end() -> None:
     assert len(harness.orders) == 4
 
 
-def test_pauses_differ_between_tokens_and_never_between_leaders() -> None:
+def test_backoff_jitter_depends_only_on_the_token() -> None:
     """The backoff jitter depends only on the launch token and covers its range."""
     spec = minutely(retry_backoff_s=10.0)
     pauses = [retry_delay_ms(spec, Launch(f"job_{number}", WallMs(START_MS))) for number in range(200)]
@@ -200,7 +200,7 @@ def test_pauses_differ_between_tokens_and_never_between_leaders() -> None:
     assert len(set(pauses)) > 150
 
 
-def test_a_pause_goes_on_under_the_next_leader() -> None:
+def test_backoff_continues_under_the_next_leader() -> None:
     """A waiting retry starts on time after a leader change."""
     harness = ordered(start=True, retry=RetryPolicy.ON_FAILURE, retry_backoff_s=10.0)
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.FAILED))
@@ -213,7 +213,7 @@ def test_a_pause_goes_on_under_the_next_leader() -> None:
     assert [order.launch.attempt for order in harness.orders] == [1, 2]
 
 
-def test_a_pause_is_not_stretched_by_a_step_of_the_wall_clock() -> None:
+def test_backoff_ignores_wall_clock_steps() -> None:
     """Neither a step back by an hour nor one forward changes when a retry begins under the same leader."""
     for step_s in (-3_600, 3_600):
         harness = ordered(start=True, retry=RetryPolicy.ON_FAILURE, retry_backoff_s=10.0, start_deadline_s=9_000.0)
@@ -225,7 +225,7 @@ def test_a_pause_is_not_stretched_by_a_step_of_the_wall_clock() -> None:
         assert harness.launch(60).attempt == 2
 
 
-def test_a_step_of_all_wall_clocks_does_not_stretch_a_pause_under_the_next_leader() -> None:
+def test_new_leader_waits_at_most_one_backoff_after_a_clock_step() -> None:
     """The log stores a retry's wall time; a new leader that finds it far ahead waits at most one full backoff."""
     harness = ordered(start=True, retry=RetryPolicy.ON_FAILURE, retry_backoff_s=10.0)
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.FAILED))
@@ -237,7 +237,7 @@ def test_a_step_of_all_wall_clocks_does_not_stretch_a_pause_under_the_next_leade
     assert harness.launch(60).attempt == 2
 
 
-def test_a_retry_goes_to_the_worker_that_is_there_then() -> None:
+def test_retry_chooses_its_worker_when_it_starts() -> None:
     """The worker is chosen when the attempt starts, not when the backoff does."""
     harness = ordered(start=True)
     harness.expire("w1")
@@ -293,7 +293,7 @@ def test_a_new_leader_stops_what_was_cancelled_before() -> None:
     assert len(harness.orders) == 1
 
 
-def test_a_cancelled_order_is_stopped_and_never_ordered_again() -> None:
+def test_cancelled_launch_is_never_dispatched_again() -> None:
     """A launch cancelled before its start is not dispatched on a new session or retried after the timeout."""
     harness = ordered(start=False)
     harness.cancel(60)
@@ -306,7 +306,7 @@ def test_a_cancelled_order_is_stopped_and_never_ordered_again() -> None:
     assert attempts(harness) == [(1, "w1", "CANCELLED")]
 
 
-def test_a_stop_that_nobody_answers_is_sent_again() -> None:
+def test_unanswered_stop_is_resent() -> None:
     """A stop is resent until the worker reports, since it may have failed to record it, as on a full disk."""
     harness = ordered(start=False)
     harness.cancel(60)
@@ -324,7 +324,7 @@ def test_a_stop_that_nobody_answers_is_sent_again() -> None:
 
 
 @pytest.mark.parametrize("state", [LaunchState.SUCCEEDED, LaunchState.FAILED])
-def test_a_run_that_ended_before_its_stop_tells_how(state: LaunchState) -> None:
+def test_run_that_ended_before_its_stop_keeps_its_result(state: LaunchState) -> None:
     """A cancelled launch whose run had already ended keeps that result and is not retried."""
     harness = ordered(start=True, retry=RetryPolicy.ON_FAILURE)
     harness.cancel(60)
@@ -357,7 +357,7 @@ def test_a_retry_that_waits_is_cancelled_at_once() -> None:
     assert harness.stops == []
 
 
-def test_a_cancellation_meets_a_begin_that_is_on_its_way() -> None:
+def test_in_flight_assignment_is_refused_after_a_cancellation() -> None:
     """An assignment applied after the cancellation is refused, and nothing is dispatched."""
     harness = ordered(start=True, retry=RetryPolicy.ON_FAILURE)
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.FAILED))
@@ -371,7 +371,7 @@ def test_a_cancellation_meets_a_begin_that_is_on_its_way() -> None:
     assert (len(harness.orders), len(harness.held)) == (1, 0)
 
 
-def test_what_was_given_up_is_told_to_stop() -> None:
+def test_abandoned_attempt_is_stopped() -> None:
     """A worker whose heartbeat lists an abandoned attempt is told to stop it, once per session."""
     harness = ordered(start=False)
     harness.expire("w1")
@@ -389,7 +389,7 @@ def test_what_was_given_up_is_told_to_stop() -> None:
     assert len(harness.stops) == 2
 
 
-def test_what_was_given_up_is_told_to_stop_beside_its_next_attempt() -> None:
+def test_abandoned_attempt_is_stopped_but_not_its_successor() -> None:
     """A worker that also got the next attempt is told to stop only the abandoned one."""
     harness = ordered(start=False)
     harness.suspect("w2")
@@ -405,7 +405,7 @@ def test_what_was_given_up_is_told_to_stop_beside_its_next_attempt() -> None:
     assert harness.launch(60).state is LaunchState.RUNNING
 
 
-def test_what_ended_is_not_told_to_stop() -> None:
+def test_ended_attempt_gets_no_stop() -> None:
     """No stop is sent for a failed attempt or ended launch whose ack is still in flight."""
     harness = ordered(start=True, retry=RetryPolicy.ON_FAILURE, overlap=OverlapPolicy.ALLOW)
     first = harness.orders[0].launch

@@ -63,7 +63,7 @@ def test_next_is_after_fractions_of_a_second() -> None:
 
 
 @pytest.mark.parametrize("expression", ["30 2 * * *", "*/20 * * * *", "@every 7m"])
-def test_answers_do_not_depend_on_what_was_asked_before(expression: str) -> None:
+def test_results_do_not_depend_on_query_order(expression: str) -> None:
     """The cached result is used only where it is valid, in any query order and across a DST change."""
     schedule = Schedule(expression, "Europe/Berlin")
     moments = [WallMs(at("2026-10-24T22:00") + number * 613_000) for number in range(200)]
@@ -92,7 +92,7 @@ def test_answers_do_not_depend_on_what_was_asked_before(expression: str) -> None
         ("15 0 * * *", "Asia/Beirut", "2024-03-30T00:00", "2024-04-01T00:00", ["30 22:00", "31 21:15"]),
     ],
 )
-def test_set_times_at_clock_changes(
+def test_fixed_times_fire_once_at_dst_changes(
     expression: str, time_zone: str, after: str, until: str, expected: list[str]
 ) -> None:
     """A set time in the gap is due once just after it, and one that comes twice is due the first time."""
@@ -164,7 +164,7 @@ def test_latest_equals_the_end_of_between() -> None:
         ("1," * 200 + "1 * * * *", "has 409 characters; at most 256 are allowed"),
     ],
 )
-def test_problems_are_named(expression: str, words: str) -> None:
+def test_invalid_schedule_error_names_the_field(expression: str, words: str) -> None:
     """An invalid schedule gives a one-line error with the field, its value and the accepted values."""
     problem = schedule_error(expression)
     assert problem is not None
@@ -175,21 +175,21 @@ def test_problems_are_named(expression: str, words: str) -> None:
 
 
 @pytest.mark.parametrize("time_zone", ["Europe", "", "Mars/Olympus", "../../etc/passwd"])
-def test_unknown_zones_are_named(time_zone: str) -> None:
+def test_unknown_time_zone_is_refused(time_zone: str) -> None:
     """An unknown time zone is refused."""
     assert zone_error(time_zone) == 'is not an IANA time zone; use one like "Europe/Berlin", or "UTC"'
     with pytest.raises(InvalidRequest, match=r"^time_zone '.*' is not an IANA"):
         Schedule("* * * * *", time_zone)
 
 
-def test_sound_schedules_have_no_problem() -> None:
+def test_valid_schedules_are_accepted() -> None:
     """The default jobs' expressions, a six-field one, macros and intervals are valid and compiled once."""
     for expression in ("*/5 * * * *", "0 */3 * * *", "0 0 * * 0", "0 0 1 * *", "*/2 * * * * *", *MACROS, "@every 1h1s"):
         assert schedule_error(expression) is None
         assert compile_schedule(expression, "UTC") is compile_schedule(expression, "UTC")
 
 
-def test_words_stand_for_expressions() -> None:
+def test_macros_match_their_expressions() -> None:
     """Each macro is equivalent to its expression, in the job's time zone."""
     for word, expression in MACROS.items():
         after, until = at("2026-03-01T00:00"), at("2027-03-01T00:00")
@@ -237,14 +237,14 @@ FORWARD, BACK = "clocks go forward from 02:00 to 03:00: ", "clocks go back from 
         ("@every 1h", "2024-03-31T01:00", ""),
     ],
 )
-def test_notes_say_what_a_change_of_clocks_does(expression: str, moment: str, note: str) -> None:
+def test_notes_describe_dst_effects(expression: str, moment: str, note: str) -> None:
     """A due time that is shifted, repeated or follows a gap says so; its neighbours say nothing."""
     schedule = Schedule(expression, "Europe/Berlin")
     assert schedule.next_after(WallMs(at(moment) - 1)) == at(moment)
     assert clock_note(schedule, at(moment)) == note
 
 
-def test_the_next_note_is_found_far_ahead() -> None:
+def test_next_dst_note_is_found_months_ahead() -> None:
     """Months before the clocks change, the first time that will be different is found; a job at noon has none."""
     begin, end = at("2024-04-15T00:00"), at("2025-04-15T00:00")
     found = next_clock_note(Schedule("45 1 * * *", "Australia/Lord_Howe"), begin, end)

@@ -125,7 +125,7 @@ async def test_apply_says_what_changed_and_applies_it(service: CronService, mast
     assert JOBS.of(master.state)["b"].spec.schedule == "0 * * * *"
 
 
-async def test_apply_tells_each_field_that_changes(service: CronService) -> None:
+async def test_apply_reports_each_changed_field(service: CronService) -> None:
     """Changes use job-file syntax: non-default fields for a new job, both values for a changed one."""
 
     async def told(*specs: types_pb2.CronJobSpec, **fields: Any) -> list[tuple[str, str, str, str]]:
@@ -157,7 +157,7 @@ async def test_apply_tells_each_field_that_changes(service: CronService) -> None
     assert await told(second) == []
 
 
-async def test_prune_forgets_what_was_applied_before_and_nothing_else(service: CronService, master: OneMaster) -> None:
+async def test_prune_deletes_only_api_jobs_missing_from_the_request(service: CronService, master: OneMaster) -> None:
     """Prune reports and deletes API jobs that are not in the request; jobs from the configuration stay."""
     in_file = CronJobSpec(id="edited", schedule="0 * * * *", command=("true",))
     master.config = ClusterConfig(cron=CronSettings(jobs=(in_file,)))
@@ -173,7 +173,7 @@ async def test_prune_forgets_what_was_applied_before_and_nothing_else(service: C
     assert sorted(JOBS.of(master.state)) == ["configured", "edited", "kept", "new"]
 
 
-async def test_lists_what_runs_and_waits(service: CronService, master: OneMaster) -> None:
+async def test_list_counts_running_and_waiting_launches(service: CronService, master: OneMaster) -> None:
     """The list counts running and waiting launches, and reports a global pause."""
     await apply_jobs(service, spec())
     for minute, worker in ((1, "w1"), (2, "w2"), (3, ""), (4, "")):
@@ -201,7 +201,7 @@ async def test_lists_what_runs_and_waits(service: CronService, master: OneMaster
     assert not answer.jobs[0].next_unix_ms
 
 
-async def test_cancelled_before_the_first_attempt_did_not_run(service: CronService, master: OneMaster) -> None:
+async def test_missed_list_includes_launches_cancelled_while_waiting(service: CronService, master: OneMaster) -> None:
     """The missed list includes a launch cancelled while waiting, but not one that was told to stop."""
     await apply_jobs(service, spec())
     master.clock.advance(120)
@@ -222,7 +222,9 @@ async def test_cancelled_before_the_first_attempt_did_not_run(service: CronServi
     assert [launch.scheduled_at_unix_ms for launch in missed.launches] == [START_MS + 120_000]
 
 
-async def test_what_was_declined_and_never_started_did_not_run(service: CronService, master: OneMaster) -> None:
+async def test_missed_list_includes_declined_launches_that_never_started(
+    service: CronService, master: OneMaster
+) -> None:
     """The missed list includes a launch that was declined and then missed or cancelled."""
     await apply_jobs(service, spec())
     times = [START_MS + minute * 60_000 for minute in (1, 2, 3, 4)]
@@ -249,7 +251,7 @@ async def test_what_was_declined_and_never_started_did_not_run(service: CronServ
     assert [launch.scheduled_at_unix_ms for launch in missed.launches] == times[2::-1]
 
 
-async def test_tells_what_waits_for_a_worker(service: CronService, master: OneMaster) -> None:
+async def test_list_reports_jobs_waiting_for_a_worker(service: CronService, master: OneMaster) -> None:
     """A due job without a worker reports since when and why, until it gets one or is paused."""
     await apply_jobs(service, spec(schedule="* * * * *"))
 
@@ -269,7 +271,7 @@ async def test_tells_what_waits_for_a_worker(service: CronService, master: OneMa
     assert not (await view()).HasField("starved_since_unix_ms")
 
 
-async def test_the_last_run_is_not_hidden_by_what_came_after_it(service: CronService, master: OneMaster) -> None:
+async def test_last_run_is_not_hidden_by_later_records(service: CronService, master: OneMaster) -> None:
     """`last_ended` is the latest launch that ran and ended, whatever came after it."""
     await apply_jobs(service, spec())
     for minute, state in ((1, types_pb2.LAUNCH_STATE_SUCCEEDED), (2, types_pb2.LAUNCH_STATE_FAILED)):
@@ -289,7 +291,7 @@ async def test_the_last_run_is_not_hidden_by_what_came_after_it(service: CronSer
     assert view.last_ended.scheduled_at_unix_ms == START_MS + 120_000
 
 
-async def test_a_repeated_cancellation_goes_on_where_it_was_cut(service: CronService, master: OneMaster) -> None:
+async def test_retried_cancellation_resumes_where_it_stopped(service: CronService, master: OneMaster) -> None:
     """A retry with the same request id cancels the launches that the first try did not reach."""
     await apply_jobs(service, spec())
     master.clock.advance(120)
@@ -310,7 +312,7 @@ async def test_a_repeated_cancellation_goes_on_where_it_was_cut(service: CronSer
     assert {launch.cancel_reason for launch in LAUNCHES.of(master.state).values()} == {"cancelled manually"}
 
 
-async def test_what_is_not_due_yet_is_cancelled_only_by_its_name(service: CronService, master: OneMaster) -> None:
+async def test_launch_not_yet_due_is_cancelled_only_explicitly(service: CronService, master: OneMaster) -> None:
     """Cancelling a job affects launches that are already due, and manual ones even if this clock is behind."""
     await apply_jobs(service, spec())
     master.clock.advance(59.6)
@@ -359,7 +361,9 @@ async def test_a_dry_run_changes_nothing(service: CronService, master: OneMaster
     assert master.commands == []
 
 
-async def test_one_bad_job_stops_all_and_every_fault_is_named(service: CronService, master: OneMaster) -> None:
+async def test_one_invalid_job_rejects_the_request_and_all_errors_are_listed(
+    service: CronService, master: OneMaster
+) -> None:
     """All definitions are checked before the first is applied, and the message names each job and field."""
     with pytest.raises(InvalidRequest) as refused:
         await apply_jobs(
@@ -399,7 +403,7 @@ async def test_lists_jobs_with_their_next_times_and_latest_launch(service: CronS
     assert second.latest.scheduled_at_unix_ms == triggered.scheduled_at_unix_ms
 
 
-async def test_a_time_that_waits_for_its_jitter_is_the_next(service: CronService, master: OneMaster) -> None:
+async def test_next_time_includes_one_waiting_for_its_jitter(service: CronService, master: OneMaster) -> None:
     """The next time is the first undecided one, even if it has passed and only its jitter remains."""
     await apply_jobs(service, spec(jitter_s=50.0))
     jitter_ms = JOBS.of(master.state)["tick"].spec.jitter_ms
@@ -412,9 +416,7 @@ async def test_a_time_that_waits_for_its_jitter_is_the_next(service: CronService
     assert list(response.jobs[0].next_unix_ms) == [START_MS + 120_000]
 
 
-async def test_a_launch_that_its_worker_holds_until_it_is_due_is_the_next(
-    service: CronService, master: OneMaster
-) -> None:
+async def test_launch_committed_ahead_is_listed_as_next(service: CronService, master: OneMaster) -> None:
     """A launch committed ahead counts as neither running nor latest until it is due."""
     await apply_jobs(service, spec())
     commit = command_pb2.CommitLaunch(job_id="tick", scheduled_at_unix_ms=START_MS + 60_000, worker="w1")
@@ -430,7 +432,7 @@ async def test_a_launch_that_its_worker_holds_until_it_is_due_is_the_next(
     assert list(view.next_unix_ms) == [START_MS + 120_000, START_MS + 180_000]
 
 
-async def test_a_time_that_passed_in_a_pause_is_not_the_next(service: CronService, master: OneMaster) -> None:
+async def test_next_time_skips_times_that_passed_during_a_pause(service: CronService, master: OneMaster) -> None:
     """After a resume, the next time is one that will be launched, even before skipped times are recorded."""
     await apply_jobs(service, spec(jitter_s=50.0))
     await service.SetJobPaused(cron_pb2.SetJobPausedRequest(job_id="tick", paused=True), CALL)
@@ -462,7 +464,7 @@ async def test_a_trigger_without_a_worker_is_refused(service: CronService) -> No
     assert refused.value.reason is RefusalReason.PRECONDITION
 
 
-async def test_long_lists_leave_the_loop_its_turns(service: CronService, master: OneMaster) -> None:
+async def test_long_lists_yield_to_the_event_loop(service: CronService, master: OneMaster) -> None:
     """Listing many jobs or launches yields to the event loop, so the leader's heartbeats continue."""
     await apply_jobs(service, *(spec(f"job_{number}") for number in range(100)))
     for number in range(100):

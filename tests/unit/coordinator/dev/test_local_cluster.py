@@ -9,7 +9,7 @@ from coordinator.dev.local_cluster import WaitTimeout, wait_until
 
 
 @pytest.mark.parametrize(("answers", "said"), [((False, True), True), ((True, False), False)])
-def test_only_an_error_that_lasts_is_named(answers: tuple[bool, ...], said: bool) -> None:
+def test_timeout_reports_only_a_persistent_connection_error(answers: tuple[bool, ...], said: bool) -> None:
     """A timeout mentions a connection error only if the last attempt still failed with it."""
     looks = iter(answers)
     is_down = False

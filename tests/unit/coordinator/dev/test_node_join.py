@@ -19,7 +19,7 @@ MASTER = MasterSettings("m1", "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")
 CLUSTER = ClusterConfig(masters=(MASTER,), security=SecuritySettings(mode="plaintext"))
 
 
-def test_the_clusters_file_comes_before_the_workers_copy(
+def test_cluster_file_takes_precedence_over_the_workers_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The option, the environment and the working directory take precedence over the worker's saved copy."""
@@ -45,7 +45,7 @@ def test_the_clusters_file_comes_before_the_workers_copy(
     assert chosen("--config", "given.toml") == Path("given.toml")
 
 
-def test_a_repeated_join_keeps_what_the_first_was_told(tmp_path: Path) -> None:
+def test_repeated_join_keeps_the_saved_options(tmp_path: Path) -> None:
     """The saved zone and address survive a newer cluster file, unless that file or an option overrides them."""
     local = LocalWorker("w9", tmp_path)
 
@@ -59,7 +59,7 @@ def test_a_repeated_join_keeps_what_the_first_was_told(tmp_path: Path) -> None:
     assert worker_settings(load(local.config), "w9").zone == "b"
 
 
-def test_a_daemon_is_known_by_its_file_however_that_was_named(tmp_path: Path) -> None:
+def test_daemon_is_identified_by_its_resolved_config_path(tmp_path: Path) -> None:
     """Two clusters started with the same relative path from different directories are told apart."""
     script = tmp_path / "worker-agent"
     script.write_text("import sys; print('up', flush=True); sys.stdin.read()")

@@ -66,7 +66,7 @@ async def asked(consul: FakeConsul) -> AsyncIterator[ConsulDiscovery]:
         await runner.cleanup()
 
 
-async def test_a_revoked_token_takes_away_the_opinion() -> None:
+async def test_revoked_token_makes_health_unknown() -> None:
     """While Consul denies the health query, its last answer is discarded and the reason is reported."""
     consul = FakeConsul()
     async with asked(consul) as discovery:

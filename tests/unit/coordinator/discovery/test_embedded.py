@@ -28,7 +28,7 @@ async def test_masters_are_those_of_the_configuration() -> None:
     await discovery.stop()
 
 
-async def test_it_has_no_opinion_on_health() -> None:
+async def test_embedded_backend_reports_unknown_health() -> None:
     """The embedded backend reports health as unknown, even for a registered worker."""
     discovery = make_discovery(CONFIG)
     await discovery.start()

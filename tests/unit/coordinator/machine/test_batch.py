@@ -60,7 +60,7 @@ def test_each_command_has_its_own_result_and_cause() -> None:
     assert len(done.changes) == 2
 
 
-def test_a_later_command_sees_what_an_earlier_one_did() -> None:
+def test_later_command_sees_the_effects_of_earlier_ones() -> None:
     """The commands of a batch are applied one after another."""
     driver = MachineDriver()
     driver.bootstrap()
@@ -95,7 +95,7 @@ def test_a_command_is_applied_once_whether_alone_or_in_a_batch() -> None:
     ],
     ids=["empty", "too many", "nested", "with a request id"],
 )
-def test_what_is_no_batch_is_refused_whole(batch: command_pb2.Batch, request_id: str, words: str) -> None:
+def test_invalid_batch_is_refused_entirely(batch: command_pb2.Batch, request_id: str, words: str) -> None:
     """An invalid batch changes nothing, even if some of its commands are valid."""
     driver = MachineDriver()
     driver.bootstrap()
@@ -107,7 +107,7 @@ def test_what_is_no_batch_is_refused_whole(batch: command_pb2.Batch, request_id:
 
 @settings(max_examples=100)
 @given(st.lists(commands(), min_size=1, max_size=40))
-def test_a_batch_is_its_commands_one_after_another(entries: list[command_pb2.Command]) -> None:
+def test_batch_equals_applying_its_commands_sequentially(entries: list[command_pb2.Command]) -> None:
     """A batch of random commands gives the same state, results, changes and event log as applying them one by one."""
     started = State()
     for number, entry in enumerate(beginning(), start=1):

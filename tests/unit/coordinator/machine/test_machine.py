@@ -61,7 +61,7 @@ def test_every_operation_has_a_handler() -> None:
     assert operations == {*handlers(), "batch"}
 
 
-def test_bootstrap_cuts_the_whole_space_once() -> None:
+def test_bootstrap_partitions_the_hash_space_once() -> None:
     """A new cluster's ranges cover the hash space, and a second bootstrap is refused."""
     driver = MachineDriver()
     driver.bootstrap(shards=7)
@@ -70,7 +70,7 @@ def test_bootstrap_cuts_the_whole_space_once() -> None:
     assert again.code == command_pb2.REFUSAL_CODE_ALREADY_EXISTS
 
 
-def test_bytes_that_are_no_command_are_refused() -> None:
+def test_undecodable_entry_is_refused() -> None:
     """An undecodable log entry causes a refusal, not an exception."""
     transition = apply_bytes(State(), b"\xff\xff\xff", 5, START_MS)
     assert transition.result.refusal.code == command_pb2.REFUSAL_CODE_INVALID
@@ -224,7 +224,7 @@ def test_a_drain_survives_a_restart() -> None:
     assert states == [NodeState.DRAINING, NodeState.ACTIVE]
 
 
-def test_leaving_needs_empty_hands() -> None:
+def test_only_a_worker_without_shards_can_leave() -> None:
     """A worker with shards cannot leave, and one without can, and be removed."""
     driver = cluster()
     assert "drain" in driver.refuse(leave_node=command_pb2.LeaveNode(node_id="a")).message
@@ -234,7 +234,7 @@ def test_leaving_needs_empty_hands() -> None:
     assert "c" not in driver.state.nodes
 
 
-def test_a_whole_move_of_a_primary() -> None:
+def test_primary_move_goes_through_every_phase() -> None:
     """A primary's move goes through every phase, with one epoch for each change of the replica set."""
     driver = cluster()
     epoch = driver.shard(1).epoch
@@ -254,7 +254,7 @@ def test_a_whole_move_of_a_primary() -> None:
     assert shard.moved_ms == driver.state.time_ms
 
 
-def test_a_cutover_behind_the_fact_removes_the_source_too() -> None:
+def test_late_cutover_also_removes_the_source() -> None:
     """If the target already serves, the cutover ends the move in one step, one epoch after the target's."""
     driver = cluster()
     move_id = driver.start_move(1, "a", "c", BALANCE)
@@ -267,7 +267,7 @@ def test_a_cutover_behind_the_fact_removes_the_source_too() -> None:
 
 
 @pytest.mark.parametrize("is_draining", [False, True])
-def test_a_source_stays_where_its_shard_has_none_to_spare(is_draining: bool) -> None:
+def test_source_stays_if_another_replica_was_lost(is_draining: bool) -> None:
     """The source, even a draining one, replaces a replica that was lost during the move."""
     driver = cluster()
     move_id = driver.start_move(1, "a", "c", BALANCE)
@@ -356,7 +356,7 @@ def test_losing_the_target_rolls_back() -> None:
         assert driver.shard(1).in_sync == ("a", "b")
 
 
-def test_losing_the_source_goes_on_without_it() -> None:
+def test_move_continues_after_losing_its_source() -> None:
     """Losing the source turns a copying move into a repair, and completes a move whose target is in sync."""
     driver = cluster()
     move_id = driver.start_move(1, "a", "c", BALANCE)
@@ -385,7 +385,7 @@ def test_losing_the_source_goes_on_without_it() -> None:
         ("a", "ac", MovePhase.DONE, "its source a is suspect; c is primary", "c", "c"),
     ],
 )
-def test_a_loss_after_the_cutover(
+def test_worker_loss_after_the_cutover(
     copies: str, lost: str, phase: MovePhase, outcome: str, primary: str, in_sync: str
 ) -> None:
     """Losing the new primary keeps the source's copy, any other loss releases it, and the outcome says which."""
@@ -400,7 +400,7 @@ def test_a_loss_after_the_cutover(
     assert (shard.primary, "".join(shard.in_sync)) == (primary, in_sync)
 
 
-def test_what_was_never_initialized_is_cut_and_joined_at_once() -> None:
+def test_uninitialized_shards_split_and_merge_immediately() -> None:
     """A split keeps the replicas under new ids, and only neighbors on the same workers can be merged."""
     driver = MachineDriver()
     driver.bootstrap()
@@ -466,7 +466,7 @@ def test_another_schedule_and_a_resume_never_launch_retroactively() -> None:
     assert driver.refuse(commit_launch=paused).code == command_pb2.REFUSAL_CODE_STALE
 
 
-def test_an_edit_that_leaves_the_times_alone_decides_none() -> None:
+def test_edit_with_the_same_schedule_keeps_the_watermark() -> None:
     """The watermark stays where it is when neither schedule nor time zone changes."""
     driver = cluster()
     job(driver)
@@ -508,7 +508,7 @@ def test_a_manual_launch_leaves_the_schedule_alone() -> None:
     assert JOBS.of(driver.state)["j"].decided_until_ms == before
 
 
-def test_history_is_bounded_and_keeps_what_runs() -> None:
+def test_history_is_bounded_but_keeps_running_launches() -> None:
     """Old launches are forgotten beyond the setting, but never one that has not ended."""
     driver = cluster()
     driver.accept(change_settings=command_pb2.ChangeSettings(settings=types_pb2.Settings(replicas=2, launches_kept=5)))
@@ -526,7 +526,7 @@ def test_history_is_bounded_and_keeps_what_runs() -> None:
     assert len(times) <= 6
 
 
-def test_a_history_that_was_made_shorter_is_forgotten_in_steps() -> None:
+def test_reduced_history_is_pruned_incrementally() -> None:
     """No single command prunes thousands of launches, since that would stall every master."""
     driver = cluster()
     job(driver)
@@ -554,7 +554,7 @@ def test_a_history_that_was_made_shorter_is_forgotten_in_steps() -> None:
         assert "launches_kept_s" in refusal.message
 
 
-def test_the_result_of_a_long_run_outlives_what_was_skipped_behind_it() -> None:
+def test_result_of_a_long_run_outlives_later_skip_records() -> None:
     """A run that ends after more records than are kept stays in the history for that many records again."""
     driver = cluster()
     driver.accept(change_settings=command_pb2.ChangeSettings(settings=types_pb2.Settings(replicas=2, launches_kept=5)))
@@ -632,7 +632,7 @@ def test_a_fault_in_a_handler_becomes_a_refusal() -> None:
     assert "internal error" in driver.refuse(start_move=odd).message
 
 
-def test_a_command_hands_every_field_of_the_state_on() -> None:
+def test_unchanged_draft_preserves_every_state_field() -> None:
     """An unchanged draft preserves every field of the state except index and time."""
     state = State()
     for field in fields(State):

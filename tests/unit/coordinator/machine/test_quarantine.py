@@ -48,7 +48,7 @@ def losses(*shards: str) -> dict[int, list[LostPrimary]]:
         "it was elsewhere in between",
     ],
 )
-def test_who_is_blamed(shards: tuple[str, ...], expected: int | None) -> None:
+def test_shard_is_blamed_only_if_involved_in_every_loss(shards: tuple[str, ...], expected: int | None) -> None:
     """A shard is blamed only if it was involved in every loss and each other shard missed at least two."""
     assert culprit(losses(*shards), 3) == expected
 
@@ -76,7 +76,7 @@ def series(rng: random.Random, *, is_guilty: bool) -> Iterator[dict[int, list[Lo
         yield found
 
 
-def test_random_losses_blame_hardly_any_shard_and_a_guilty_one_is_found() -> None:
+def test_quarantine_finds_a_faulty_shard_and_rarely_a_healthy_one() -> None:
     """A dozen random worker losses rarely quarantine a shard; a dozen caused by one shard always do."""
     rng = random.Random(1)
     blamed = sum(any(culprit(found, 3) is not None for found in series(rng, is_guilty=False)) for _ in range(SERIES))

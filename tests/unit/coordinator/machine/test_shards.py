@@ -51,10 +51,10 @@ def merge(driver: MachineDriver) -> int:
     return driver.accept(merge_shards=command).result.applied.move_id
 
 
-class TestForming:
+class TestInitialization:
     """Nothing is served, moved or counted as lost until every initial replica has its store."""
 
-    def test_only_the_present_epoch_counts(self) -> None:
+    def test_only_reports_for_the_current_epoch_count(self) -> None:
         """A report from an older epoch does not initialize the shard."""
         driver = cluster()
         driver.assign(3, "a", "b", is_initialized=False)
@@ -66,7 +66,7 @@ class TestForming:
         assert driver.shard(3).is_initialized
         assert driver.shard(3).epoch == 2
 
-    def test_an_unformed_shard_does_not_move(self) -> None:
+    def test_uninitialized_shard_does_not_move(self) -> None:
         """A shard cannot move while it is initializing."""
         driver = cluster()
         driver.assign(3, "a", "b", is_initialized=False)
@@ -87,7 +87,7 @@ class TestLosses:
         assert (shard.primary, shard.in_sync, shard.absent, shard.epoch) == ("a", ("a", "c"), ("b",), 2)
 
     @pytest.mark.parametrize("lost", ["", "b"])
-    def test_a_rolled_back_move_takes_no_copy_that_is_needed(self, lost: str) -> None:
+    def test_aborted_move_keeps_a_target_that_is_needed(self, lost: str) -> None:
         """An aborted move removes its in-sync target, unless the target replaces a replica lost meanwhile."""
         driver = cluster("abc", "ab")
         move_id = driver.start_move(1, "a", "c", types_pb2.MOVE_KIND_BALANCE)
@@ -99,7 +99,7 @@ class TestLosses:
         shard = driver.shard(1)
         assert (shard.primary, shard.in_sync, shard.absent) == ("a", ("a", "c") if lost else ("a", "b"), ())
 
-    def test_a_primary_without_data_hands_its_role_on(self) -> None:
+    def test_primary_without_data_is_replaced_by_its_successor(self) -> None:
         """The leader's successor hint is followed, unless it names an ineligible worker."""
         driver = cluster()
         driver.accept(drop_replica=drop(driver, "a", successor="c"))
@@ -108,7 +108,7 @@ class TestLosses:
         driver.accept(drop_replica=drop(driver, "a", successor="d"))
         assert driver.shard(1).primary == "b"
 
-    def test_the_last_one_that_serves_is_never_dropped(self) -> None:
+    def test_last_replica_is_never_dropped(self) -> None:
         """The last replica of a shard cannot be dropped."""
         driver = cluster(replicas="ab")
         driver.accept(drop_replica=drop(driver, "b"))
@@ -116,13 +116,13 @@ class TestLosses:
         stale = command_pb2.DropReplica(shard_id=1, expected_epoch=1, node_id="a")
         assert driver.refuse(drop_replica=stale).code == command_pb2.REFUSAL_CODE_STALE
 
-    def test_the_furthest_log_takes_over(self) -> None:
+    def test_replica_with_the_longest_log_takes_over(self) -> None:
         """The leader's successor hints choose the new primary of each shard."""
         driver = cluster()
         suspect(driver, "a", command_pb2.LossRules(successors={1: "c", 2: "nobody"}))
         assert (driver.shard(1).primary, driver.shard(2).primary) == ("c", "b")
 
-    def test_a_move_takes_no_copy_away_while_nobody_serves(self) -> None:
+    def test_move_keeps_the_source_while_the_shard_has_no_primary(self) -> None:
         """After a power cut, a moved shard keeps its old copy until the new primary is back."""
         driver = cluster(replicas="a")
         move_id = driver.start_move(1, "a", "b", types_pb2.MOVE_KIND_BALANCE)
@@ -151,7 +151,7 @@ class TestLosses:
         assert (shard.primary, shard.in_sync) == ("a", ("a",))
         assert shard.epoch == (1 if loss == "suspect" else 2)
 
-    def test_a_kept_epoch_ends_with_the_process_that_may_have_begun_it(self) -> None:
+    def test_reserved_epoch_is_skipped_after_a_worker_restart(self) -> None:
         """The epoch reserved for the next primary is skipped once that worker restarts."""
         driver = cluster(replicas="a")
         move_id = driver.start_move(1, "a", "b", types_pb2.MOVE_KIND_BALANCE)
@@ -164,7 +164,7 @@ class TestLosses:
         shard = driver.shard(1)
         assert (shard.primary, shard.in_sync, shard.epoch) == ("a", ("a", "b"), epoch + 2)
 
-    def test_a_kept_epoch_ends_with_a_process_that_the_masters_gave_up(self) -> None:
+    def test_reserved_epoch_is_skipped_after_the_worker_is_marked_down(self) -> None:
         """The reserved epoch is skipped even if that worker was marked down, since its peers may have heard it."""
         driver = cluster()
         driver.start_move(1, "a", "b", types_pb2.MOVE_KIND_TRANSFER)
@@ -192,7 +192,7 @@ class TestLosses:
 class TestQuarantine:
     """A shard that crashes one worker after another is not given to any more workers."""
 
-    def test_the_loss_that_is_one_too_many_promotes_nobody(self) -> None:
+    def test_quarantined_shard_does_not_fail_over(self) -> None:
         """After the third lost primary the shard neither fails over nor moves, although a replica could serve."""
         driver = cluster("abcd", "abcd", held=(1,))
         for name in "abc":
@@ -207,7 +207,7 @@ class TestQuarantine:
         assert "quarantine" in driver.refuse(split_shard=command_pb2.SplitShard(shard_id=1)).message
         assert "quarantine" in driver.refuse(drop_replica=drop(driver, "c")).message
 
-    def test_who_had_a_copy_may_have_it_again(self) -> None:
+    def test_quarantined_shard_is_repaired_only_on_former_replicas(self) -> None:
         """A quarantined shard may be repaired on a restarted replica, but not on a new worker."""
         driver = cluster("abcde", "abcd", held=(1,))
         for name in "abc":
@@ -226,14 +226,14 @@ class TestQuarantine:
         move.target = "d"
         driver.accept(start_move=move)
 
-    def test_workers_that_are_lost_with_all_that_they_have_blame_no_shard(self) -> None:
+    def test_losing_workers_with_identical_shards_quarantines_none(self) -> None:
         """No shard is quarantined when workers with the same shards fail one by one, as in a power failure."""
         driver = cluster("abcd", "abcd")
         for name in "abc":
             suspect(driver, name, STRICT)
         assert [driver.shard(shard_id).primary for shard_id in (1, 2)] == ["d", "d"]
 
-    def test_a_loss_blames_no_shard_that_was_elsewhere(self) -> None:
+    def test_unrelated_loss_does_not_quarantine_a_shard(self) -> None:
         """A serving shard is not quarantined by an unrelated loss, even after the losses that cleared it expire."""
         driver = cluster("abcdef", "abcd", held=(1,))
         driver.assign(2, "e", "d")
@@ -245,7 +245,7 @@ class TestQuarantine:
         suspect(driver, "f", STRICT)
         assert (driver.shard(1).primary, driver.shard(1).quarantine) == ("d", "")
 
-    def test_the_others_are_cleared(self) -> None:
+    def test_losses_blamed_on_one_shard_do_not_count_for_others(self) -> None:
         """Losses attributed to one shard do not count against others, and each process is counted once."""
         driver = cluster("abcd", "abcd", held=(1,))
         driver.assign(2, "a", "d")
@@ -256,14 +256,14 @@ class TestQuarantine:
         assert driver.shard(1).quarantine
         assert driver.shard(2).lost_primaries == ()
 
-    def test_a_worker_that_was_primary_of_nothing_is_no_part_of_it(self) -> None:
+    def test_loss_of_a_worker_without_primaries_is_ignored(self) -> None:
         """Losing a worker without primaries clears no shard, and the quarantine reason does not mention it."""
         driver = cluster("abcde", "abcd", held=(1,))
         for name in "eabc":
             suspect(driver, name, STRICT)
         assert driver.shard(1).quarantine == "every primary lost within 60 s was serving this shard: a, b, c"
 
-    def test_a_release_gives_it_to_who_serves(self) -> None:
+    def test_release_promotes_a_serving_replica(self) -> None:
         """A release ends the quarantine, promotes a serving replica, and forgets the losses."""
         driver = cluster("abcd", "abcd", held=(1,))
         for name in "abc":
@@ -289,14 +289,14 @@ class TestQuarantine:
             driver.add_worker("a")
         assert not driver.shard(1).quarantine
 
-    def test_a_loss_that_says_nothing_of_the_shard_is_not_counted(self) -> None:
+    def test_loss_without_quarantine_rules_is_not_counted(self) -> None:
         """A command without rules, as after a clean stop, leaves no trace."""
         driver = cluster("abcd", "abcd", held=(1,))
         for name in "abc":
             suspect(driver, name)
         assert (driver.shard(1).primary, driver.shard(1).lost_primaries) == ("d", ())
 
-    def test_who_is_heard_again_was_not_lost(self) -> None:
+    def test_false_suspicion_undoes_the_quarantine(self) -> None:
         """A false suspicion is undone, together with the quarantine that it caused."""
         driver = cluster("abcd", "abcd", held=(1,))
         for name in "abc":
@@ -306,7 +306,7 @@ class TestQuarantine:
         assert (shard.primary, shard.quarantine) == ("c", "")
         assert [lost.node_id for lost in shard.lost_primaries] == ["a", "b"]
 
-    def test_a_move_ends_with_the_quarantine(self) -> None:
+    def test_quarantine_aborts_a_running_move(self) -> None:
         """Quarantine aborts a running move and survives a snapshot."""
         driver = cluster("abcde", "abcd", held=(1,))
         for name in "ab":
@@ -321,7 +321,7 @@ class TestQuarantine:
 class TestSplitMerge:
     """Splits and merges of shards that hold data."""
 
-    def test_a_cut_is_sealed_first(self) -> None:
+    def test_split_requires_a_seal_first(self) -> None:
         """The shard is unchanged until its seal is reported, and the halves record their parent."""
         driver = cluster()
         move_id = split(driver)
@@ -344,7 +344,7 @@ class TestSplitMerge:
         assert driver.shard(lower).parents == ()
         assert split(driver, lower)
 
-    def test_a_join_needs_both_seals(self) -> None:
+    def test_merge_needs_both_seals(self) -> None:
         """A merge waits for both shards, whoever their primaries are, and neither can move meanwhile."""
         driver = cluster()
         transfer = driver.start_move(2, "a", "b", types_pb2.MOVE_KIND_TRANSFER)
@@ -359,7 +359,7 @@ class TestSplitMerge:
         shard = driver.shard(joined)
         assert (shard.primary, shard.epoch, shard.parents) == ("a", 3, (1, 2))
 
-    def test_a_seal_of_an_older_epoch_cuts_nothing(self) -> None:
+    def test_seal_from_an_older_epoch_is_refused(self) -> None:
         """The command is a compare-and-set on the epoch."""
         driver = cluster()
         move_id = split(driver)
@@ -368,7 +368,7 @@ class TestSplitMerge:
 
     @pytest.mark.parametrize("kind", ["split", "merge"])
     @pytest.mark.parametrize("fault", ["abort", "suspect", "restart", "drop"])
-    def test_every_fault_lets_the_shards_serve_again(self, kind: str, fault: str) -> None:
+    def test_aborted_split_or_merge_resumes_serving(self, kind: str, fault: str) -> None:
         """An aborted split or merge raises every epoch, so that sealed primaries resume serving."""
         driver = cluster()
         move_id = split(driver) if kind == "split" else merge(driver)
@@ -385,14 +385,14 @@ class TestSplitMerge:
         assert driver.state.ended_moves[move_id].phase is MovePhase.ABORTED
         assert all(driver.shard(shard_id).epoch > epoch for shard_id, epoch in zip(shard_ids, before, strict=True))
 
-    def test_the_only_replica_comes_back_to_a_shard_that_is_whole(self) -> None:
+    def test_split_is_aborted_when_its_only_replica_is_lost(self) -> None:
         """A split whose only worker is lost is aborted, not left waiting."""
         driver = cluster(replicas="a")
         move_id = split(driver)
         suspect(driver, "a")
         assert driver.state.ended_moves[move_id].phase is MovePhase.ABORTED
 
-    def test_what_cannot_be_joined_is_refused_with_the_reason(self) -> None:
+    def test_invalid_merge_is_refused_with_the_reason(self) -> None:
         """Shards that are on different workers or still initializing cannot be merged."""
         driver = cluster()
         driver.assign(3, "a", "b")
@@ -402,7 +402,7 @@ class TestSplitMerge:
         young = command_pb2.MergeShards(lower_shard_id=3, upper_shard_id=4)
         assert "still initializing" in driver.refuse(merge_shards=young).message
 
-    def test_no_other_command_pushes_a_reshape_on(self) -> None:
+    def test_move_and_split_commands_are_not_interchangeable(self) -> None:
         """Move commands do not apply to a split, and split commands do not apply to a move."""
         driver = cluster()
         move_id, epoch = split(driver), driver.shard(1).epoch

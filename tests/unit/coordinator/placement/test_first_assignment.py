@@ -30,7 +30,7 @@ def test_the_first_assignment_is_even() -> None:
     assert PLANNER.plan(state, NOW_MS).moves == ()
 
 
-def test_nothing_is_assigned_while_nobody_may_receive() -> None:
+def test_nothing_is_assigned_without_eligible_workers() -> None:
     """Joining, draining and suspect workers get no shards, and the plan says why."""
     workers = [worker("w1", state=NodeState.JOINING), worker("w2", state=NodeState.DRAINING)]
     state = cluster([*workers, replace(worker("w3"), suspect_since_ms=NOW_MS)])

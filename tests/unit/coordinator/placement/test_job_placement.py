@@ -54,14 +54,14 @@ def test_a_suspect_backup_changes_nothing() -> None:
     assert place_jobs(PLANNER, down) == [("job", "w1", ("w3", "w4"))]
 
 
-def test_jobs_stay_while_nobody_can_take_them() -> None:
+def test_job_keeps_its_owner_if_no_worker_is_eligible() -> None:
     """Without an eligible worker the owner stays, so that it continues when it returns."""
     spec = CronJobSpec("job", "* * * * *")
     state = with_jobs(cluster(named(1)), CronJob(spec, owner="w1"))
     assert place_jobs(PLANNER, with_node(state, replace(state.nodes["w1"], suspect_since_ms=NOW_MS))) == []
 
 
-def test_a_newcomer_takes_only_what_is_above_the_bound() -> None:
+def test_new_worker_takes_only_jobs_above_the_load_bound() -> None:
     """When a fourth worker joins three with five jobs each, each gives up one and nothing else moves."""
     jobs = with_jobs(cluster(named(3)), *(f"loop_{n:02}" for n in range(1, 16)))
     before = with_job_decisions(jobs, PLANNER)
@@ -85,7 +85,7 @@ def needs_nvme(name: str, **fields: object) -> CronJob:
     return CronJob(CronJobSpec(name, "* * * * *", required_labels=NVME), **fields)  # type: ignore[arg-type]
 
 
-def test_a_job_with_labels_goes_only_where_they_are() -> None:
+def test_job_is_placed_only_on_workers_with_its_labels() -> None:
     """The owner and backups have all required labels, even if that means fewer backups."""
     state = with_jobs(cluster([*named(4), labelled("x1"), labelled("x2")]), *(needs_nvme(f"job_{n}") for n in range(9)))
     state = with_job_decisions(state, PLANNER)
@@ -94,7 +94,7 @@ def test_a_job_with_labels_goes_only_where_they_are() -> None:
     assert place_jobs(PLANNER, state) == []
 
 
-def test_a_job_whose_labels_nobody_has_has_no_owner() -> None:
+def test_job_without_a_matching_worker_has_no_owner() -> None:
     """A job has no owner until a worker with its labels joins."""
     state = with_jobs(cluster(named(3)), needs_nvme("job", owner="w1", backups=("w2", "w3")), "other")
     state = with_job_decisions(state, PLANNER)
@@ -113,14 +113,14 @@ def test_a_job_stays_with_the_only_worker_that_has_its_labels() -> None:
     assert place_jobs(PLANNER, with_node(state, replace(down, state=NodeState.LEFT))) == [("job", "", ())]
 
 
-def test_a_label_that_is_taken_away_takes_the_job_along() -> None:
+def test_removing_a_label_moves_the_job() -> None:
     """A worker that loses the label loses the job to its first backup that still has it."""
     workers = [labelled("x1"), labelled("x2"), labelled("x3")]
     state = with_jobs(cluster(workers), needs_nvme("job", owner="x1", backups=("x3", "x2")))
     assert place_jobs(PLANNER, with_node(state, worker("x1"))) == [("job", "x3", ("x2",))]
 
 
-def test_labelled_jobs_do_not_wander_above_the_bound() -> None:
+def test_labelled_jobs_stay_in_place_above_the_load_bound() -> None:
     """Labelled jobs stay on their two eligible workers, even above the load bound."""
     jobs: list[CronJob | str] = [*(needs_nvme(f"job_{n:02}") for n in range(12)), *(f"any_{n:02}" for n in range(12))]
     state = with_job_decisions(with_jobs(cluster([*named(4), labelled("x1"), labelled("x2")]), *jobs), PLANNER)

@@ -69,7 +69,7 @@ def test_the_last_copy_is_repaired_at_once() -> None:
     assert summary(plan_of(state)) == [(MoveKind.REPAIR, 1, "", "w3")]
 
 
-def test_a_lost_worker_keeps_its_place_for_the_hold_time() -> None:
+def test_lost_worker_keeps_its_shards_during_the_repair_delay() -> None:
     """With two of three copies left, the planner reports that it waits `repair_delay_s`, then copies elsewhere."""
     state = one_shard("w1", "w2", workers=named(4), replicas=3, absent=("w3",))
     gone = replace(state.nodes["w3"], state=NodeState.DOWN, state_since_ms=WallMs(NOW_MS - 1_000))
@@ -80,14 +80,14 @@ def test_a_lost_worker_keeps_its_place_for_the_hold_time() -> None:
     assert summary(plan_of(with_node(state, gone), NOW_MS + 29_000)) == [(MoveKind.REPAIR, 1, "", "w4")]
 
 
-def test_a_worker_that_is_back_gets_its_place_again() -> None:
+def test_returning_worker_regains_its_shards() -> None:
     """The absent worker is the target as soon as it may receive, whatever the ring prefers."""
     for name in ("w2", "w3", "w4"):
         state = one_shard("w1", workers=named(4), absent=(name,))
         assert summary(plan_of(state)) == [(MoveKind.REPAIR, 1, "", name)]
 
 
-def test_a_repair_goes_to_who_has_room() -> None:
+def test_repair_avoids_recently_unwritable_workers() -> None:
     """A recently unwritable worker is chosen only if no other can take the copy."""
     state, full = one_shard("w1", workers=named(3), absent=("w2",)), Exclusions(unwritable=frozenset({"w2"}))
     assert summary(PLANNER.plan(state, NOW_MS, full)) == [(MoveKind.REPAIR, 1, "", "w3")]
@@ -95,7 +95,7 @@ def test_a_repair_goes_to_who_has_room() -> None:
     assert summary(PLANNER.plan(state, NOW_MS, full)) == [(MoveKind.REPAIR, 1, "", "w2")]
 
 
-def test_a_worker_that_drains_keeps_no_place() -> None:
+def test_repair_does_not_wait_for_a_draining_worker() -> None:
     """An absent worker that an operator is emptying is not waited for."""
     state = one_shard("w1", "w2", workers=named(4), replicas=3, absent=("w3",))
     state = with_node(state, drained(state.nodes["w3"]))
@@ -166,14 +166,14 @@ def test_the_drain_check_lists_the_moves_that_would_empty_the_worker() -> None:
     assert PLANNER.drain_check(state, "w9", NOW_MS).problems == ("there is no worker w9",)
 
 
-def test_the_drain_check_looks_at_jobs() -> None:
+def test_drain_check_considers_cron_jobs() -> None:
     """The last worker cannot go while it owns jobs."""
     state = with_job_decisions(with_jobs(assigned(cluster(named(1), 4, replicas=1), PLANNER), "job"), PLANNER)
     problems = drain_problems(state, "w1")
     assert any("cron jobs" in problem for problem in problems)
 
 
-def test_the_pause_stops_what_nobody_asked_for() -> None:
+def test_pause_allows_only_repairs_and_drains() -> None:
     """While rebalancing is paused only repairs and drains are planned."""
     state = assigned(cluster(named(3), 32), PLANNER)
     state = with_node(state, worker("w4"))
@@ -218,7 +218,7 @@ def test_a_small_zone_is_not_overrun() -> None:
 # Balance
 
 
-def test_a_newcomer_is_filled_up_to_its_share() -> None:
+def test_new_worker_is_filled_to_its_fair_share() -> None:
     """A fourth worker gets its quarter, by exactly that many moves, also over many rounds of the budgets."""
     state = assigned(cluster(named(3), 256), PLANNER)
     plan = plan_of(with_node(state, worker("w4")))
@@ -230,7 +230,7 @@ def test_a_newcomer_is_filled_up_to_its_share() -> None:
     assert sum(move.kind is MoveKind.BALANCE for move in moves) == 128
 
 
-def test_the_newcomer_gets_what_the_ring_prefers_for_it() -> None:
+def test_new_worker_gets_the_shards_the_ring_prefers() -> None:
     """Most of a newcomer's shards are ones that the ring would have given to it among their first two."""
     state = with_node(assigned(cluster(named(3), 256), PLANNER), worker("w4"))
     ring = PLANNER.get_ring(tuple(sorted(map(ring_member, state.nodes.values()))))
@@ -239,7 +239,7 @@ def test_the_newcomer_gets_what_the_ring_prefers_for_it() -> None:
     assert hits > 0.75 * len(moved)
 
 
-def test_a_lighter_worker_is_relieved_down_to_its_bound() -> None:
+def test_lowered_weight_sheds_only_load_above_the_bound() -> None:
     """A worker whose weight was lowered gives up only what is above its bound."""
     state = assigned(cluster(named(4), 128), PLANNER)
     state = with_node(state, replace(state.nodes["w1"], weight=0.5))
@@ -301,7 +301,7 @@ def test_roles_are_evened_out_without_copying() -> None:
     assert primaries(after) == {"w1": 2, "w2": 2}
 
 
-def test_roles_are_passed_on_along_a_path() -> None:
+def test_primaries_are_balanced_through_intermediate_workers() -> None:
     """w1 shares no shard with w3, so w2 takes a primary from w1 and gives one to w3."""
     state = cluster(named(3), shards=3)
     state = with_shard(state, 1, "w1", "w2")
@@ -311,7 +311,7 @@ def test_roles_are_passed_on_along_a_path() -> None:
     assert sorted(found) == [("w1", "w2"), ("w2", "w3")]
 
 
-def test_surplus_copies_go_but_never_the_primary() -> None:
+def test_surplus_backups_are_removed_but_never_the_primary() -> None:
     """After the wanted number was lowered each shard drops one copy; primaries stay, two remain."""
     state = assigned(cluster(named(4), 32, replicas=3), PLANNER)
     state = replace(state, settings=replace(state.settings, replicas=2))
@@ -334,7 +334,7 @@ def test_a_surplus_copy_on_a_draining_worker_goes_first() -> None:
 # Budgets
 
 
-def test_budgets_mark_what_may_start() -> None:
+def test_budgets_limit_which_moves_may_start() -> None:
     """All moves are listed in start order; the cluster and worker budgets limit how many may start."""
     state = with_node(assigned(cluster(named(8), 256), PLANNER), worker("w9"))
     plan = plan_of(state)
@@ -343,7 +343,7 @@ def test_budgets_mark_what_may_start() -> None:
     assert len(planner.plan(state, NOW_MS).startable) == 7
 
 
-def test_the_key_share_of_a_round_is_bounded() -> None:
+def test_moving_fraction_of_the_key_space_is_bounded() -> None:
     """Balance may not have more than a quarter of the key space moving, but one move always may."""
     settings = replace(SETTINGS, moves_max=100, moves_in_max=100, moves_out_max=100)
     state = with_node(assigned(cluster(named(2), 16), PLANNER), worker("w3"))

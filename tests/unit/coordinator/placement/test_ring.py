@@ -16,7 +16,7 @@ def members(*weights: float, zones: str = "") -> list[RingMember]:
     return [RingMember(f"w{number}", zones[number : number + 1], weight) for number, weight in enumerate(weights)]
 
 
-def test_places_never_change() -> None:
+def test_ring_positions_are_stable_across_versions() -> None:
     """Positions and preferences are part of what masters of all versions must agree on."""
     ring = Ring(members(1, 1, 1, 1))
     assert name_position("loop_01") == 0x6B3F678A4C34E236
@@ -32,7 +32,7 @@ def test_shares_follow_the_weights() -> None:
     assert 0.42 < first["w2"] / 20_000 < 0.58
 
 
-def test_a_newcomer_takes_and_changes_nothing_else() -> None:
+def test_keys_move_only_to_the_new_worker() -> None:
     """When a worker joins, a position's first choice stays or becomes the newcomer."""
     before, after = Ring(members(1, 1, 1)), Ring(members(1, 1, 1, 1))
     changed = 0
@@ -44,7 +44,7 @@ def test_a_newcomer_takes_and_changes_nothing_else() -> None:
     assert 0.17 < changed / 3_000 < 0.33
 
 
-def test_zones_come_before_workers() -> None:
+def test_preference_list_favors_distinct_zones() -> None:
     """With two zones the second choice is in the other zone, the third wherever the ring says."""
     ring = Ring(members(1, 1, 1, 1, zones="aaab"))
     for number in range(200):
@@ -59,7 +59,7 @@ def test_a_worker_without_a_zone_is_a_zone_of_its_own() -> None:
     assert RingMember("w1").domain != RingMember("w2", zone="w1").domain
 
 
-def test_full_workers_are_passed_over() -> None:
+def test_full_workers_are_skipped() -> None:
     """Bounded loads: a full worker is skipped in favor of the next one."""
     ring = Ring(members(1, 1, 1))
     position = shard_position(7)
@@ -80,7 +80,7 @@ def test_distance_agrees_with_the_walk() -> None:
         assert subset.first(position, lambda name: True) == found
 
 
-def test_an_empty_ring_prefers_nobody() -> None:
+def test_empty_ring_returns_no_workers() -> None:
     """An empty ring returns no workers instead of raising."""
     ring = Ring([])
     assert ring.preference(1, 2) == []
@@ -125,13 +125,13 @@ def test_fair_shares(weights: list[float], zones: str, shards: int, replicas: in
     ("fair", "low", "middle", "high"),
     [(0.0, 0, 0, 0), (0.5, 0, 1, 1), (5.0, 5, 5, 5), (10.0, 9, 10, 11), (32.0, 29, 32, 35), (131.072, 118, 132, 144)],
 )
-def test_bands(fair: float, low: int, middle: int, high: int) -> None:
+def test_load_band_is_ten_percent_around_the_fair_share(fair: float, low: int, middle: int, high: int) -> None:
     """The band is 10 % to either side, in whole copies, and is never empty."""
     band = band_around(fair, 1.10)
     assert (band.low, band.middle, band.high) == (low, middle, high)
 
 
-def test_fill_spreads_what_is_cut_off() -> None:
+def test_excess_over_a_limit_is_redistributed_by_weight() -> None:
     """The excess over a limit goes to the others by weight, up to their own limits."""
     assert divide_by_weight([1, 1, 2], [10, 100, 10], 40) == pytest.approx([10, 20, 10])
     assert divide_by_weight([3, 1], [10, 10], 20) == pytest.approx([10, 10])

@@ -19,7 +19,7 @@ def equal(count: int) -> list[Shard]:
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 7, 256, 1_000])
-def test_borders_belong_to_the_shard_that_begins_there(count: int) -> None:
+def test_range_boundaries_map_to_the_correct_shard(count: int) -> None:
     """The first and last hash of every range are located in it."""
     shards = equal(count)
     found = ShardMap(reversed(shards))
@@ -39,7 +39,7 @@ def test_uneven_ranges_are_searched() -> None:
                 assert found.locate(key) is shards[bisect_right(cuts, key) - 1]
 
 
-def test_many_keys_agree_with_one_key() -> None:
+def test_batch_lookup_matches_single_lookups() -> None:
     """The batch gives what single lookups give, in the order of the keys, repeated keys included."""
     found = ShardMap(equal(100))
     keys = [f"user-{number}" for number in range(2_000)] + ["ü", "日本", "user-1", "x" * 512]
@@ -74,7 +74,7 @@ def test_an_empty_map_says_that_there_are_no_shards() -> None:
             ask()
 
 
-def test_a_number_that_is_no_hash_is_refused() -> None:
+def test_out_of_range_hash_is_refused() -> None:
     """A negative hash would index from the end of the table."""
     for number in (-1, HASH_SPACE):
         with pytest.raises(ValueError, match="64"):

@@ -150,7 +150,7 @@ def test_an_append_that_overlaps_truncates_the_log(monkeypatch: pytest.MonkeyPat
     follower.destroy()
 
 
-def test_a_method_that_raises_is_tried_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failing_command_is_retried_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     """One failing command blocks the cluster: no later command is applied."""
     now_s = [1_000.0]
     with alone(monkeypatch, now_s) as master:

@@ -51,7 +51,7 @@ def test_commands_queue_while_a_batch_is_in_flight() -> None:
     assert not batcher.should_wait(0, NOW_S + COMMIT_WAIT_S_MAX)
 
 
-def test_the_next_batch_waits_for_as_many_as_were_seen_at_once() -> None:
+def test_next_batch_waits_for_the_observed_concurrency() -> None:
     """Two callers were answered and three are queued, so the batcher expects five."""
     batcher = batcher_with(2)
     batcher.appended(2, NOW_S)
@@ -80,7 +80,7 @@ def test_callers_that_do_not_come_back_are_not_waited_for() -> None:
     assert not batcher.should_wait(9, NOW_S + 1.0)
 
 
-def test_callers_who_are_answered_all_at_once_are_expected_again() -> None:
+def test_batcher_expects_callers_of_the_committed_batch_to_return() -> None:
     """When all callers were in the committed batch, the first one to return waits for the others."""
     batcher = after_a_crowd(5)
     batcher.queued = 1
@@ -89,7 +89,7 @@ def test_callers_who_are_answered_all_at_once_are_expected_again() -> None:
     assert not batcher.should_wait(10, NOW_S)
 
 
-def test_a_caller_who_is_left_alone_waits_once() -> None:
+def test_last_remaining_caller_is_delayed_only_once() -> None:
     """After one batch without other callers, the remaining caller is no longer delayed."""
     batcher = after_a_crowd(5)
     batcher.queued = 1
@@ -115,7 +115,7 @@ def test_calls_that_come_close_together_are_waited_for() -> None:
     assert not batcher.should_wait(50, committed_s + BURST_S_MAX)
 
 
-def test_an_urgent_command_waits_for_nobody() -> None:
+def test_urgent_command_is_appended_immediately() -> None:
     """An urgent command is appended at once with everything queued; the next command waits again."""
     batcher = batcher_with(4)
     batcher.appended(4, NOW_S)
@@ -132,7 +132,7 @@ def test_an_urgent_command_waits_for_nobody() -> None:
     assert batcher.should_wait(4, NOW_S + 2 * INSTANT_S)
 
 
-def test_a_lone_caller_does_not_wait_for_what_was_urgent() -> None:
+def test_urgent_command_does_not_count_as_a_caller() -> None:
     """The leader's own command does not count as a caller, so the next one is appended as soon as it commits."""
     batcher = batcher_with(1)
     batcher.is_urgent = True
@@ -142,7 +142,7 @@ def test_a_lone_caller_does_not_wait_for_what_was_urgent() -> None:
     assert not batcher.should_wait(1, NOW_S + 0.001)
 
 
-def test_a_new_term_owes_nothing_to_the_one_before() -> None:
+def test_new_term_resets_the_batcher() -> None:
     """A leader deposed with a batch in flight appends its first command at once after re-election."""
     batcher = batcher_with(4)
     batcher.appended(50, NOW_S)

@@ -62,7 +62,7 @@ def exact(seconds: float) -> Interval:
     return Interval(seconds, seconds)
 
 
-def test_an_answer_tells_the_offset_within_the_round_trip() -> None:
+def test_offset_error_is_within_half_the_round_trip() -> None:
     """The offset is known to within half the round trip, however long the peer held the reply."""
     one, other = Side(), Side(3.0)
     reading = one.stamp("m2")
@@ -78,7 +78,7 @@ def test_an_answer_tells_the_offset_within_the_round_trip() -> None:
     assert "m1" not in other.clocks.offsets(other.now_s), "a first message alone bounds nothing"
 
 
-def test_a_step_of_the_own_clock_shows_at_once() -> None:
+def test_local_clock_step_is_detected_immediately() -> None:
     """Samples stay valid after a local wall-clock step, because peers are measured against the monotonic clock."""
     one, other = Side(), Side()
     exchange(one, "m1", other, "m2")
@@ -141,7 +141,7 @@ def test_implausible_readings_are_ignored(echo_us: int) -> None:
     assert side.stamp("m2").held_us == 0
 
 
-def test_readings_of_any_size_can_be_passed_on() -> None:
+def test_extreme_clock_readings_can_be_relayed() -> None:
     """Extreme values, direct or relayed, are stamped, sent and evaluated without error."""
     side = Side()
     for _ in range(3):
@@ -336,7 +336,7 @@ def test_when_the_leader_dies_the_good_clock_takes_over(tmp_path: Path) -> None:
             assert net.leader() == good
 
 
-def test_two_masters_with_two_times_still_have_a_leader(tmp_path: Path) -> None:
+def test_two_masters_with_different_clocks_still_elect_a_leader(tmp_path: Path) -> None:
     """With two masters, both report the skew and neither refuses to lead."""
     with network(tmp_path, ids=("m1", "m2")) as net:
         net.clocks["m2"].step_wall(3_600.0)
@@ -348,7 +348,7 @@ def test_two_masters_with_two_times_still_have_a_leader(tmp_path: Path) -> None:
         }
 
 
-def test_a_bad_clock_with_the_only_whole_log_leads_in_the_end(tmp_path: Path) -> None:
+def test_skewed_master_with_the_only_complete_log_eventually_leads(tmp_path: Path) -> None:
     """A skewed master with the only complete log leads after REFUSAL_TIMEOUTS, then hands off."""
     ids = ("m1", "m2", "m3", "m4", "m5")
     with network(tmp_path, ids=ids) as net:
@@ -371,7 +371,7 @@ def test_a_bad_clock_with_the_only_whole_log_leads_in_the_end(tmp_path: Path) ->
         net.run(lambda: all(applied(net.masters[id].state) == ["precious"] for id in (bad, *behind)))
 
 
-def test_without_a_good_follower_the_leader_goes_on(tmp_path: Path) -> None:
+def test_skewed_leader_continues_without_an_eligible_successor(tmp_path: Path) -> None:
     """A leader with a skewed clock and no eligible successor still commits, and hands off once it can."""
     with network(tmp_path) as net:
         old = net.elect()
@@ -387,7 +387,7 @@ def test_without_a_good_follower_the_leader_goes_on(tmp_path: Path) -> None:
         net.run(lambda: net.leader() not in (old, None), seconds=4.0)
 
 
-def test_a_transfer_to_nobody_in_particular_avoids_bad_clocks(tmp_path: Path) -> None:
+def test_untargeted_transfer_avoids_skewed_clocks(tmp_path: Path) -> None:
     """A transfer without a target skips the follower whose clock is skewed."""
     with network(tmp_path) as net:
         old = net.elect()

@@ -88,7 +88,7 @@ def test_a_commit_is_sent_with_the_next_append(tmp_path: Path) -> None:
         assert applied(follower.state) == ["c0", "c1"]
 
 
-def test_commands_of_one_turn_are_one_append(tmp_path: Path) -> None:
+def test_concurrent_commands_share_one_append(tmp_path: Path) -> None:
     """Fifty commands that were proposed together go to each follower as one message with fifty contiguous entries."""
     with network(tmp_path) as net:
         leader = net.elect()
@@ -218,7 +218,7 @@ def test_only_commands_are_taken_from_peers(tmp_path: Path, kind: bytes) -> None
             master.receive(Node(leader), append)
 
 
-def test_commit_index_covers_only_what_an_append_showed(tmp_path: Path) -> None:
+def test_commit_index_covers_only_entries_verified_by_an_append(tmp_path: Path) -> None:
     """Entries after an append may differ from the leader's, so the leader's commit index must not cover them."""
     with network(tmp_path) as net:
         leader = net.elect()
@@ -261,7 +261,7 @@ def test_leader_that_contradicts_committed_entries_stops_the_follower(tmp_path: 
             master.receive(Node(leader), append)
 
 
-def test_machine_that_raises_stops_the_master(tmp_path: Path) -> None:
+def test_state_machine_exception_stops_the_master(tmp_path: Path) -> None:
     """An exception in the state machine is not retried; it stops the master and names the entry."""
     with network(tmp_path) as net:
         leader = net.elect()
@@ -308,7 +308,7 @@ def test_everything_survives_a_restart_of_all(tmp_path: Path) -> None:
         assert applied(net.masters["m1"].state) == expected
 
 
-def test_a_lower_limit_stops_nobody_over_larger_commands_in_the_log(tmp_path: Path) -> None:
+def test_lowered_size_limit_still_accepts_larger_logged_commands(tmp_path: Path) -> None:
     """Masters restart with a smaller `command_bytes_max` and still accept larger entries from the leader."""
     with network(tmp_path) as net:
         large = "x" * 5_000
@@ -359,7 +359,7 @@ def test_messages_after_close_are_ignored(tmp_path: Path) -> None:
         net.masters.pop(follower)
 
 
-def test_an_answer_to_a_command_of_an_earlier_process_acknowledges_nothing(tmp_path: Path) -> None:
+def test_reply_to_a_previous_process_is_ignored(tmp_path: Path) -> None:
     """A restarted follower does not mistake the reply to a command of its previous process for a later command's."""
     with network(tmp_path) as net:
         leader = net.elect()

@@ -47,7 +47,7 @@ def elect_and_be_heard(net: Network) -> str:
     return leader
 
 
-def test_a_master_that_was_cut_off_deposes_nobody(tmp_path: Path) -> None:
+def test_rejoining_master_does_not_depose_the_leader(tmp_path: Path) -> None:
     """A follower comes back from a partition with the term it left with, and the leader stays."""
     with network(tmp_path) as net:
         leader = net.elect()
@@ -158,7 +158,7 @@ def test_a_later_term_of_a_follower_makes_the_leader_campaign_again(tmp_path: Pa
         net.run(lambda: all(applied(master.state) == ["on"] for master in net.masters.values()))
 
 
-def test_the_lease_counts_from_the_sending(tmp_path: Path) -> None:
+def test_lease_starts_at_the_send_time(tmp_path: Path) -> None:
     """A partitioned leader loses its lease one lease duration after sending its last acknowledged append."""
     with network(tmp_path) as net:
         leader = net.elect()
@@ -170,7 +170,7 @@ def test_the_lease_counts_from_the_sending(tmp_path: Path) -> None:
         assert net.masters[leader].is_raft_leader, "it has lost its lease before it knows that it is deposed"
 
 
-def test_an_answer_that_comes_late_gives_no_lease(tmp_path: Path) -> None:
+def test_delayed_ack_gives_no_lease(tmp_path: Path) -> None:
     """An ack that was delayed for seconds counts from when the append was sent, not from its arrival."""
     for protections, expected in ((Protections(), False), (Protections(lease_from_send_time=False), True)):
         directory = tmp_path / str(expected)
@@ -219,7 +219,7 @@ def test_a_new_leader_is_elected_only_after_the_old_ones_lease(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("seed", tiered(10))
-def test_a_lease_goes_by_the_shortest_election_timeout(tmp_path: Path, seed: int) -> None:
+def test_lease_uses_the_shortest_election_timeout(tmp_path: Path, seed: int) -> None:
     """A leader restarted with longer election timeouts bases its lease on the shorter ones of its peers."""
     with network(tmp_path, seed=seed) as net:
         first = net.elect()
@@ -293,7 +293,7 @@ def test_nothing_is_appended_while_a_transfer_is_in_flight(tmp_path: Path) -> No
         }
 
 
-def test_a_transfer_that_fails_costs_an_election_and_not_the_lease(tmp_path: Path) -> None:
+def test_failed_transfer_leads_to_a_new_election(tmp_path: Path) -> None:
     """If the transfer target never campaigns, a leader with a lease is elected in a new term."""
     with network(tmp_path) as net:
         old = net.elect()
@@ -335,7 +335,7 @@ def test_nothing_is_acknowledged_before_it_is_synced(tmp_path: Path, monkeypatch
         assert [reason for _, reason in outcome] == [FAIL_REASON.SUCCESS]
 
 
-def test_one_sync_serves_all_that_came_in_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_commands_share_one_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Group commit: a hundred commands in one turn cost the leader one sync."""
     with network(tmp_path) as net:
         leader = net.elect()
@@ -366,7 +366,7 @@ def test_a_disk_that_fails_stops_the_master(tmp_path: Path, monkeypatch: pytest.
         monkeypatch.undo()
 
 
-def test_a_master_that_is_cut_off_names_no_leader(tmp_path: Path) -> None:
+def test_partitioned_master_reports_no_leader(tmp_path: Path) -> None:
     """A master does not report a leader that it cannot reach; unmodified PySyncObj would do so forever."""
     with network(tmp_path) as net:
         leader = net.elect()

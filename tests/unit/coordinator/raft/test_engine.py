@@ -18,7 +18,7 @@ PACKAGE = Path(inspect.getfile(coordinator.core.raft)).parent
 PRIVATE = re.compile(r"_SyncObj(__\w+)")
 
 
-def test_version_is_the_one_that_was_read() -> None:
+def test_pysyncobj_version_is_the_reviewed_one() -> None:
     """A new version must be reviewed before it is used."""
     assert importlib.metadata.version("pysyncobj") == "0.3.17"
 
@@ -29,7 +29,7 @@ def test_private_name_exists(name: str) -> None:
     assert re.search(rf"\bself\.{name}\b", inspect.getsource(pysyncobj.syncobj))
 
 
-def test_addresses_can_still_be_read() -> None:
+def test_socket_address_functions_survive_importing_pysyncobj() -> None:
     """PySyncObj replaces two functions of `socket` for the whole process with ones that only work on Windows."""
     assert socket.inet_ntop(socket.AF_INET, socket.inet_pton(socket.AF_INET, "127.0.0.1")) == "127.0.0.1"
 
@@ -41,6 +41,6 @@ def test_only_the_engine_knows_private_names() -> None:
     assert users == {"engine.py"}
 
 
-def test_nothing_of_ours_unpickles() -> None:
+def test_project_code_never_unpickles() -> None:
     """Data from a disk or a peer is never passed to pickle."""
     assert not [path.name for path in PACKAGE.rglob("*.py") if re.search(r"\bpickle\.|import pickle", path.read_text())]

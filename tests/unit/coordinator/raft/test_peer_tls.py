@@ -130,7 +130,7 @@ def append(size: int) -> Message:
 
 
 @pytest.mark.parametrize("new_loop", loops())
-def test_frames_pass_whole_and_in_order(tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
+def test_frames_arrive_complete_and_in_order(tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
     """Small and large messages of one turn arrive whole, in order, both ways, on both kinds of loop."""
 
     async def scene() -> None:
@@ -150,7 +150,9 @@ def test_frames_pass_whole_and_in_order(tmp_path: Path, new_loop: Callable[[], a
 
 
 @pytest.mark.parametrize("new_loop", loops())
-def test_one_turn_is_one_write(tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
+def test_messages_of_one_loop_iteration_share_one_write(
+    tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]
+) -> None:
     """The messages of one turn go into TLS as one write, so that they share records and packets."""
 
     async def scene() -> None:

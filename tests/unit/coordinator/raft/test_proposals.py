@@ -29,7 +29,7 @@ from tests.support.raft_machine import command
         (FAIL_REASON.UNKNOWN_OUTCOME, OutcomeUnknown),
     ],
 )
-def test_each_reason_is_one_error(reason: int, error: type[CoordinatorError]) -> None:
+def test_each_failure_reason_maps_to_one_error(reason: int, error: type[CoordinatorError]) -> None:
     """An error is definite only if PySyncObj's source shows that the command was not and cannot be applied."""
     assert type(error_of(reason)) is error
     assert error_of(reason).DEFINITE is (error is not OutcomeUnknown)

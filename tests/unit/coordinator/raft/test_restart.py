@@ -22,7 +22,7 @@ async def write(leader: RaftNode) -> None:
         await leader.propose(command_pb2.Command(cause="test", request_id=f"{number}", barrier=barrier))
 
 
-async def test_a_log_is_applied_in_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_log_is_applied_incrementally(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Restarted masters that apply one entry per step still elect a leader with the full state."""
     monkeypatch.setattr(engine, "APPLY_S", 0.0)
     async with cluster(tmp_path) as masters:
@@ -36,7 +36,7 @@ async def test_a_log_is_applied_in_turns(tmp_path: Path, monkeypatch: pytest.Mon
         await masters.agree()
 
 
-async def test_a_corrupt_snapshot_is_written_again_though_nothing_is_new(tmp_path: Path) -> None:
+async def test_corrupt_snapshot_is_rewritten_without_new_entries(tmp_path: Path) -> None:
     """A leader with a corrupt snapshot rewrites it for a master with an empty disk, even without new entries."""
     async with cluster(tmp_path) as masters:
         leader, follower = await masters.leader(), (await masters.followers())[0].self_id

@@ -229,7 +229,7 @@ def not_in_log(before: Entry, last: Entry) -> bool:
     return False
 
 
-def test_the_log_is_needed_from_the_older_snapshot_on(tmp_path: Path) -> None:
+def test_log_is_retained_from_the_older_snapshot(tmp_path: Path) -> None:
     """With two snapshots the disk needs the log from the older one's entries on, also after a restart."""
     assert written(tmp_path, 9).needed_from == 8
     assert written(tmp_path, 20).needed_from == 8
@@ -251,7 +251,7 @@ def test_a_corrupt_snapshot_is_skipped(tmp_path: Path, corruption: bytes, caplog
     assert make_store(tmp_path, LateExecutor()).load() == snapshot_at(30)
 
 
-def test_a_previous_snapshot_that_would_forget_something_is_not_used(tmp_path: Path) -> None:
+def test_previous_snapshot_is_not_used_if_the_log_has_a_gap(tmp_path: Path) -> None:
     """If the log does not continue from the previous snapshot, a corrupt newest one stops the master."""
     written(tmp_path, 9, 20)
     content = (tmp_path / "snapshot").read_bytes()
@@ -268,7 +268,7 @@ def test_a_previous_snapshot_that_would_forget_something_is_not_used(tmp_path: P
     assert not (tmp_path / "snapshot.previous").exists()
 
 
-def test_what_this_software_cannot_read_is_not_skipped(tmp_path: Path) -> None:
+def test_unsupported_snapshot_stops_the_master(tmp_path: Path) -> None:
     """An intact file with a newer version or an undecodable state stops the master instead of being skipped."""
     written(tmp_path, 9, 20)
     content = bytearray((tmp_path / "snapshot").read_bytes())

@@ -72,7 +72,7 @@ def test_a_master_starts_from_the_snapshot_before_a_corrupt_one(tmp_path: Path, 
         assert len(applied(net.masters[net.elect()].state)) <= 100
 
 
-def test_a_leader_s_snapshot_leaves_no_older_one_to_go_back_to(tmp_path: Path) -> None:
+def test_corrupt_installed_snapshot_has_no_fallback(tmp_path: Path) -> None:
     """A follower whose installed snapshot is corrupt refuses to start, since an older one would lose entries."""
     with network(tmp_path, settings=SETTINGS) as net:
         leader = net.elect()

@@ -159,7 +159,7 @@ def with_learner(fleet_: Fleet) -> tuple[str, str, str]:
     return leader, lost, third
 
 
-def test_an_admission_is_found_in_its_bytes() -> None:
+def test_only_real_admissions_are_recognized_in_entries() -> None:
     """Only a real admission is recognized, even if its tag appears by chance in another command."""
     admit = command_pb2.AdmitMaster(master_id="m2", disk_id="d")
     assert admission(command_pb2.Command(cause="x", admit_master=admit).SerializeToString()) == ("m2", "d")
@@ -173,7 +173,7 @@ def test_an_admission_is_found_in_its_bytes() -> None:
         assert admission(no_admission) is None
 
 
-def test_an_election_that_comes_due_within_a_step_is_not_held(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_step_does_not_trigger_an_ineligible_campaign(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither a learner nor a voter that cannot win campaigns, however slowly its code runs."""
     with fleet(tmp_path) as fleet_:
         net = fleet_.net
@@ -217,7 +217,7 @@ def test_empty_disks_in_a_majority_never_elect(tmp_path: Path) -> None:
         assert applied(net.masters[leader].state) == ["precious"]
 
 
-def test_without_the_rules_empty_disks_forget(tmp_path: Path) -> None:
+def test_voting_empty_disks_would_lose_committed_commands(tmp_path: Path) -> None:
     """If empty disks could vote, two of them would elect a leader and lose an acknowledged command."""
     with fleet(tmp_path, silent=False) as fleet_:
         net = fleet_.net
@@ -252,7 +252,7 @@ def test_an_admitted_disk_votes_and_counts(tmp_path: Path, ids: tuple[str, ...])
         net.commit(successor, "after")
 
 
-def test_a_disk_that_moves_goes_on_voting(tmp_path: Path) -> None:
+def test_disk_keeps_voting_after_an_address_change(tmp_path: Path) -> None:
     """A disk that is admitted again to commit its new address counts toward the quorum for that admission."""
     with fleet(tmp_path) as fleet_:
         net = fleet_.net
@@ -364,7 +364,7 @@ def test_one_admission_at_a_time(tmp_path: Path) -> None:
         assert reasons == [FAIL_REASON.REQUEST_DENIED]
 
 
-def test_a_learner_may_come_by_snapshot(tmp_path: Path) -> None:
+def test_learner_is_admitted_through_a_snapshot(tmp_path: Path) -> None:
     """A restarted learner that finds its admission in the snapshot votes at once."""
     with fleet(tmp_path) as fleet_:
         net = fleet_.net
@@ -398,7 +398,7 @@ def test_the_log_is_read_again_after_truncation(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", tiered(25, default=2, full=8))
-def test_lost_disks_at_random(tmp_path: Path, seed: int) -> None:
+def test_random_disk_losses_preserve_safety(tmp_path: Path, seed: int) -> None:
     """Under random kills, partitions and disk losses, each term has one leader and no acknowledged command is lost.
 
     A disk is lost only while the others are a majority of voters, since no protocol survives more.

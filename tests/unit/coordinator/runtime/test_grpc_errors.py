@@ -103,7 +103,7 @@ TREE = [
 
 
 @pytest.mark.parametrize(("error", "status"), TREE, ids=lambda value: str(value).splitlines()[0])
-async def test_every_class_of_the_tree_arrives_as_itself(error: CoordinatorError, status: str) -> None:
+async def test_every_error_class_round_trips_over_grpc(error: CoordinatorError, status: str) -> None:
     """The status matches the class, and the client gets the same class, message and definiteness."""
     async with faulty_server(error) as (channel, ended):
         failure = await failure_of_single(channel)
@@ -123,7 +123,7 @@ async def test_a_refusal_keeps_its_reason() -> None:
     assert rebuilt.reason is RefusalReason.STALE
 
 
-async def test_a_leader_hint_travels_along() -> None:
+async def test_not_leader_error_keeps_its_leader_hint() -> None:
     """NotLeader names the leader and its address on the other side too."""
     async with faulty_server(NotLeader("m2 does not lead", "m1", "127.0.0.1:7101")) as (channel, _):
         rebuilt = error_of(await failure_of_single(channel), "there")
@@ -131,7 +131,7 @@ async def test_a_leader_hint_travels_along() -> None:
     assert (rebuilt.leader_id, rebuilt.leader_address) == ("m1", "127.0.0.1:7101")
 
 
-async def test_the_way_to_the_primary_and_the_version_found_travel_along() -> None:
+async def test_redirect_and_version_conflict_keep_their_details() -> None:
     """NotPrimary keeps its redirect and VersionConflict its key and version, also when embedded in a response."""
     for error in (
         errors.NotPrimary("w2 is not primary", "w1", "127.0.0.1:7301", 7),
@@ -145,7 +145,7 @@ async def test_the_way_to_the_primary_and_the_version_found_travel_along() -> No
 
 
 @pytest.mark.parametrize("kind", ["generator", "writer"])
-async def test_streams_fail_like_calls_after_what_they_sent(kind: str) -> None:
+async def test_stream_error_arrives_after_the_earlier_messages(kind: str) -> None:
     """A stream delivers what came before the error, then ends with status and detail; both styles of handler do."""
     async with faulty_server(errors.NoLeader("no master leads")) as (channel, ended):
         if kind == "generator":
@@ -159,7 +159,7 @@ async def test_streams_fail_like_calls_after_what_they_sent(kind: str) -> None:
     assert [status for _, status in ended] == ["UNAVAILABLE"]
 
 
-async def test_a_bug_shows_a_number_outside_and_its_traceback_inside(caplog: pytest.LogCaptureFixture) -> None:
+async def test_unexpected_exception_returns_an_id_and_logs_the_traceback(caplog: pytest.LogCaptureFixture) -> None:
     """An unexpected exception becomes INTERNAL with an error id; only the log has its text, under that id."""
     with caplog.at_level(logging.ERROR):
         async with faulty_server(RuntimeError(SECRET)) as (channel, ended):
@@ -176,7 +176,7 @@ async def test_a_bug_shows_a_number_outside_and_its_traceback_inside(caplog: pyt
     assert ended == [("/t/single", "INTERNAL")]
 
 
-async def test_without_a_detail_only_the_status_speaks() -> None:
+async def test_error_without_details_is_mapped_from_its_status() -> None:
     """An unknown method is an InvalidRequest, since the peer is not a master of this version."""
     async with faulty_server(RuntimeError("unused")) as (channel, _):
         with pytest.raises(aio.AioRpcError) as caught:
@@ -194,7 +194,7 @@ async def test_a_lost_connection_is_never_called_definite() -> None:
 
 
 @pytest.mark.parametrize("direction", ["request", "answer"])
-async def test_a_message_above_the_limit_is_not_asked_for_again(direction: str) -> None:
+async def test_oversized_message_is_not_retried(direction: str) -> None:
     """An oversized request or response gives one clear error that is not retried."""
     sizes = {"request": MESSAGE_BYTES_MAX + 1, "answer": 1}
 

@@ -77,7 +77,7 @@ async def test_metrics_are_prometheus_text() -> None:
     assert "coordinator_test_value 4.5" in text
 
 
-async def test_there_is_nothing_else() -> None:
+async def test_other_paths_and_methods_are_refused() -> None:
     """Other paths and other methods are refused."""
     async with serving(healthy) as url, aiohttp.ClientSession() as client:
         assert (await get(url))[0] == 404
@@ -85,7 +85,7 @@ async def test_there_is_nothing_else() -> None:
             assert answer.status == 405
 
 
-async def test_a_port_in_use_is_one_clear_line() -> None:
+async def test_port_in_use_gives_a_one_line_error() -> None:
     """A port in use gives a one-line error with the address and the fix."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -128,7 +128,7 @@ def test_addresses_without_a_host_mean_loopback(text: str, parts: tuple[str, int
 
 
 @pytest.mark.parametrize("text", ["", "host", "host:", "host:70000", "host:-1", "host:http", "host:٣"])
-def test_what_is_no_address_is_refused(text: str) -> None:
+def test_invalid_address_is_refused(text: str) -> None:
     """A port that is missing or out of range is refused with the text that was given."""
     with pytest.raises(InvalidRequest, match="write host:port"):
         split_address(text)
@@ -213,7 +213,7 @@ def test_a_traceback_is_indented_below_its_line() -> None:
     assert all(line.startswith("    ") for line in trace)
 
 
-async def test_the_cause_follows_into_tasks() -> None:
+async def test_cause_id_propagates_to_tasks() -> None:
     """A task started inside a cause block logs with that cause."""
 
     async def work() -> None:
@@ -253,7 +253,7 @@ def test_configured_twice_logs_once() -> None:
     ("settings", "key"),
     [(LoggingSettings(level="loud"), "logging.level"), (LoggingSettings(format="xml"), "logging.format")],  # type: ignore[arg-type]
 )
-def test_what_cannot_be_configured_is_refused(settings: LoggingSettings, key: str) -> None:
+def test_invalid_log_settings_are_refused(settings: LoggingSettings, key: str) -> None:
     """An unknown level or format is rejected with the accepted values."""
     with pytest.raises(ConfigError, match=rf"^{key} is .*; use "):
         logs.configure(settings, "w1", io.StringIO())

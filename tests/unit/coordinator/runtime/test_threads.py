@@ -9,7 +9,7 @@ from coordinator.common.runtime.threads import in_thread
 from tests.support.waiting import WAIT_S
 
 
-async def test_an_application_that_blocks_all_threads_holds_the_agent_up_no_more() -> None:
+async def test_blocked_default_executor_does_not_block_the_agent() -> None:
     """The agent's own work runs even while the application blocks every default executor thread."""
     release = threading.Event()
     calls = [asyncio.create_task(asyncio.to_thread(release.wait)) for _ in range(100)]

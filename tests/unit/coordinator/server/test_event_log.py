@@ -29,13 +29,13 @@ async def told(state: State, from_sequence: int, *, continues: bool = False) -> 
     return [[record.sequence for record in batch] async for batch in batches]
 
 
-async def test_a_reader_hears_at_once_that_it_is_heard() -> None:
+async def test_first_batch_is_sent_even_if_empty() -> None:
     """The first batch is sent even if empty, so that a reader can tell an idle log from a lost master."""
     assert await told(kept(1, 3), 2) == [[2, 3]]
     assert await told(kept(1, 3), 4) == [[]]
 
 
-async def test_a_hole_is_an_error_for_who_goes_on_and_none_for_who_begins() -> None:
+async def test_pruned_events_fail_only_a_resuming_reader() -> None:
     """A new reader gets the retained events; a resuming reader gets an error if some were pruned."""
     assert await told(kept(5, 6), 1) == [[5, 6]]
     assert await told(kept(5, 6), 5, continues=True) == [[5, 6]]

@@ -22,7 +22,7 @@ def as_before() -> Iterator[None]:
     gc.set_threshold(*thresholds)
 
 
-def test_no_collection_of_everything_comes_by_itself() -> None:
+def test_automatic_gc_never_runs_a_full_collection() -> None:
     """Automatic collections scan only young objects, however many long-lived ones are allocated."""
     main._shorten_collections()
     assert gc.get_freeze_count() > 10_000
@@ -42,7 +42,7 @@ def test_no_collection_of_everything_comes_by_itself() -> None:
 
 
 @pytest.mark.parametrize("leads", [False, True])
-async def test_everything_is_looked_at_while_another_one_leads(leads: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_followers_run_full_gc(leads: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower runs full collections; a leader does not."""
     monkeypatch.setattr(main, "COLLECT_ALL_S", 0.001)
     collected = asyncio.Event()

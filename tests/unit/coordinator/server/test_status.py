@@ -56,7 +56,7 @@ def with_node(state: State, changed: Node) -> State:
     return replace(state, nodes=state.nodes.set(changed.id, changed))
 
 
-def test_nothing_is_said_when_all_is_well() -> None:
+def test_healthy_cluster_has_no_problems() -> None:
     """A healthy cluster has no problems and correct counts."""
     response = cluster_pb2.GetStatusResponse()
     fill_status(response, whole_cluster(), ALL_WELL)
@@ -65,7 +65,7 @@ def test_nothing_is_said_when_all_is_well() -> None:
     assert (response.shards, response.shards_short_of_replicas, response.shards_unavailable) == (2, 0, 0)
 
 
-def test_an_unreachable_master_and_how_many_may_still_be_lost() -> None:
+def test_unreachable_master_reports_the_remaining_fault_tolerance() -> None:
     """With one of three masters down, the next failure loses quorum; with two down, quorum is lost."""
     one = replace(ALL_WELL, masters=[master("m1"), master("m2"), master("m3", "accepts no connection")])
     assert problems(whole_cluster(), one) == [
@@ -79,7 +79,7 @@ def test_an_unreachable_master_and_how_many_may_still_be_lost() -> None:
     ]
 
 
-def test_masters_with_another_file() -> None:
+def test_masters_with_a_different_configuration_are_reported() -> None:
     """The minority is named, even the leader; in a tie the follower is named; a missing digest is ignored."""
 
     def said(*digests: str, leader: int = 0) -> list[str]:
@@ -100,7 +100,7 @@ def test_masters_with_another_file() -> None:
     assert "masters m2, m3 started" in said("a", "b", "c")[0]
 
 
-def test_a_master_that_does_not_vote() -> None:
+def test_learner_is_reported() -> None:
     """A learner is named with the fix and does not count toward quorum; before the bootstrap it is not reported."""
     learner = master("m2")
     learner.role = "learner"
@@ -132,7 +132,7 @@ def test_masters_whose_clocks_are_off() -> None:
     ]
 
 
-def test_a_suspect_worker_whose_shards_nobody_else_holds() -> None:
+def test_unavailable_shards_name_their_suspect_worker() -> None:
     """Unavailable shards are named with their worker and how long it has been silent."""
     state = with_node(whole_cluster(), node("w1", suspect_since_ms=WallMs(NOW - 3_000)))
     assert problems(state, ALL_WELL) == [
@@ -152,7 +152,7 @@ def test_a_worker_that_cannot_write() -> None:
     assert "worker w1 is suspect: no heartbeat for 3.0 s" in problems(state, full)
 
 
-def test_too_few_replicas_and_why() -> None:
+def test_under_replication_is_reported_with_its_cause() -> None:
     """Under-replicated shards are counted, and a lack of workers is given as the cause."""
     state = whole_cluster()
     alone = replace(state.shards[1], primary="w2", in_sync=("w2",))
@@ -184,7 +184,7 @@ def test_a_worker_that_consul_does_not_report() -> None:
     ]
 
 
-def test_a_clock_that_was_set_back_holds_schedules_up() -> None:
+def test_backward_clock_step_is_reported_as_delaying_schedules() -> None:
     """Nothing launches until the wall clock reaches the log's time, and the status says when that is."""
     state = replace(whole_cluster(), time_ms=WallMs(NOW + 7_200_000))
     (problem,) = problems(state, ALL_WELL)
@@ -193,7 +193,7 @@ def test_a_clock_that_was_set_back_holds_schedules_up() -> None:
     assert problems(JOBS.with_rows(state, Map()), ALL_WELL) == []
 
 
-def test_certificates_that_end_soon() -> None:
+def test_expiring_certificates_are_reported() -> None:
     """Expiring certificates share one line, with advice for the first; removed workers are ignored."""
     day_ms = 86_400_000
     masters = [master("m1"), master("m2")]
@@ -223,7 +223,7 @@ def test_jobs_without_owner_refusals_and_pauses() -> None:
     assert [sentence.split(" ")[0] for sentence in found[1::2]] == ["all", "rebalancing"]
 
 
-def test_a_file_with_another_number_of_replicas() -> None:
+def test_replica_count_mismatch_with_the_file_is_explained() -> None:
     """The status explains that the file's value applies only at bootstrap, and gives the command to change it."""
     assert problems(whole_cluster(), replace(ALL_WELL, replicas_in_file=2)) == []
     assert problems(whole_cluster(), replace(ALL_WELL, replicas_in_file=3)) == [
@@ -246,7 +246,7 @@ def test_a_new_cluster_without_workers() -> None:
     assert second.startswith("no worker is admitted;")
 
 
-def test_quarantine_lost_copies_and_unformed_shards_are_said() -> None:
+def test_quarantined_lost_and_uninitialized_shards_are_reported() -> None:
     """Each is reported with its meaning and its fix, the most severe first."""
     state = whole_cluster()
     first = replace(state.shards[1], quarantine="every primary lost within 600 s was serving this shard: a, b, c")

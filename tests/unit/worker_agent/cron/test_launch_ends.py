@@ -59,7 +59,7 @@ async def until_room(desk: Desk) -> None:
     assert desk.launcher.slots_free == SETTINGS.launches_max
 
 
-async def test_a_disk_that_takes_nothing_declines_at_once_and_comes_back(tmp_path: Path, disk: Disk) -> None:
+async def test_unwritable_disk_declines_launches_and_recovers(tmp_path: Path, disk: Disk) -> None:
     """The order that finds it out and those after it go to other workers; with room again orders are taken."""
     desk = Desk(tmp_path / "data")
     await desk.launcher.start()
@@ -98,7 +98,7 @@ async def test_a_disk_that_takes_nothing_declines_at_once_and_comes_back(tmp_pat
     assert not witness.exists()
 
 
-async def test_a_disk_that_hangs_declines_and_loses_no_result(
+async def test_hung_disk_declines_launches_and_loses_no_result(
     tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A sync that never returns counts as a failure: no order waits for it, no run goes on for ever, nor does a stop.
@@ -139,7 +139,7 @@ async def test_a_disk_that_hangs_declines_and_loses_no_result(
     assert not witness.exists()
 
 
-async def test_a_result_that_the_disk_does_not_take_is_reported(tmp_path: Path, disk: Disk) -> None:
+async def test_result_is_reported_even_if_it_cannot_be_persisted(tmp_path: Path, disk: Disk) -> None:
     """A run that ends on a full disk has its result; it is named until its ack, and written when there is room."""
     desk = Desk(tmp_path / "data")
     await desk.launcher.start()
@@ -187,7 +187,7 @@ async def test_an_agent_starts_on_a_full_disk(tmp_path: Path, disk: Disk) -> Non
     await again.launcher.stop()
 
 
-async def test_an_ack_that_comes_while_the_result_is_written_counts(tmp_path: Path, disk: Disk) -> None:
+async def test_ack_received_while_the_result_is_written_takes_effect(tmp_path: Path, disk: Disk) -> None:
     """Else the result would be reported for ever: the ack of what is acked changes nothing."""
     desk = Desk(tmp_path / "data")
     await desk.launcher.start()
@@ -209,7 +209,7 @@ async def test_an_ack_that_comes_while_the_result_is_written_counts(tmp_path: Pa
     await desk.launcher.stop()
 
 
-async def test_a_beginning_that_failed_and_is_on_disk_all_the_same_starts_nothing(tmp_path: Path, disk: Disk) -> None:
+async def test_failed_but_persisted_start_record_launches_nothing(tmp_path: Path, disk: Disk) -> None:
     """A crash right behind the failed write: the next agent finds the token begun, and does not start it either."""
     desk = Desk(tmp_path / "data")
     await desk.launcher.start()
@@ -230,7 +230,7 @@ async def test_a_beginning_that_failed_and_is_on_disk_all_the_same_starts_nothin
     assert not witness.exists()
 
 
-async def test_a_stop_for_what_nobody_knows_is_answered_on_a_full_disk(tmp_path: Path, disk: Disk) -> None:
+async def test_stop_for_an_unknown_launch_is_answered_on_a_full_disk(tmp_path: Path, disk: Disk) -> None:
     """What the leader stops is cancelled, although the note of it waits for the disk."""
     desk = Desk(tmp_path / "data")
     await desk.launcher.start()
@@ -250,7 +250,7 @@ async def test_a_stop_for_what_nobody_knows_is_answered_on_a_full_disk(tmp_path:
 
 
 @pytest.mark.full
-async def test_a_real_disk_that_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_launches_are_declined_on_a_real_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The same with a disk of a few MB and a file that fills it."""
     monkeypatch.setattr(launch_ends, "RETRY_S", 0.05)
     data = tmp_path / "data"

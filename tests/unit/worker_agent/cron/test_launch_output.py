@@ -50,7 +50,7 @@ def expected(printed: bytes, bytes_max: int) -> dict[int, int]:
     pieces=st.lists(st.binary(min_size=1, max_size=200), max_size=20),
     piece_bytes_max=st.integers(1, 70),
 )
-def test_a_file_shows_the_first_half_and_the_last_half(
+def test_output_file_keeps_the_head_and_the_tail(
     tmp_path_factory: pytest.TempPathFactory,
     bytes_max: int,
     slack: int,
@@ -72,7 +72,7 @@ def test_a_file_shows_the_first_half_and_the_last_half(
 
 
 @given(pieces=st.lists(st.binary(min_size=1, max_size=60), min_size=1, max_size=12), cut=st.integers(0, 40))
-def test_a_kill_between_two_writes_leaves_a_file_that_reads_right(
+def test_output_file_stays_readable_after_a_kill_between_writes(
     tmp_path_factory: pytest.TempPathFactory, pieces: list[bytes], cut: int
 ) -> None:
     """Killed after any write to the file, it shows the state before or after the piece that was being added."""
@@ -104,7 +104,7 @@ def test_a_kill_between_two_writes_leaves_a_file_that_reads_right(
         file.close()
 
 
-def test_names_of_files_go_both_ways() -> None:
+def test_output_file_names_round_trip() -> None:
     """Every job's id makes a name that leads nowhere else, and back to the launch."""
     for job_id in ("loop_01", "a.b-c", "../x", "a@b", "tür"):
         key = LaunchKey(job_id, 1_767_268_800_000, 2)
@@ -116,7 +116,7 @@ def test_names_of_files_go_both_ways() -> None:
 # Runs
 
 
-async def test_a_run_is_kept_with_its_beginning_and_its_end(tmp_path: Path) -> None:
+async def test_long_output_is_served_as_head_and_tail(tmp_path: Path) -> None:
     """Of a long output both halves are served, with a jump; the report has the last bytes as before."""
     desk = Desk(tmp_path, KEPT)
     await desk.launcher.start()
@@ -132,7 +132,7 @@ async def test_a_run_is_kept_with_its_beginning_and_its_end(tmp_path: Path) -> N
     await desk.launcher.stop()
 
 
-async def test_a_silent_run_costs_no_file_and_is_known(tmp_path: Path) -> None:
+async def test_run_without_output_creates_no_file(tmp_path: Path) -> None:
     """A run that printed nothing is answered with nothing, also after a restart; one that never ran is refused."""
     desk = Desk(tmp_path)
     await desk.launcher.start()
@@ -176,7 +176,7 @@ async def test_the_latest_attempt_is_read_unless_one_is_named(tmp_path: Path) ->
     await again.launcher.stop()
 
 
-async def test_a_follower_sees_what_comes_and_the_end(tmp_path: Path) -> None:
+async def test_follower_receives_live_output_and_the_end(tmp_path: Path) -> None:
     """Who follows a run gets each line while the run goes on, then the end."""
     desk = Desk(tmp_path / "data")
     await desk.launcher.start()
@@ -200,7 +200,7 @@ async def collect(desk: Desk, at: int) -> bytes:
     return b"".join([piece.data async for piece in pieces])
 
 
-async def test_all_together_are_bounded_and_the_oldest_go_first(tmp_path: Path) -> None:
+async def test_total_output_is_bounded_and_the_oldest_is_evicted(tmp_path: Path) -> None:
     """Over the bound the oldest ended runs lose their files, never one that runs; a restart counts what it finds."""
     desk = Desk(tmp_path / "data", replace(SETTINGS, total_output_bytes_max=3 * BLOCK_BYTES))
     await desk.launcher.start()
@@ -226,7 +226,7 @@ async def test_all_together_are_bounded_and_the_oldest_go_first(tmp_path: Path) 
     assert len(list((tmp_path / "data" / "runs").iterdir())) == 2
 
 
-async def test_a_disk_that_refuses_costs_the_output_and_not_the_run(
+async def test_full_disk_loses_the_output_but_not_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """On a full disk the run goes on to its end and its last bytes are reported; one line says what is not kept."""
@@ -246,7 +246,7 @@ async def test_a_disk_that_refuses_costs_the_output_and_not_the_run(
     await desk.launcher.stop()
 
 
-async def test_a_slow_disk_neither_holds_up_the_loop_nor_fills_memory(
+async def test_slow_disk_neither_blocks_the_loop_nor_fills_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While each write takes 0.1 s a flood waits in its pipe, the loop goes on, and every byte is there in the end."""
@@ -272,7 +272,7 @@ async def test_a_slow_disk_neither_holds_up_the_loop_nor_fills_memory(
     await desk.launcher.stop()
 
 
-async def test_what_is_read_while_the_disk_is_behind_is_bounded(tmp_path: Path) -> None:
+async def test_output_buffer_is_bounded_while_the_disk_is_slow(tmp_path: Path) -> None:
     """A child that prints on after the end of its parent is read on: the end is kept, and not all that waits."""
     desk = Desk(tmp_path)
     await desk.launcher.start()

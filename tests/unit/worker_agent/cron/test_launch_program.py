@@ -30,7 +30,7 @@ sys.stdin.read()
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs leases of files")
-async def test_a_program_that_hangs_is_declined_and_stops_nothing_else(
+async def test_hanging_program_lookup_is_declined_and_blocks_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its start would hold up the event loop, and with it the session and all shards. Once it answers again it runs."""
@@ -60,7 +60,7 @@ async def test_a_program_that_hangs_is_declined_and_stops_nothing_else(
     await desk.launcher.stop()
 
 
-def test_of_a_script_the_interpreter_is_read_too(tmp_path: Path) -> None:
+def test_script_interpreter_is_also_preloaded(tmp_path: Path) -> None:
     """The system opens it while the agent stands still, so a thread has to reach it before."""
     script, other = tmp_path / "script", tmp_path / "other"
     script.write_text(f"#!{other} -x\n")
@@ -71,7 +71,7 @@ def test_of_a_script_the_interpreter_is_read_too(tmp_path: Path) -> None:
     read_program(str(script))
 
 
-def test_what_cannot_be_killed_holds_no_agent_up(
+def test_unkillable_run_does_not_block_the_agent(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A run that hangs in the kernel ends when that lets it; a new agent says so and goes on."""
@@ -82,7 +82,7 @@ def test_what_cannot_be_killed_holds_no_agent_up(
     assert f"cannot be killed: {os.getpid()}" in caplog.text
 
 
-def test_the_program_is_looked_for_as_exec_does(tmp_path: Path) -> None:
+def test_program_lookup_matches_exec(tmp_path: Path) -> None:
     """In the PATH of the job, up to the first file that can be executed; a name with a folder is taken as it is."""
     for folder, mode in (("first", 0o644), ("second", 0o755), ("third", 0o755)):
         (tmp_path / folder).mkdir()

@@ -11,7 +11,7 @@ from tools.dev.environment import ROOT
 README = ROOT / "coordinator" / "features" / "cron" / "README.md"
 
 
-def test_the_sink_of_the_readme_takes_each_scheduled_time_once() -> None:
+def test_readme_sink_applies_each_scheduled_time_once() -> None:
     """The same token twice, and a further attempt of a scheduled time that was taken, have no second effect."""
     example = re.search(r"```python\n(def record.*?)```", README.read_text(encoding="utf-8"), re.DOTALL)
     assert example is not None

@@ -130,7 +130,7 @@ async def test_runs_a_command_and_reports_start_and_result(desk: Desk) -> None:
     assert result.started_unix_ms == result.finished_unix_ms == desk.clock.wall_ms()
 
 
-async def test_tells_the_run_which_launch_it_is(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_environment_identifies_the_launch(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """The environment has the launch's identity and the job's own variables, and not the agent's secrets."""
     monkeypatch.setenv("CONSUL_HTTP_TOKEN", "secret")
     monkeypatch.setenv("CLUSTER__DISCOVERY__CONSUL__TOKEN", "secret")
@@ -157,7 +157,7 @@ async def test_tells_the_run_which_launch_it_is(desk: Desk, monkeypatch: pytest.
         ),
     ],
 )
-async def test_a_failure_says_how(desk: Desk, source: str, status: int, reason: str) -> None:
+async def test_failure_reports_the_exit_status_or_signal(desk: Desk, source: str, status: int, reason: str) -> None:
     """Another exit status than 0, or a signal, is a failure that names it."""
     order = script(source)
     await desk.launcher.launch(order)
@@ -207,7 +207,7 @@ async def test_a_flood_of_output_neither_blocks_nor_fills_memory(desk: Desk) -> 
     assert result.output.endswith(b"the end")
 
 
-async def test_a_run_ends_with_all_that_it_started(desk: Desk) -> None:
+async def test_remaining_children_are_killed_when_the_run_ends(desk: Desk) -> None:
     """A run has ended when its own process has; a child that it left is killed, also one that holds the pipe.
 
     It was let go before; then it ran on beside the next launch, after the lease and the agent, as nobody's.
@@ -226,7 +226,7 @@ async def test_a_run_ends_with_all_that_it_started(desk: Desk) -> None:
     await nothing_left(token_of(order.launch))
 
 
-async def test_a_child_that_prints_the_rest_may_do_so(desk: Desk) -> None:
+async def test_child_may_finish_writing_output_after_the_run_ends(desk: Desk) -> None:
     """What the process did not wait for, as a `tee` in a shell's process substitution, still says its last words."""
     child = "import os,sys; sys.stdin.read(); os.write(1, b' late')"
     source = (
@@ -240,7 +240,7 @@ async def test_a_child_that_prints_the_rest_may_do_so(desk: Desk) -> None:
     assert (result.state, result.output) == (SUCCEEDED, b"early late")
 
 
-async def test_a_child_that_left_the_group_is_found_a_little_later(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_child_that_left_the_process_group_is_killed_later(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """A child in a session of its own outlives its run by moments; one look finds those of all runs since the last."""
     monkeypatch.setattr(finder, "SWEEP_S", 0.2)
     child = "import time; time.sleep(600)"
@@ -263,7 +263,7 @@ async def test_a_child_that_left_the_group_is_found_a_little_later(desk: Desk, m
         await asyncio.gather(*(finder.wait_for_exit(process) for process in left))
 
 
-async def test_an_agent_that_stops_leaves_nothing_of_runs_that_had_ended(tmp_path: Path) -> None:
+async def test_agent_stop_kills_leftovers_of_ended_runs(tmp_path: Path) -> None:
     """With the agent everything ends at once, whenever the next look would have been."""
     desk = Desk(tmp_path)
     await desk.launcher.start()
@@ -301,7 +301,7 @@ def find_with_token(token: str) -> list[psutil.Process]:
     return found
 
 
-async def test_what_ended_in_time_is_not_timed_out_by_what_it_left(desk: Desk) -> None:
+async def test_leftover_child_does_not_time_out_a_finished_run(desk: Desk) -> None:
     """A run whose child still holds its output when the timeout comes has ended by itself, with its own status."""
     order = order_of("/bin/sh", "-c", "sleep 60 & exit 0", timeout_s=0.5)
     await desk.launcher.launch(order)
@@ -361,7 +361,7 @@ async def test_runs_python_callables(desk: Desk, target: str, output: str) -> No
         ("not a target", 2, b"not of the form package.module:function"),
     ],
 )
-async def test_python_failures_are_told(desk: Desk, target: str, status: int, words: bytes) -> None:
+async def test_python_failures_are_reported(desk: Desk, target: str, status: int, words: bytes) -> None:
     """An exception ends with its traceback and status 1; a returned status is kept; what is not there has status 2."""
     order = order_of(python=target)
     await desk.launcher.launch(order)
@@ -370,7 +370,7 @@ async def test_python_failures_are_told(desk: Desk, target: str, status: int, wo
     assert words in result.output
 
 
-async def test_runs_the_reference_loop(desk: Desk) -> None:
+async def test_runs_the_example_loop(desk: Desk) -> None:
     """The loop of the example configuration prints one line about its launch."""
     order = order_of(python="worker_agent.examples.loops:run")
     await desk.launcher.launch(order)
@@ -378,7 +378,7 @@ async def test_runs_the_reference_loop(desk: Desk) -> None:
     assert result.output == b"tick of 2026-01-01T12:00:00Z on w1, attempt 1 (tick/1767268800000/1)\n"
 
 
-def test_targets_have_one_form() -> None:
+def test_python_target_syntax_is_validated() -> None:
     """`package.module:function` is recognised, attributes of classes too, and nothing else."""
     assert is_well_formed("a.b:c")
     assert is_well_formed("a:C.method")
@@ -454,7 +454,7 @@ async def test_a_run_that_outlives_its_agent_is_ended_and_never_started_again(tm
     await desk.launcher.stop()
 
 
-async def test_running_launches_are_named_to_a_new_leader(desk: Desk) -> None:
+async def test_running_launches_are_reported_to_a_new_leader(desk: Desk) -> None:
     """What runs is pending as RUNNING, also after an ack for its start; its end replaces that."""
     order = script("import sys; sys.stdin.read(); import time; time.sleep(600)", timeout_s=600.0)
     await desk.launcher.launch(order)
@@ -484,7 +484,7 @@ def has_declined(report: session_pb2.LaunchReport, decline: session_pb2.LaunchDe
     return (report.decline, report.state, report.started_unix_ms) == (decline, 0, 0) and bool(report.reason)
 
 
-async def test_over_the_limit_an_order_is_declined_at_once(tmp_path: Path) -> None:
+async def test_dispatch_over_the_limit_is_declined_at_once(tmp_path: Path) -> None:
     """Without a free slot an order is declined and never starts, in this process or the next; other orders go on."""
     desk = Desk(tmp_path / "journal", replace(SETTINGS, launches_max=1))
     await desk.launcher.start()
@@ -519,7 +519,7 @@ async def test_over_the_limit_an_order_is_declined_at_once(tmp_path: Path) -> No
     assert not witness.exists()
 
 
-async def test_while_the_agent_stops_orders_are_declined(desk: Desk) -> None:
+async def test_dispatches_are_declined_during_shutdown(desk: Desk) -> None:
     """An order that comes after the agent was told to stop goes to another worker without a wait."""
     desk.launcher.decline_all("the worker agent is shutting down")
     order = script("print('late')")
@@ -529,7 +529,7 @@ async def test_while_the_agent_stops_orders_are_declined(desk: Desk) -> None:
     assert (answer.reason, desk.launcher.slots_free) == ("the worker agent is shutting down", 0)
 
 
-async def test_a_run_of_a_job_that_is_gone_is_told_of_once(desk: Desk, caplog: pytest.LogCaptureFixture) -> None:
+async def test_run_of_a_deleted_job_is_logged_once(desk: Desk, caplog: pytest.LogCaptureFixture) -> None:
     """Its reports are refused every few seconds; one line says so, and with the refusal of its end it is forgotten."""
     gate = desk.directory / "gate"
     order = script(f"import os,time\nwhile not os.path.exists({str(gate)!r}): time.sleep(0.01)")
@@ -598,7 +598,7 @@ def test_the_journal_stays_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     reopened.close()
 
 
-def test_a_launch_that_was_dropped_is_not_written_of_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_journal_writes_no_records_for_a_dropped_launch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A file in which a token ends or is acked that never began there could not be read."""
     monkeypatch.setattr(launch_journal, "TOKENS_KEPT", 2)
     monkeypatch.setattr(launch_journal, "LINES_MAX", 8)
@@ -615,7 +615,7 @@ def test_a_launch_that_was_dropped_is_not_written_of_again(tmp_path: Path, monke
     LaunchJournal(tmp_path).close()
 
 
-def test_the_journal_keeps_no_output_behind_an_ack(tmp_path: Path) -> None:
+def test_journal_drops_output_after_the_ack(tmp_path: Path) -> None:
     """What the masters have is not carried along: neither in memory nor in the file that is written anew."""
     journal = LaunchJournal(tmp_path)
     report = session_pb2.LaunchReport(job_id="a", scheduled_at_unix_ms=1, attempt=1, state=SUCCEEDED, output=b"x" * 999)
@@ -659,7 +659,7 @@ async def test_launches_that_begin_together_share_a_sync(tmp_path: Path, monkeyp
     assert len(syncs) == 1
 
 
-async def test_a_change_that_cannot_be_written_did_not_happen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_journal_write_has_no_effect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a failed write the token has not begun, and the file is whole again with the next write."""
     journal = LaunchJournal(tmp_path)
     commits = CommitQueue(journal)

@@ -95,7 +95,7 @@ async def test_a_run_starts_when_it_is_due(desk: Desk) -> None:
     assert (await desk.final(order)).state == SUCCEEDED
 
 
-async def test_a_stop_before_it_is_due_is_no_start(desk: Desk) -> None:
+async def test_launch_stopped_before_it_is_due_never_starts(desk: Desk) -> None:
     """What the leader takes back never has a process."""
     order = script("")
     order.start_in_ms = 60_000
@@ -105,7 +105,7 @@ async def test_a_stop_before_it_is_due_is_no_start(desk: Desk) -> None:
     assert (result.state, result.reason, result.started_unix_ms) == (CANCELLED, "the job was paused", 0)
 
 
-async def test_an_agent_that_stops_declines_what_is_not_due(tmp_path: Path) -> None:
+async def test_stopping_agent_declines_launches_not_yet_due(tmp_path: Path) -> None:
     """Another worker can have it at once, and a next agent of this one keeps the word that it never starts."""
     desk = Desk(tmp_path)
     await desk.launcher.start()
@@ -123,7 +123,7 @@ async def test_an_agent_that_stops_declines_what_is_not_due(tmp_path: Path) -> N
     await again.launcher.stop()
 
 
-async def test_with_the_lease_nothing_starts_later(desk: Desk) -> None:
+async def test_waiting_launch_never_starts_after_lease_expiry(desk: Desk) -> None:
     """What waits for its time when the lease ends has neither a process nor a result."""
     order = script("")
     order.start_in_ms = 60_000
@@ -152,7 +152,7 @@ async def test_a_stop_ends_the_whole_tree_and_is_reported_as_cancelled(desk: Des
     assert [report.state for report in desk.reports] == [RUNNING, CANCELLED, CANCELLED]
 
 
-async def test_a_run_that_ends_well_when_it_is_asked_is_cancelled_all_the_same(desk: Desk) -> None:
+async def test_stopped_run_is_cancelled_even_if_it_exits_cleanly(desk: Desk) -> None:
     """What a run does with its grace is its business, but a stopped run is no success."""
     source = "import signal,time; signal.signal(signal.SIGTERM, lambda *_: exit(0)); print('up', flush=True)\n"
     order = script(f"{source}while True: time.sleep(1)")
@@ -163,7 +163,7 @@ async def test_a_run_that_ends_well_when_it_is_asked_is_cancelled_all_the_same(d
     assert (result.state, result.exit_status) == (CANCELLED, 0)
 
 
-async def test_a_stop_for_what_has_ended_is_answered_with_how_it_ended(desk: Desk) -> None:
+async def test_stop_for_an_ended_run_returns_its_result(desk: Desk) -> None:
     """A result stays what it is: the stop came too late, and the result is reported once more."""
     order = script("print('done')")
     await desk.launcher.launch(order)
@@ -172,7 +172,7 @@ async def test_a_stop_for_what_has_ended_is_answered_with_how_it_ended(desk: Des
     assert [report.state for report in desk.reports] == [RUNNING, SUCCEEDED, SUCCEEDED]
 
 
-async def test_a_stop_for_what_was_declined_is_answered_with_that(tmp_path: Path) -> None:
+async def test_stop_for_a_declined_launch_returns_the_decline(tmp_path: Path) -> None:
     """An order that was declined never starts, so a stop finds nothing to do and is told so."""
     desk = Desk(tmp_path / "data", ONE_SLOT)
     await desk.launcher.start()
@@ -187,7 +187,7 @@ async def test_a_stop_for_what_was_declined_is_answered_with_that(tmp_path: Path
     await desk.launcher.stop(0.1)
 
 
-async def test_a_stop_that_comes_before_its_order_outlives_the_agent(tmp_path: Path) -> None:
+async def test_stop_before_its_dispatch_survives_an_agent_restart(tmp_path: Path) -> None:
     """A token that nobody knew is noted on disk as cancelled, and the order finds that, also after a restart."""
     order = script("print('never')")
     first = Desk(tmp_path)
@@ -204,7 +204,7 @@ async def test_a_stop_that_comes_before_its_order_outlives_the_agent(tmp_path: P
     await second.launcher.stop()
 
 
-async def test_stops_and_orders_at_once_leave_one_answer_each(tmp_path: Path) -> None:
+async def test_concurrent_stops_and_dispatches_give_one_result_each(tmp_path: Path) -> None:
     """Orders with their stops right behind them end CANCELLED, once each, however far each has come by then."""
     desk = Desk(tmp_path, MANY_SLOTS)
     await desk.launcher.start()
@@ -221,7 +221,7 @@ async def test_stops_and_orders_at_once_leave_one_answer_each(tmp_path: Path) ->
     await desk.launcher.stop()
 
 
-async def test_an_order_right_behind_its_stop_never_starts(desk: Desk, tmp_path: Path) -> None:
+async def test_dispatch_right_after_its_stop_never_starts(desk: Desk, tmp_path: Path) -> None:
     """While the disk is still at the note of a stop, its order and the stop itself find that it is on its way."""
     witness = tmp_path / "started"
     order = script(f"open({str(witness)!r}, 'w')")
@@ -237,7 +237,7 @@ async def test_an_order_right_behind_its_stop_never_starts(desk: Desk, tmp_path:
 # The lease
 
 
-async def test_with_the_lease_every_run_ends_without_a_result(desk: Desk) -> None:
+async def test_lease_expiry_ends_every_run_without_a_result(desk: Desk) -> None:
     """A run that ends well within its grace is no success either; heartbeats name it until it has ended."""
     source = "import signal,time; signal.signal(signal.SIGTERM, lambda *_: exit(0)); print('up', flush=True)\n"
     polite = script(f"{source}while True: time.sleep(1)", at=1)
@@ -258,7 +258,7 @@ async def test_with_the_lease_every_run_ends_without_a_result(desk: Desk) -> Non
     assert desk.launcher.running == 0
 
 
-async def test_a_run_that_ended_behind_the_lease_has_no_result(desk: Desk, tmp_path: Path) -> None:
+async def test_run_that_ended_after_lease_expiry_has_no_result(desk: Desk, tmp_path: Path) -> None:
     """An agent that stood still at the end of its lease hears of the run first, and then of the lease: no result."""
     go = tmp_path / "go"
     order = script(f"import os, time\nwhile not os.path.exists({str(go)!r}): time.sleep(0.01)")
@@ -272,7 +272,7 @@ async def test_a_run_that_ended_behind_the_lease_has_no_result(desk: Desk, tmp_p
     assert desk.launcher.pending_reports() == []
 
 
-async def test_with_the_lease_the_grace_is_short(tmp_path: Path) -> None:
+async def test_lease_expiry_uses_a_short_grace_period(tmp_path: Path) -> None:
     """Whatever time runs have to stop otherwise, those of a lost lease are gone before the leader's count is over."""
     reports: list[session_pb2.LaunchReport] = []
     settings = replace(SETTINGS, stop_grace_s=600.0)
@@ -288,7 +288,7 @@ async def test_with_the_lease_the_grace_is_short(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("how", ["timeout", "cancelled"])
-async def test_the_end_of_the_lease_shortens_the_grace_of_a_stop_that_goes_on(tmp_path: Path, how: str) -> None:
+async def test_lease_expiry_shortens_the_grace_of_an_ongoing_stop(tmp_path: Path, how: str) -> None:
     """A run that was told to stop before the lease ended has no more time than the others, and no result either."""
     reports: list[session_pb2.LaunchReport] = []
     settings = replace(SETTINGS, stop_grace_s=600.0)
@@ -311,7 +311,7 @@ async def test_the_end_of_the_lease_shortens_the_grace_of_a_stop_that_goes_on(tm
     await launcher.stop()
 
 
-async def test_a_stop_without_grace_has_none(tmp_path: Path) -> None:
+async def test_stop_without_grace_kills_immediately(tmp_path: Path) -> None:
     """An agent that shall be gone at once does not wait for what its runs would have had otherwise."""
     settings = replace(SETTINGS, stop_grace_s=600.0)
     launcher = Launcher(tmp_path, settings, "w1", Desk(tmp_path).clock, lambda report: None)
@@ -324,7 +324,7 @@ async def test_a_stop_without_grace_has_none(tmp_path: Path) -> None:
         await launcher.stop(0.0)
 
 
-async def test_runs_that_stop_together_share_the_looking(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_stops_share_process_scans(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """To end many runs at once takes a few looks at the machine's processes, not some for each run."""
     orders = [script(TREE, at=at) for at in range(1, 5)]
     for order in orders:
@@ -347,7 +347,7 @@ async def test_runs_that_stop_together_share_the_looking(desk: Desk, monkeypatch
         assert await asyncio.to_thread(find_with_token, token_of(order.launch)) == []
 
 
-async def test_an_end_that_is_seen_after_the_lease_is_no_success(tmp_path: Path) -> None:
+async def test_exit_observed_after_lease_expiry_is_not_a_success(tmp_path: Path) -> None:
     """A process that came to its own end while its agent stood still, beyond the lease, has no result."""
     has_lease = True
     reports: list[session_pb2.LaunchReport] = []
@@ -390,7 +390,7 @@ async def test_nothing_starts_without_a_lease(tmp_path: Path) -> None:
 # Heartbeats
 
 
-async def test_heartbeats_name_every_launch_until_its_ack(tmp_path: Path) -> None:
+async def test_heartbeats_list_every_launch_until_its_ack(tmp_path: Path) -> None:
     """Running, ended without an ack: named; after the ack no more."""
     desk = Desk(tmp_path / "data")
     await desk.launcher.start()
@@ -411,7 +411,7 @@ async def test_heartbeats_name_every_launch_until_its_ack(tmp_path: Path) -> Non
     await desk.launcher.stop()
 
 
-async def test_a_fault_of_the_launcher_shows_at_the_leader(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_launcher_failure_makes_the_run_lost(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """A run whose seeing through broke is killed, has no result, and is named no more: the leader calls it lost."""
 
     async def break_down(*arguments: object) -> None:
@@ -428,7 +428,7 @@ async def test_a_fault_of_the_launcher_shows_at_the_leader(desk: Desk, monkeypat
     assert await asyncio.to_thread(find_with_token, token_of(order.launch)) == []
 
 
-async def test_a_promise_outlives_a_crash_that_took_the_word(tmp_path: Path) -> None:
+async def test_persisted_decline_survives_a_crash_before_the_reply(tmp_path: Path) -> None:
     """A token that is noted as one that never starts, without the answer, is declined again when it is ordered."""
     order = script("print('never')")
     journal = LaunchJournal(tmp_path)

@@ -37,7 +37,7 @@ async def result_of(desk: Desk, order: session_pb2.LaunchDispatch) -> session_pb
     return await desk.final(order)
 
 
-def test_a_job_that_asks_for_nothing_is_started_as_it_is() -> None:
+def test_job_without_limits_skips_the_wrapper() -> None:
     """Only jobs that ask for something go through process/exec_limited.py."""
     assert build_arguments(types_pb2.CronJobSpec(command=["true", "x"])) == ["true", "x"]
     spec = types_pb2.CronJobSpec(command=["true", "x"], open_files_max=7, working_directory="/tmp")
@@ -63,7 +63,7 @@ async def test_a_run_starts_in_its_folder(desk: Desk, tmp_path: Path) -> None:
         ({"user": "nobody-of-that-name"}, "there is no user 'nobody-of-that-name' on this machine"),
     ],
 )
-async def test_what_cannot_be_had_is_one_line(desk: Desk, fields: dict[str, str], reason: str) -> None:
+async def test_setup_failure_gives_a_one_line_error(desk: Desk, fields: dict[str, str], reason: str) -> None:
     """The launch has FAILED with exit status 127, as for a missing program, and one line says what is missing."""
     result = await result_of(desk, order_of("/bin/echo", "never", **fields))  # type: ignore[arg-type]
     assert (result.state, result.exit_status) == (FAILED, 127)
@@ -71,7 +71,7 @@ async def test_what_cannot_be_had_is_one_line(desk: Desk, fields: dict[str, str]
     assert result.output.decode() == f"{result.reason}\n"
 
 
-async def test_a_program_that_is_missing_says_so_there_too(desk: Desk) -> None:
+async def test_missing_program_is_reported_through_the_wrapper(desk: Desk) -> None:
     """With limits the program is looked for after they are set; the answer is the same."""
     result = await result_of(desk, order_of("/nowhere/program", open_files_max=50))
     assert (result.state, result.exit_status) == (FAILED, 127)
@@ -108,7 +108,7 @@ async def test_open_files_are_limited(desk: Desk) -> None:
 
 
 @needs_root
-async def test_a_run_belongs_to_its_user(desk: Desk) -> None:
+async def test_run_executes_as_the_configured_user(desk: Desk) -> None:
     """User, group and groups are the user's, HOME too, and there is no way back; the job's own variables stay."""
     nobody = pwd.getpwnam("nobody")
     source = "id -u; id -g; id -G; echo $HOME $USER $MINE $LAUNCH_TOKEN; cd /root && echo root"
@@ -148,7 +148,7 @@ async def test_a_worker_that_is_not_root_may_not_act_as_others(desk: Desk) -> No
     )
 
 
-async def test_other_systems_refuse_clearly(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unsupported_platform_declines_jobs_with_limits(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where there are no such limits, a job that asks for them is declined, and is not started without."""
     monkeypatch.setattr(command, "IS_POSIX", False)
     result = await result_of(desk, script("print('never')", open_files_max=100))

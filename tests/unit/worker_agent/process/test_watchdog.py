@@ -135,7 +135,7 @@ class _Printed:
         self.seen.set()
 
 
-async def test_a_watchdog_that_dies_is_replaced_and_the_next_one_knows_everything(
+async def test_replacement_watchdog_receives_the_full_state(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """What was told to one that was killed is told to the next, which acts on it when the agent is gone."""
@@ -170,7 +170,7 @@ async def _other_than(guard: Watchdog, process_id: int | None) -> int:
     return guard.process_id
 
 
-def test_what_the_watchdog_is_told() -> None:
+def test_watchdog_uses_the_latest_complete_message() -> None:
     """The latest lease counts; a line that was cut short by the end of the agent says nothing."""
     reader, writer = os.pipe()
     os.write(writer, b"lease -inf\nbegin a\nbegin b\nend a\nlease 12.5\nend c\nbye")
@@ -182,7 +182,7 @@ def test_what_the_watchdog_is_told() -> None:
     assert agent_state.is_shut_down
 
 
-def test_when_an_agent_is_taken_to_stand_still() -> None:
+def test_agent_is_considered_stalled_after_lease_expiry() -> None:
     """A little after the end of a lease under which something runs, once for each lease; never without one."""
     agent_state = AgentState()
     agent_state.apply(b"lease 100.0")
@@ -198,7 +198,7 @@ def test_when_an_agent_is_taken_to_stand_still() -> None:
 
 
 @posix_only
-async def test_runs_of_an_agent_that_stands_still_end_with_its_lease(tmp_path: Path) -> None:
+async def test_runs_of_a_stalled_agent_end_with_its_lease(tmp_path: Path) -> None:
     """SIGSTOP, not kill -9: the run with its child ends all the same, before the leader gives it to others."""
     async with host(tmp_path) as it:
         os.kill(it.process.pid, signal.SIGSTOP)

@@ -44,7 +44,7 @@ def test_handoff_goes_directly_to_the_successor() -> None:
     assert old.store.get("a") == new.store.get("a") == "v4"
 
 
-def test_a_primary_that_stopped_in_the_middle_leaves_the_cutover_to_the_masters() -> None:
+def test_handoff_with_unfinished_writes_defers_to_the_masters() -> None:
     """Writes that are on their way when the time is over are nobody's to vouch for: the successor asks everybody."""
     cluster = Cluster("w1", "w2", "w3")
     old = cluster.form("w1", "w2", "w3")
@@ -60,7 +60,7 @@ def test_a_primary_that_stopped_in_the_middle_leaves_the_cutover_to_the_masters(
     assert new.replica.is_serving
 
 
-def test_nobody_waits_for_a_disk_during_a_cutover() -> None:
+def test_cutover_does_not_wait_for_disk_writes() -> None:
     """A primary serves until every replica has the next epoch on disk; then the next one has nothing to write."""
     cluster = Cluster("w1", "w2", "w3")
     old, new = cluster.form("w1", "w2", "w3"), cluster.nodes["w2"]
@@ -83,7 +83,7 @@ def test_nobody_waits_for_a_disk_during_a_cutover() -> None:
     assert new.store.position().applied == 1, "the last commit point came with the word"
 
 
-def test_a_shard_that_is_always_written_is_handed_over_too() -> None:
+def test_continuously_written_shard_is_handed_off() -> None:
     """A moment without writes is waited for, but not for long."""
     cluster = Cluster("w1", "w2")
     old = cluster.form("w1", "w2")
@@ -103,7 +103,7 @@ def test_a_shard_that_is_always_written_is_handed_over_too() -> None:
     assert cluster.now - begun >= QUIET_S
 
 
-def test_a_replica_that_cannot_write_holds_up_no_hand_over() -> None:
+def test_unwritable_replica_does_not_block_a_handoff() -> None:
     """The preparation ends after `handoff_wait_s`, and the primary serves all that time."""
     cluster = Cluster("w1", "w2", "w3")
     old = cluster.form("w1", "w2", "w3")
@@ -116,7 +116,7 @@ def test_a_replica_that_cannot_write_holds_up_no_hand_over() -> None:
     assert cluster.nodes["w2"].replica.is_serving
 
 
-def test_the_leases_go_with_the_role() -> None:
+def test_read_leases_transfer_with_the_primary_role() -> None:
     """A successor answers reads before it has heard from anybody, and nobody else while the leases run that it got."""
     cluster = Cluster("w1", "w2", "w3")
     old, new, third = cluster.form("w1", "w2", "w3"), cluster.nodes["w2"], cluster.nodes["w3"]
@@ -139,7 +139,7 @@ def test_the_leases_go_with_the_role() -> None:
 
 
 @pytest.mark.parametrize(("old_rate", "new_rate"), [(1.1, 0.9), (1.0, 1.0)])
-def test_lent_leases_end_in_time_by_every_clock(old_rate: float, new_rate: float) -> None:
+def test_transferred_leases_never_overlap_despite_clock_drift(old_rate: float, new_rate: float) -> None:
     """Also where the successor was silent before it took over, and its clock is slow: the two never answer both."""
     cluster = Cluster()
     old, new = cluster.add("w1", rate=old_rate), cluster.add("w2", rate=new_rate)
@@ -181,7 +181,7 @@ def test_a_handed_off_primary_serves_again_at_the_next_epoch() -> None:
     assert old.replica.may_read(cluster.now)
 
 
-def test_what_the_old_primary_reports_is_what_it_has_said() -> None:
+def test_old_primary_reports_the_same_state_as_it_handed_off() -> None:
     """A successor that was not told who has the whole log waits for the masters, whoever has shown it by then."""
     cluster = Cluster("w1", "w2", "w3")
     old = cluster.form("w1", "w2", "w3")
@@ -202,7 +202,7 @@ def test_what_the_old_primary_reports_is_what_it_has_said() -> None:
     assert old.report.caught_up == ()
 
 
-def test_a_replica_that_is_lost_takes_nothing_over() -> None:
+def test_corrupt_replica_does_not_take_over() -> None:
     """Corruption that is found after the old primary's word, while the last writes are applied, ends all roles."""
     cluster = Cluster("w1", "w2")
     old = cluster.form("w1", "w2")

@@ -12,7 +12,7 @@ def chunk(shard_id: int, cursor: bytes) -> ShardMessage:
     return ShardMessage(shard_id=shard_id, copy_chunk=CopyChunk(cursor=cursor, rows=bytes(1_000)))
 
 
-async def test_a_word_passes_the_rows_of_other_shards() -> None:
+async def test_small_messages_overtake_chunks_of_other_shards() -> None:
     """Each part has everything small that waits, and one chunk; a chunk that waits longest goes first."""
     outbox = PeerOutbox()
     rows = [chunk(1, b"a"), chunk(1, b"b"), chunk(2, b"")]
@@ -47,7 +47,7 @@ async def test_messages_of_one_shard_keep_their_order() -> None:
     assert outbox.rest() == [sent[1]]
 
 
-async def test_a_part_is_never_too_large_for_a_message() -> None:
+async def test_part_never_exceeds_the_message_limit() -> None:
     """However much was said beside the copies: 4 MiB of small messages, as much behind rows, and one message more."""
     outbox = PeerOutbox()
     sent = [ShardMessage(shard_id=1, copy_chunk=CopyChunk(rows=bytes(1 << 19)))]
@@ -65,7 +65,7 @@ async def test_a_part_is_never_too_large_for_a_message() -> None:
     assert [message for message in arrived if message.shard_id == 2] == others
 
 
-async def test_the_largest_writes_beside_a_copy_are_never_too_large_for_a_message() -> None:
+async def test_largest_writes_during_a_copy_fit_the_message_limit() -> None:
     """8 MiB of one shard, and a chunk with 8 MiB behind it of another, go in parts that gRPC takes."""
     outbox = PeerOutbox()
     append = Append(records=[Record(payload=bytes(8 << 20))])
@@ -78,7 +78,7 @@ async def test_the_largest_writes_beside_a_copy_are_never_too_large_for_a_messag
     assert len(sizes) == 2
 
 
-async def test_rows_wait_until_all_that_was_said_before_has_left() -> None:
+async def test_chunks_wait_for_earlier_messages_of_their_shard() -> None:
     """Small messages that are too many for one part keep their place before the rows of their shard."""
     outbox = PeerOutbox()
     before = [ShardMessage(shard_id=1, append=Append(records=[Record(payload=bytes(1 << 20))]))] * 6

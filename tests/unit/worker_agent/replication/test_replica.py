@@ -48,7 +48,7 @@ def test_a_write_is_acknowledged_when_it_is_on_all_disks_and_applied() -> None:
     assert {node.store.digest() for node in cluster.nodes.values()} == {primary.store.digest()}
 
 
-def test_writes_that_come_together_go_together() -> None:
+def test_concurrent_writes_are_batched() -> None:
     """What arrives while an append is on its way is one append and one message afterwards."""
     cluster = Cluster("w1", "w2")
     primary = cluster.form("w1", "w2")
@@ -127,7 +127,7 @@ def test_a_single_copy_needs_the_session_lease() -> None:
     assert isinstance(primary.settled[2].error, NotPrimary)
 
 
-def test_a_replica_that_does_not_follow_is_named_and_waited_for() -> None:
+def test_lagging_replica_is_reported_and_waited_for() -> None:
     """The primary names it and acknowledges nothing without it before a new epoch says so."""
     cluster = Cluster("w1", "w2", "w3")
     primary = cluster.form("w1", "w2", "w3")
@@ -174,7 +174,7 @@ def test_a_restarted_replica_waits_a_whole_lease() -> None:
     assert node.replica.is_serving
 
 
-def test_a_new_primary_brings_the_others_to_its_log() -> None:
+def test_new_primary_reconciles_the_replica_logs() -> None:
     """Records that only one replica has go when the new primary has others; what was acknowledged stays."""
     cluster = Cluster("w1", "w2", "w3")
     old = cluster.form("w1", "w2", "w3")
@@ -198,7 +198,7 @@ def test_a_new_primary_brings_the_others_to_its_log() -> None:
     assert cluster.nodes["w3"].store.digest() == new.store.digest()
 
 
-def test_a_primary_that_is_replaced_stops_and_doubts() -> None:
+def test_deposed_primary_fails_pending_writes_as_indefinite() -> None:
     """What it had sent may be applied; what comes later is refused with the new primary's name."""
     cluster = Cluster("w1", "w2", "w3")
     old = cluster.form("w1", "w2", "w3")
@@ -216,7 +216,7 @@ def test_a_primary_that_is_replaced_stops_and_doubts() -> None:
     assert error.primary_id == "w2"
 
 
-def test_a_refusal_that_names_a_higher_epoch_ends_the_primary() -> None:
+def test_rejection_with_a_higher_epoch_deposes_the_primary() -> None:
     """A primary that was forgotten hears of its successor from a replica."""
     cluster = Cluster("w1", "w2", "w3")
     old = cluster.form("w1", "w2", "w3")
@@ -228,7 +228,7 @@ def test_a_refusal_that_names_a_higher_epoch_ends_the_primary() -> None:
     assert old.replica.epoch == 2
 
 
-def test_the_serving_primary_goes_on_at_the_next_epoch() -> None:
+def test_primary_keeps_serving_across_epoch_changes() -> None:
     """A joining replica is added, copied to, promoted, and the primary serves at every step."""
     cluster = Cluster("w1", "w2")
     primary = cluster.form("w1", "w2")
@@ -259,7 +259,7 @@ def test_the_serving_primary_goes_on_at_the_next_epoch() -> None:
     assert len({node.store.digest() for node in cluster.nodes.values()}) == 1
 
 
-def test_a_replica_that_was_away_gets_what_it_lacks() -> None:
+def test_returning_replica_receives_only_missing_records() -> None:
     """A complete store whose log the primary's reaches is no copy: only the records that it lacks travel."""
     cluster = Cluster("w1", "w2")
     primary = cluster.form("w1", "w2")
@@ -284,7 +284,7 @@ def test_a_replica_that_was_away_gets_what_it_lacks() -> None:
     assert cluster.nodes["w2"].store.digest() == primary.store.digest()
 
 
-def test_a_copy_goes_on_where_it_was() -> None:
+def test_interrupted_copy_resumes() -> None:
     """A stream that breaks in the middle of a copy costs what was on its way, not what has arrived."""
     cluster = Cluster("w1")
     primary = cluster.form("w1")
@@ -345,7 +345,7 @@ def test_an_empty_store_of_an_initialized_shard_is_a_loss(is_initialized: bool) 
     assert {node.report.progress for node in cluster.nodes.values()} == {expected}
 
 
-def test_an_epoch_is_on_disk_before_it_is_shown() -> None:
+def test_epoch_is_persisted_before_it_is_acknowledged() -> None:
     """A replica answers a higher epoch only after its store has written that down."""
     cluster = Cluster("w1", "w2")
     cluster.form("w1", "w2")
@@ -376,7 +376,7 @@ def test_an_epoch_is_used_by_one_process_only() -> None:
     assert primary.replica.is_serving
 
 
-def test_a_replica_whose_rows_differ_is_named() -> None:
+def test_replica_with_a_different_digest_is_reported() -> None:
     """Digests travel with the commit point; one that differs is to be removed."""
     cluster = Cluster("w1", "w2")
     primary = cluster.form("w1", "w2")
@@ -403,7 +403,7 @@ def test_no_late_chunk_wipes_a_store() -> None:
     assert cluster.nodes["w2"].store.get("a") == "v1"
 
 
-def test_a_first_chunk_that_comes_twice_is_taken_once() -> None:
+def test_duplicate_first_chunk_is_ignored() -> None:
     """What begins a copy and arrives again in its middle wipes nothing, and the copy still becomes whole."""
     cluster = Cluster("w1")
     primary = cluster.form("w1")
@@ -429,7 +429,7 @@ def test_a_first_chunk_that_comes_twice_is_taken_once() -> None:
     assert joiner.store.digest() == primary.store.digest()
 
 
-def test_a_tail_of_several_epochs_is_learnt_after_a_restart() -> None:
+def test_restarted_replica_reads_the_epochs_of_its_log_tail() -> None:
     """A replica that starts with records that it has not applied reads their epochs before it says where it stands."""
     store = SimStore()
     store.see_epoch(5)
@@ -443,7 +443,7 @@ def test_a_tail_of_several_epochs_is_learnt_after_a_restart() -> None:
     assert store.position().applied == 7
 
 
-def test_a_replica_whose_rows_differ_is_copied_anew() -> None:
+def test_diverged_replica_gets_a_full_copy() -> None:
     """One that was taken out because its rows differ has the whole log, and still gets a whole copy when it is back."""
     cluster = Cluster("w1", "w2")
     primary = cluster.form("w1", "w2")
@@ -498,7 +498,7 @@ def test_a_replica_that_opens_its_store_is_waited_for() -> None:
 
 
 @pytest.mark.parametrize("where", ["away", "first chunk", "later chunk", "records"])
-def test_a_joining_replica_that_gets_no_further_is_named(where: str) -> None:
+def test_stalled_joining_replica_is_reported(where: str) -> None:
     """A disk that hangs, or a worker that cannot be reached, is named after `stall_s`; what goes on slowly is not."""
     cluster = Cluster("w1")
     primary = cluster.form("w1")
@@ -540,7 +540,7 @@ def begin_held_copy() -> tuple[Cluster, Node]:
     return cluster, primary
 
 
-def test_a_copy_that_waits_for_this_side_is_no_stall() -> None:
+def test_throttled_copy_is_not_reported_as_stalled() -> None:
     """The throttle may hold a chunk back for long: that is not the receiver's fault."""
     cluster, primary = begin_held_copy()
     cluster.pass_time(4 * TIMES.stall_s)
@@ -574,7 +574,7 @@ def test_a_copy_that_saw_a_write_waits_for_no_heartbeat() -> None:
     assert primary.report.caught_up == ("w2",)
 
 
-def test_a_new_store_gets_rows_although_the_log_reaches_back() -> None:
+def test_new_store_gets_a_full_copy_even_if_the_log_suffices() -> None:
     """A copy is throttled and counted; one that was away a moment is fed from the log."""
     cluster = Cluster("w1")
     primary = cluster.form("w1")

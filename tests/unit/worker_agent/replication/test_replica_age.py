@@ -14,7 +14,7 @@ from worker_agent.replication.messages import fill_chunk
 from worker_agent.storage.interface import CopyChunk, StoreFull
 
 
-def test_a_new_primary_is_as_old_as_it_was_until_it_serves() -> None:
+def test_new_primary_reports_its_staleness_until_it_serves() -> None:
     """Shows that a backup that becomes primary says how old it is, though it lacks what it will find out about."""
     cluster = Cluster("w1", "w2", "w3")
     cluster.form("w1", "w2", "w3")
@@ -33,7 +33,7 @@ def test_a_new_primary_is_as_old_as_it_was_until_it_serves() -> None:
     assert successor.age_s(cluster.now) == 0.0
 
 
-def test_a_copy_that_begins_anew_has_no_age() -> None:
+def test_restarted_copy_answers_no_stale_read() -> None:
     """Shows that a replica whose store is being emptied answers no stale read, though it has not heard of the end."""
     cluster = Cluster("w1", "w2", "w3")
     primary = cluster.form("w1", "w2")
@@ -50,7 +50,7 @@ def test_a_copy_that_begins_anew_has_no_age() -> None:
     assert joining.replica.age_s(cluster.now) == math.inf
 
 
-def test_an_old_message_that_is_read_late_makes_nothing_new() -> None:
+def test_delayed_message_does_not_reduce_staleness() -> None:
     """Shows that a backup that stood still does not take a heartbeat of before for news."""
     cluster = Cluster("w1", "w2")
     primary = cluster.form("w1", "w2")
@@ -69,7 +69,7 @@ def test_an_old_message_that_is_read_late_makes_nothing_new() -> None:
 
 
 @pytest.mark.parametrize("name", ["w1", "w2"])
-def test_an_epoch_that_found_no_room_is_forgotten_once_there_is_some(name: str) -> None:
+def test_failed_epoch_write_is_cleared_once_the_disk_has_space(name: str) -> None:
     """Shows that a disk that was full when an epoch came is told of no longer than that, also without any write."""
     cluster = Cluster("w1", "w2")
     primary = cluster.form("w1", "w2")

@@ -37,7 +37,7 @@ def test_a_full_disk_refuses_writes_and_serves_reads() -> None:
     assert primary.report.reason == ""
 
 
-def test_a_record_that_somebody_may_have_keeps_its_place_on_a_full_disk() -> None:
+def test_possibly_replicated_record_keeps_its_sequence_on_a_full_disk() -> None:
     """Also when the disk fails once more after the stream broke: another record under its number would be lost."""
     cluster = Cluster("w1", "w2")
     primary, backup = cluster.form("w1", "w2"), cluster.nodes["w2"]
@@ -62,7 +62,7 @@ def test_a_record_that_somebody_may_have_keeps_its_place_on_a_full_disk() -> Non
     assert [node.store.get("a") for node in (primary, backup)] == ["v1", "v1"]
 
 
-def test_a_last_copy_without_writers_notices_that_its_disk_has_room_again() -> None:
+def test_idle_last_copy_detects_freed_disk_space() -> None:
     """It looks by itself, as long as nothing can be written and no longer: nobody need write to the shard for that."""
     cluster = Cluster("w1")
     primary = cluster.form("w1")
@@ -77,7 +77,7 @@ def test_a_last_copy_without_writers_notices_that_its_disk_has_room_again() -> N
     assert (primary.replica.problem, primary.report.reason, primary.store.position().last) == ("", "", 0)
 
 
-def test_a_primary_whose_disk_hangs_is_not_needed_by_who_follows_it() -> None:
+def test_failover_does_not_need_the_primarys_hung_disk() -> None:
     """Its append never ends; another replica takes over with all that was acknowledged, and nothing is read here."""
     cluster = Cluster("w1", "w2", "w3")
     primary, successor = cluster.form("w1", "w2", "w3"), cluster.nodes["w2"]
@@ -133,7 +133,7 @@ def test_a_chunk_that_comes_after_a_failure_changes_nothing() -> None:
     assert primary.settled[3].error is None
 
 
-def test_a_primary_whose_disk_is_older_than_it_was_gives_up() -> None:
+def test_primary_with_a_rolled_back_disk_stops_serving() -> None:
     """A replica has applied what this log lacks: to serve, or to have that one copied over, would lose writes."""
     cluster = Cluster("w1", "w2")
     primary = cluster.form("w1", "w2")
@@ -148,7 +148,7 @@ def test_a_primary_whose_disk_is_older_than_it_was_gives_up() -> None:
     assert "w2 has applied record 1" in primary.report.reason
 
 
-def test_stores_of_earlier_processes_are_unconfirmed_until_two_logs_have_met() -> None:
+def test_restarted_stores_are_unconfirmed_until_two_logs_are_compared() -> None:
     """Both roles say so; a new shard's stores never are."""
     cluster = Cluster("w1", "w2")
     primary, backup = cluster.form("w1", "w2"), cluster.nodes["w2"]
@@ -164,7 +164,7 @@ def test_stores_of_earlier_processes_are_unconfirmed_until_two_logs_have_met() -
     assert [node.report.is_unconfirmed for node in (primary, backup)] == [False, False]
 
 
-def test_an_successor_whose_assignments_are_far_behind_takes_nothing_over() -> None:
+def test_successor_with_outdated_assignments_does_not_take_over() -> None:
     """A full disk held back the one that takes the shard away; opened again behind that, it serves by the cutover."""
     cluster = Cluster("w1", "w2")
     cluster.form("w1", "w2")
@@ -177,7 +177,7 @@ def test_an_successor_whose_assignments_are_far_behind_takes_nothing_over() -> N
     assert successor.replica.state == "serving"
 
 
-def test_what_was_told_of_one_move_counts_for_no_other() -> None:
+def test_reports_for_one_move_do_not_apply_to_the_next() -> None:
     """The target came back with an empty disk, and the primary hears of the second move only."""
     cluster = Cluster("w1", "w2", "w3")
     primary = cluster.form("w1", "w2")

@@ -11,7 +11,7 @@ from worker_agent.storage.interface import LogRecord
 VALUE_BYTES = 1 << 20
 
 
-def test_large_values_are_let_go_as_soon_as_they_are_trimmed() -> None:
+def test_trimmed_large_values_are_released() -> None:
     """Shows that a tail holds no more memory than its bound, however few and large its records are."""
     tail = Tail(0)
     tracemalloc.start()

@@ -85,7 +85,7 @@ async def a_pair() -> AsyncIterator[tuple[Peer, Peer]]:
         await server.stop(None)
 
 
-async def test_a_stream_that_was_cut_for_its_full_queue_is_opened_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stream_closed_on_queue_overflow_is_reopened(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shows that a peer that let too much wait is dialled again, and hears what is sent then."""
     async with a_pair() as (dialling, listening):
         monkeypatch.setattr(transport, "QUEUE_BYTES_MAX", 1_000)
@@ -100,7 +100,7 @@ async def test_a_stream_that_was_cut_for_its_full_queue_is_opened_again(monkeypa
         await listening.until_received(2)
 
 
-async def test_a_stream_that_ended_with_a_bug_is_opened_again(caplog: pytest.LogCaptureFixture) -> None:
+async def test_stream_closed_by_an_exception_is_reopened(caplog: pytest.LogCaptureFixture) -> None:
     """Shows that what a message did to its receiver costs one stream, and is told, and not all streams from then on."""
     async with a_pair() as (dialling, listening):
         dialling.error = ValueError("a message that nobody expected")
@@ -112,7 +112,7 @@ async def test_a_stream_that_ended_with_a_bug_is_opened_again(caplog: pytest.Log
 
 
 @pytest.mark.parametrize("is_response", [False, True])
-async def test_a_peer_that_has_nothing_to_say_gives_acks(is_response: bool) -> None:
+async def test_idle_peer_still_sends_acks(is_response: bool) -> None:
     """Shows that frames go on coming in either direction, and that their writer hears how far they were read."""
     async with a_pair() as (dialling, listening):
         writer, reader = (listening, dialling) if is_response else (dialling, listening)
@@ -124,7 +124,7 @@ async def test_a_peer_that_has_nothing_to_say_gives_acks(is_response: bool) -> N
         assert queue._acked_part >= 30 - UNREAD_MAX
 
 
-async def test_a_stream_that_is_given_up_stays_closed() -> None:
+async def test_cancelled_stream_stays_closed() -> None:
     """Shows that the end of a task that was cancelled is not taken for the end of a stream."""
     async with a_pair() as (dialling, _):
         async with asyncio.timeout(WAIT_S):

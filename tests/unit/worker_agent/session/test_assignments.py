@@ -69,7 +69,7 @@ def worker() -> Worker:
     return Worker()
 
 
-def test_everything_that_an_assignment_says_is_handed_on(worker: Worker) -> None:
+def test_every_assignment_field_is_passed_to_the_shard_view(worker: Worker) -> None:
     """A line becomes a view with all its fields; peers and the copy rate stand beside."""
     shard = types_pb2.Shard(id=7, lo=5, hi=9, epoch=3, primary="w1", in_sync=["w1", "w2"], joining=["w3"])
     line = session_pb2.ShardAssignment(
@@ -87,13 +87,13 @@ def test_everything_that_an_assignment_says_is_handed_on(worker: Worker) -> None
     assert (outcome.peers, outcome.copy_bytes_per_s) == ({"w2": "h:1"}, 99)
 
 
-def test_a_shard_that_is_not_named_is_given_up(worker: Worker) -> None:
+def test_shard_missing_from_the_assignment_is_released(worker: Worker) -> None:
     """An assignment is whole: what it leaves out is no longer held."""
     worker.takes(entry(1, 1, PRIMARY), entry(2, 1, IN_SYNC))
     assert worker.takes(entry(2, 1, IN_SYNC)) == [(2, 1, ReplicaRole.IN_SYNC)]
 
 
-def test_a_role_is_in_force_only_once_it_is_on_disk(worker: Worker) -> None:
+def test_role_takes_effect_only_after_it_is_persisted(worker: Worker) -> None:
     """Between the arrival and the write nothing is held yet."""
     write = worker.arrives(entry(1, 3, PRIMARY))
     assert (worker.hosting.views, worker.hosting.generation) == ((), 0)
@@ -110,7 +110,7 @@ def test_an_epoch_below_the_highest_seen_is_not_followed(worker: Worker) -> None
     assert worker.hosting.epoch_seen(1) == 5
 
 
-def test_new_epochs_are_known_before_they_are_in_force(worker: Worker) -> None:
+def test_new_epochs_are_announced_before_they_take_effect(worker: Worker) -> None:
     """What an assignment brings above all that was seen can be told before it is on disk, and changes nothing."""
     worker.takes(entry(1, 3, PRIMARY))
     arrived = session_pb2.Assignment(generation=9, shards=[entry(1, 3, PRIMARY), entry(2, 5, PRIMARY)])
@@ -118,7 +118,7 @@ def test_new_epochs_are_known_before_they_are_in_force(worker: Worker) -> None:
     assert worker.hosting.epoch_seen(2) == 0
 
 
-def test_an_epoch_is_not_told_to_who_is_about_to_go(worker: Worker) -> None:
+def test_epoch_is_not_announced_to_a_shard_being_released(worker: Worker) -> None:
     """Nothing is told ahead of a shard that is given up before the newest assignment: it is opened anew for that."""
     worker.takes(entry(1, 3, IN_SYNC), entry(2, 3, IN_SYNC))
     giving_up = worker.arrives(entry(2, 3, IN_SYNC))
@@ -128,14 +128,14 @@ def test_an_epoch_is_not_told_to_who_is_about_to_go(worker: Worker) -> None:
     assert worker.hosting.new_epochs(newest) == {1: 8, 2: 4}
 
 
-def test_a_role_of_a_newer_master_is_not_guessed(worker: Worker) -> None:
+def test_unknown_role_is_ignored_and_reported(worker: Worker) -> None:
     """A role that this version does not know is left alone, and said."""
     outcome = worker.written(worker.arrives(entry(1, 1, session_pb2.REPLICA_ROLE_UNSPECIFIED)))
     assert outcome.views == ()
     assert "role 0" in outcome.ignored[0]
 
 
-def test_of_assignments_that_come_during_a_write_the_newest_counts(worker: Worker) -> None:
+def test_newest_assignment_received_during_a_write_wins(worker: Worker) -> None:
     """While one is written the next ones wait, the newest replaces the others, and both come into force."""
     write = worker.arrives(entry(1, 1, PRIMARY))
     assert worker.arrives(entry(2, 1, PRIMARY)) is None
@@ -157,7 +157,7 @@ def test_a_restart_confirms_nothing_but_remembers_epochs(worker: Worker) -> None
     assert restarted.takes(entry(1, 5, PRIMARY)) == [(1, 5, ReplicaRole.PRIMARY)]
 
 
-def test_jobs_are_kept_for_people(worker: Worker) -> None:
+def test_owned_and_backup_jobs_are_distinguished_by_rank(worker: Worker) -> None:
     """Owned and backed jobs are told apart by their rank."""
     jobs = [session_pb2.JobAssignment(job_id=name, rank=rank) for name, rank in (("b", 0), ("a", 0), ("c", 2))]
     worker.written(worker.hosting.on_assignment(session_pb2.Assignment(generation=1, jobs=jobs), "c-1"))
@@ -204,7 +204,7 @@ ENTRIES = st.lists(
 
 
 @given(st.lists(st.one_of(ENTRIES, st.just("write"), st.just("restart")), max_size=40))
-def test_epochs_never_go_back_and_are_on_disk_before_they_are_in_force(
+def test_epochs_only_grow_and_are_persisted_before_use(
     steps: list[list[session_pb2.ShardAssignment] | str],
 ) -> None:
     """Random assignments, writes and restarts: epochs in force only grow, and the disk has them."""

@@ -17,7 +17,7 @@ def wake_until(driver: Driver, end: Monotonic) -> list[tuple[float, Action]]:
     return done
 
 
-def test_runs_end_with_the_lease_whoever_is_silent() -> None:
+def test_runs_end_at_lease_expiry_when_no_master_responds() -> None:
     """With a silent leader, and then no master at all, the runs end when the lease does, to the moment, and once."""
     driver = Driver()
     driver.open()
@@ -27,7 +27,7 @@ def test_runs_end_with_the_lease_whoever_is_silent() -> None:
     assert [(at, action) for at, action in done if isinstance(action, AbortRuns)] == [(until, LEASE_ENDED)]
 
 
-def test_a_paused_worker_hears_first_that_its_runs_end() -> None:
+def test_paused_worker_handles_lease_expiry_first() -> None:
     """Whatever event wakes a process that stood still, the end of the lease comes before what it leads to."""
     driver = Driver()
     driver.open()
@@ -57,7 +57,7 @@ def test_every_lease_ends_once() -> None:
     assert [action for _, action in second].count(LEASE_ENDED) == 1
 
 
-def test_a_grant_that_comes_too_late_gives_nothing_to_end() -> None:
+def test_expired_grant_triggers_no_lease_expiry() -> None:
     """A grant for a heartbeat of long ago earns no lease, so its end is none."""
     lease = SessionLease()
     lease.renew(Monotonic(100.0), Monotonic(80.0), LEASE_S)

@@ -141,7 +141,7 @@ def test_starts_by_asking_discovery_and_dials_the_first_master(driver: Driver) -
     assert driver.session.phase is Phase.DIALING
 
 
-def test_discovery_that_is_silent_is_not_waited_for(driver: Driver) -> None:
+def test_unresponsive_discovery_falls_back_to_known_masters(driver: Driver) -> None:
     """Without an answer from discovery the last known masters are dialed after a second."""
     driver.dial()
     for _ in MASTERS:
@@ -150,7 +150,7 @@ def test_discovery_that_is_silent_is_not_waited_for(driver: Driver) -> None:
     assert driver.wait(TIMES.discovery_s) == (Dial(4, "a:1"),)
 
 
-def test_no_known_master_costs_a_pause_and_another_question(driver: Driver) -> None:
+def test_empty_discovery_result_is_retried_after_a_delay(driver: Driver) -> None:
     """A discovery that knows nobody is asked again after a pause, for ever, and the reason is kept."""
     driver.wait(0.0)
     assert driver.feed(MastersFound(())) == ()
@@ -193,7 +193,7 @@ def test_redirect_without_an_address_goes_to_the_next_master(driver: Driver) -> 
     assert driver.say(redirect=session_pb2.Redirect(reason="no leader")) == (CloseStream(1), Dial(2, "b:1"))
 
 
-def test_two_masters_that_name_each_other_make_no_loop(driver: Driver) -> None:
+def test_mutual_redirects_cause_no_busy_loop(driver: Driver) -> None:
     """A Redirect to a master that was tried in this round brings it back only after the pause, but first then."""
     driver.greet()
     assert driver.say(redirect=session_pb2.Redirect(leader_address="b:1")) == (CloseStream(1), Dial(2, "b:1"))
@@ -206,7 +206,7 @@ def test_two_masters_that_name_each_other_make_no_loop(driver: Driver) -> None:
     assert driver.feed(MastersFound(MASTERS)) == (Dial(4, "b:1"),)
 
 
-def test_pauses_double_up_to_a_second_with_jitter(driver: Driver) -> None:
+def test_backoff_doubles_up_to_a_second_with_jitter(driver: Driver) -> None:
     """Whole rounds without a session cost 50 ms, 100 ms, ... 1 s, each shortened at random by up to half."""
     driver.dial()
     pauses_s = []
@@ -222,7 +222,7 @@ def test_pauses_double_up_to_a_second_with_jitter(driver: Driver) -> None:
     assert len(set(pauses_s)) == len(pauses_s)
 
 
-def test_a_master_that_greets_and_hangs_up_makes_no_hot_loop(driver: Driver) -> None:
+def test_welcome_followed_by_disconnect_causes_no_busy_loop(driver: Driver) -> None:
     """Welcome followed by a Farewell does not reset the pause: only a lease grant proves a session."""
     driver.dial()
     dials = 1
@@ -244,7 +244,7 @@ def test_a_master_that_greets_and_hangs_up_makes_no_hot_loop(driver: Driver) -> 
 # The open session
 
 
-def test_hello_says_who_the_worker_is_and_what_it_runs(driver: Driver) -> None:
+def test_hello_includes_the_identity_and_unacked_launches(driver: Driver) -> None:
     """The first message is a Hello with the node, the cluster's name and the launches without an ack."""
     driver.dial()
     launch = session_pb2.LaunchReport(job_id="loop_01", attempt=1, state=types_pb2.LAUNCH_STATE_RUNNING)
@@ -283,7 +283,7 @@ def test_reports_without_a_session_are_left_to_the_next_welcome(driver: Driver) 
     assert CollectReports(everything=True) in driver.welcome()
 
 
-def test_launch_reports_are_asked_for_again_and_again(driver: Driver) -> None:
+def test_unacked_launch_reports_are_resent_periodically(driver: Driver) -> None:
     """Every five seconds the reports without an ack are gathered again."""
     driver.open()
     gathered_at = []
@@ -314,7 +314,7 @@ def test_a_busy_leader_is_kept_until_the_lease_expires(driver: Driver) -> None:
     assert CloseStream(1) in driver.step.actions
 
 
-def test_a_paused_worker_reads_before_it_gives_its_leader_up(driver: Driver) -> None:
+def test_paused_worker_reads_messages_before_leaving_its_leader(driver: Driver) -> None:
     """A process that stood still for a minute sends one heartbeat when it wakes, and keeps a leader that answers."""
     driver.open()
     driver.grant(1)
@@ -373,7 +373,7 @@ def test_a_message_of_a_newer_master_is_ignored(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize(("heartbeat_s", "lease_s"), [(0.0, 10.0), (1.0, 0.5), (0.5, 0.0)])
-def test_a_welcome_that_makes_no_sense_is_refused(driver: Driver, heartbeat_s: float, lease_s: float) -> None:
+def test_welcome_with_an_invalid_lease_is_refused(driver: Driver, heartbeat_s: float, lease_s: float) -> None:
     """A lease shorter than a heartbeat, or none, is no session."""
     driver.greet()
     welcome = session_pb2.Welcome(heartbeat_s=heartbeat_s, session_lease_s=lease_s)
@@ -422,7 +422,7 @@ def test_a_late_grant_never_shortens_the_lease(driver: Driver) -> None:
     assert driver.session.lease_until == until
 
 
-def test_the_lease_of_a_lost_session_lasts_to_its_end(driver: Driver) -> None:
+def test_lease_outlasts_its_session(driver: Driver) -> None:
     """Losing the stream, and opening another one, leaves the lease that was earned."""
     driver.open()
     driver.grant(1)
@@ -469,7 +469,7 @@ def test_a_restarted_worker_takes_its_last_generation_again_but_nothing_older() 
     assert driver.say(assignment=session_pb2.Assignment(generation=7)) == ()
 
 
-def test_launch_orders_wait_for_a_lease(driver: Driver) -> None:
+def test_dispatches_wait_for_a_lease(driver: Driver) -> None:
     """An order that comes before the first grant runs with the grant; later ones run at once."""
     driver.open()
     assert driver.say(launch_dispatch=order("loop_01")) == ()
@@ -477,7 +477,7 @@ def test_launch_orders_wait_for_a_lease(driver: Driver) -> None:
     assert driver.say(launch_dispatch=order("loop_02")) == (Launch(order("loop_02")),)
 
 
-def test_an_order_found_after_a_long_pause_is_not_run(driver: Driver) -> None:
+def test_dispatch_buffered_during_a_long_pause_is_dropped(driver: Driver) -> None:
     """An order from the buffers of a paused process goes with its stream: the leader gave it to another worker."""
     driver.open()
     driver.grant(1)
@@ -489,7 +489,7 @@ def test_an_order_found_after_a_long_pause_is_not_run(driver: Driver) -> None:
     assert driver.grant(1) == ()
 
 
-def test_acks_are_handed_on(driver: Driver) -> None:
+def test_acks_are_forwarded_to_the_launcher(driver: Driver) -> None:
     """An ack reaches the launcher, also while the worker leaves."""
     driver.open()
     ack = session_pb2.LaunchReportAck(job_id="loop_01", attempt=1)
@@ -523,7 +523,7 @@ def test_a_grant_after_goodbye_gives_no_lease(driver: Driver) -> None:
     assert not driver.session.has_lease(driver.now)
 
 
-def test_a_farewell_that_does_not_come_is_waited_for_two_seconds(driver: Driver) -> None:
+def test_wait_for_the_farewell_times_out_after_two_seconds(driver: Driver) -> None:
     """A leader that does not answer the Goodbye cannot hold the worker."""
     driver.open()
     driver.feed(StopRequested("maintenance"))
@@ -539,7 +539,7 @@ def test_stop_without_a_session_ends_at_once(driver: Driver) -> None:
     assert driver.feed(StopRequested("again")) == ()
 
 
-def test_a_final_farewell_ends_the_worker_well(driver: Driver) -> None:
+def test_final_farewell_exits_with_status_0(driver: Driver) -> None:
     """A worker that has left or was removed ends with exit status 0 and says why."""
     driver.open()
     driver.grant(1)
@@ -599,7 +599,7 @@ STEPS = st.one_of(
 
 
 @given(st.lists(STEPS, max_size=60))
-def test_whatever_happens_the_invariants_hold_and_the_machine_never_sleeps(steps: list[tuple[str, object]]) -> None:
+def test_invariants_hold_under_random_events(steps: list[tuple[str, object]]) -> None:
     """Random events: the state stays valid, a lease never outlasts the last heartbeat, and a wake-up is always set."""
     driver = Driver()
     last_sent_at = float("-inf")

@@ -18,7 +18,7 @@ def start_in_ms(transit: DelayEstimator, sent_at: float, delay_s: float, wait_ms
     return response.launch_dispatch.start_in_ms
 
 
-def test_an_order_that_took_longer_than_others_starts_so_much_sooner() -> None:
+def test_transit_delay_is_subtracted_from_the_start_delay() -> None:
     """The quickest message tells how far the clocks are apart; a delay beyond that is taken off, to the millisecond."""
     transit = DelayEstimator()
     assert start_in_ms(transit, 1.0, 0.001) == 500
@@ -26,7 +26,7 @@ def test_an_order_that_took_longer_than_others_starts_so_much_sooner() -> None:
     assert start_in_ms(transit, 1.6, 0.701) == 0
 
 
-def test_any_message_counts_as_a_quick_one() -> None:
+def test_any_message_updates_the_minimum_transit_time() -> None:
     """Grants come all the time, orders once in a while."""
     transit = DelayEstimator()
     grant = session_pb2.OpenResponse(lease_grant=session_pb2.LeaseGrant(heartbeat_sequence=1))
@@ -36,7 +36,7 @@ def test_any_message_counts_as_a_quick_one() -> None:
     assert start_in_ms(transit, 1.2, 0.051) in (450, 451)
 
 
-def test_clocks_that_drift_apart_are_compared_anew() -> None:
+def test_old_transit_samples_expire_to_allow_for_clock_drift() -> None:
     """A message that seems quick because the clocks were elsewhere then is forgotten."""
     transit = DelayEstimator()
     assert start_in_ms(transit, 1.0, -0.2) == 500
@@ -46,7 +46,7 @@ def test_clocks_that_drift_apart_are_compared_anew() -> None:
     assert start_in_ms(transit, 4.0 + 2 * WINDOW_S, 0.001) == 500
 
 
-def test_a_leader_that_does_not_say_its_clock_is_taken_at_its_word() -> None:
+def test_dispatch_without_a_timestamp_counts_from_arrival() -> None:
     """An order without a time begins to count when it comes."""
     response = session_pb2.OpenResponse(launch_dispatch=session_pb2.LaunchDispatch(start_in_ms=500))
     DelayEstimator().observe(Monotonic(1.0), response)

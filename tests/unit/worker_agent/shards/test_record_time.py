@@ -9,7 +9,7 @@ START_MS = 1_790_000_000_000
 HOUR_MS = 3_600_000
 
 
-def test_a_fast_wall_clock_gains_nothing() -> None:
+def test_fast_wall_clock_does_not_advance_record_time() -> None:
     """Shows that a primary whose clock is an hour ahead goes on from the log's time, as fast as time passes."""
     replica_settings = RecordTime()
     assert replica_settings.next_ms(Monotonic(5.0), WallMs(START_MS + HOUR_MS), START_MS) == START_MS
@@ -25,7 +25,7 @@ def test_many_writes_within_a_millisecond_do_not_stop_the_time() -> None:
     assert last_ms == START_MS + 1_000
 
 
-def test_after_a_fast_clock_nothing_is_forgotten_at_once() -> None:
+def test_log_time_ahead_of_the_local_clock_is_preserved() -> None:
     """Shows that a log whose time is ahead of this clock stays there, and its records are of the latest time."""
     replica_settings = RecordTime()
     ahead_ms = START_MS + HOUR_MS
@@ -40,7 +40,7 @@ def test_a_new_shard_begins_with_the_wall_clock() -> None:
     assert replica_settings.next_ms(Monotonic(3_601.0), WallMs(START_MS + HOUR_MS), START_MS) == START_MS + HOUR_MS
 
 
-def test_what_another_primary_wrote_meanwhile_counts() -> None:
+def test_record_time_resumes_from_the_log_after_another_primary() -> None:
     """Shows that a worker that becomes primary again goes on from the log, not from where it was."""
     replica_settings = RecordTime()
     replica_settings.next_ms(Monotonic(1.0), WallMs(START_MS), 0)

@@ -59,7 +59,7 @@ class EndOfTest(Exception):
     """Enough turns."""
 
 
-async def test_a_round_visits_every_stretch_and_takes_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_scrub_round_covers_every_range_within_its_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each shard is checked from its beginning to its end; a large one gets its share of the round's time."""
     small, large, closed = FakeShard(10, 3), FakeShard(4 * SCRUB_ROWS, 7), FakeShard(0, 1)
     tally, clock = ScrubStats(), ManualClock()
@@ -82,7 +82,7 @@ async def test_a_worker_without_shards_waits(monkeypatch: pytest.MonkeyPatch) ->
     assert parent_locks.slept_s == [EMPTY_WAIT_S_MAX] * 3
 
 
-async def test_a_question_to_a_store_ends_in_any_case(tmp_path: Path) -> None:
+async def test_request_queued_behind_a_failed_operation_gets_an_error(tmp_path: Path) -> None:
     """Behind an operation that failed nothing is done, and who asked there is told so, and does not wait for ever."""
     store = create_store(tmp_path / "1.sqlite", 1, 0, HASH_SPACE)
     events: list[StoreDone | StoreFailed] = []
@@ -103,7 +103,7 @@ async def test_a_question_to_a_store_ends_in_any_case(tmp_path: Path) -> None:
         assert await queue.call(lambda store: store.position().last) is None
 
 
-async def test_chunks_of_a_copy_are_read_beside_what_else_is_done(tmp_path: Path) -> None:
+async def test_copy_chunks_are_read_concurrently_with_other_operations(tmp_path: Path) -> None:
     """A chunk does not wait for the shard's other operations, nor they for it; one that fails is tried in its turn."""
     store = create_store(tmp_path / "1.sqlite", 1, 0, HASH_SPACE)
     events: asyncio.Queue[StoreDone | StoreFailed] = asyncio.Queue()

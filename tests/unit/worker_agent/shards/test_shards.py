@@ -63,7 +63,7 @@ def make(path: Path, restored_cluster_id: str = "", **settings: Any) -> tuple[Sh
     return shards, peers
 
 
-async def test_a_question_that_comes_too_early_is_answered_as_soon_as_the_store_is_open(tmp_path: Path) -> None:
+async def test_early_probe_is_answered_once_the_store_opens(tmp_path: Path) -> None:
     """A primary that hears of a new replica first is told that there is no store, and where it stands once there is."""
     shards, peers = make(tmp_path)
     try:
@@ -78,7 +78,7 @@ async def test_a_question_that_comes_too_early_is_answered_as_soon_as_the_store_
         await shards.close()
 
 
-async def test_both_halves_of_a_cut_are_made_at_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_both_halves_of_a_split_are_created_together(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """They are made of the same files, one right after the other: neither finds them in use and waits to try again."""
     shards, _ = make(tmp_path)
     whole = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w2", ("w2",), (), is_initialized=False)
@@ -106,7 +106,7 @@ async def test_both_halves_of_a_cut_are_made_at_once(tmp_path: Path, caplog: pyt
         await shards.close()
 
 
-async def test_a_store_that_is_given_up_is_not_written_once_more(tmp_path: Path) -> None:
+async def test_released_store_is_not_checkpointed(tmp_path: Path) -> None:
     """Its database stays as it is, and whoever comes back to the shard finds the rest in the write-ahead log."""
     path = tmp_path / "1.sqlite"
     store = create_store(path, 1, 0, HASH_SPACE)
@@ -127,7 +127,7 @@ async def test_a_store_that_is_given_up_is_not_written_once_more(tmp_path: Path)
         assert kept.position().last == 1
 
 
-async def test_who_has_a_shard_that_has_gone_is_known_although_nothing_is_shared_with_him(tmp_path: Path) -> None:
+async def test_new_owner_of_a_released_shard_is_known_without_shared_shards(tmp_path: Path) -> None:
     """The assignment that takes the last shard away names no peers; requests are passed on all the same."""
     shards, _ = make(tmp_path)
     try:
@@ -140,7 +140,7 @@ async def test_who_has_a_shard_that_has_gone_is_known_although_nothing_is_shared
         await shards.close()
 
 
-async def test_after_a_cut_a_half_that_moved_on_is_asked_for_where_it_went(tmp_path: Path) -> None:
+async def test_moved_half_of_a_split_redirects_to_its_new_owner(tmp_path: Path) -> None:
     """A worker that gave a half up names who has it, and not itself, which had the whole before."""
     shards, _ = make(tmp_path)
     whole = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w2", ("w2",), (), is_initialized=False)
@@ -160,9 +160,7 @@ async def test_after_a_cut_a_half_that_moved_on_is_asked_for_where_it_went(tmp_p
         await shards.close()
 
 
-async def test_what_a_shard_is_to_be_made_of_is_not_forgotten_before_that(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_split_parent_is_kept_until_its_child_is_created(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A disk that is full for long costs no data: nobody hears of a loss, and the half is made once there is room."""
     shards, _ = make(tmp_path)
     whole = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w2", ("w2",), (), is_initialized=False)
@@ -202,7 +200,7 @@ async def test_what_a_shard_is_to_be_made_of_is_not_forgotten_before_that(
         await shards.close()
 
 
-async def test_a_first_store_that_cannot_be_made_holds_nobody_up(
+async def test_failed_initial_store_does_not_block_initialization(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While a shard has no data the replica is given up: the others begin without it."""
@@ -224,7 +222,7 @@ async def test_a_first_store_that_cannot_be_made_holds_nobody_up(
         await shards.close()
 
 
-async def test_a_removal_that_a_crash_cut_short_is_ended(tmp_path: Path) -> None:
+async def test_removal_interrupted_by_a_crash_is_completed(tmp_path: Path) -> None:
     """The next process removes what is left, with a database or without; a log that stands alone may be somebody's."""
     left = [tmp_path / f"7.sqlite{ending}" for ending in ("-old", "-wal", "-mark")] + [tmp_path / "8.sqlite-new"]
     alone = tmp_path / "9.sqlite-wal"
@@ -239,7 +237,7 @@ async def test_a_removal_that_a_crash_cut_short_is_ended(tmp_path: Path) -> None
     assert alone.exists()
 
 
-async def test_what_a_restored_cluster_does_not_know_is_kept(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_stores_unknown_to_a_restored_cluster_are_kept(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Its masters know nothing of a cut after their backup; the files stay, also after a restart, and are whole."""
     path = tmp_path / "300.sqlite"
     store = create_store(path, 300, 0, HASH_SPACE)

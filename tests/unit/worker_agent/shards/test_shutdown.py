@@ -64,7 +64,7 @@ class Context:
                 await asyncio.sleep(0)
 
 
-async def test_what_an_assignment_changes_is_handed_over_again() -> None:
+async def test_handoff_is_repeated_after_a_new_assignment() -> None:
     """Another worker stops beside this one, so a new epoch begins while this one stops: nobody waits for its leases."""
     cluster = Cluster("w1", "w2", "w3")
     node = cluster.form("w1", "w2", "w3")
@@ -92,7 +92,7 @@ async def test_what_an_assignment_changes_is_handed_over_again() -> None:
     assert cluster.now - begun < PROMISE_S / 10
 
 
-async def test_a_stop_waits_no_longer_than_it_may() -> None:
+async def test_shutdown_handoff_has_a_deadline() -> None:
     """A replica that does not answer keeps the hand-over open; it ends at its time, and leaves nothing behind."""
     cluster = Cluster("w1", "w2")
     node = cluster.form("w1", "w2")

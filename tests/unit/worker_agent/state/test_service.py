@@ -75,7 +75,7 @@ async def until(condition: object) -> None:
 # Reading
 
 
-async def test_a_read_with_the_lease_needs_nobody() -> None:
+async def test_read_with_a_lease_is_answered_locally() -> None:
     """While the leases hold a read is answered from applied rows, at once."""
     async with one_worker() as (shard, worker):
         assert (await worker.core.write(put("a", b"1"), scope())).version == 1
@@ -84,7 +84,7 @@ async def test_a_read_with_the_lease_needs_nobody() -> None:
         assert shard.barriers == 0
 
 
-async def test_a_read_in_doubt_stands_behind_a_barrier() -> None:
+async def test_read_without_a_lease_waits_for_a_barrier() -> None:
     """Without a lease nothing is told before the replicas have confirmed; what is told then is what is applied then."""
     async with one_worker() as (shard, worker):
         shard.has_lease = False
@@ -97,7 +97,7 @@ async def test_a_read_in_doubt_stands_behind_a_barrier() -> None:
         assert [item.value for item in (await reading).items] == [b"new"]
 
 
-async def test_a_lease_that_ends_during_the_read_counts_for_nothing() -> None:
+async def test_lease_expiring_during_a_read_forces_a_barrier() -> None:
     """The lease is asked for again before the answer: one that ran out meanwhile sends the read behind a barrier."""
     async with one_worker() as (shard, worker):
         answers = iter([True, False, True, False])
@@ -106,7 +106,7 @@ async def test_a_lease_that_ends_during_the_read_counts_for_nothing() -> None:
         assert shard.barriers == 1
 
 
-async def test_a_stale_read_says_how_old_it_may_be() -> None:
+async def test_stale_read_reports_its_maximum_age() -> None:
     """Any replica answers a stale read from what it has, with its age; one with nothing to tell passes it on."""
     primary, replica = FakeShard(Rows()), FakeShard(Rows(), node_id="w2")
     async with fake_workers(FakeHost(primary), FakeHost(replica)) as [one, two]:
@@ -170,7 +170,7 @@ async def test_corruption_is_answered_by_another_copy() -> None:
         assert list((await one.core.read(get("good"), scope())).items) == []
 
 
-async def test_a_refusal_is_a_read() -> None:
+async def test_conflict_response_needs_a_lease_like_a_read() -> None:
     """A conflict tells what is applied, so without a lease it too waits for the replicas' word, and is evaluated
     anew."""
     async with one_worker() as (shard, worker):
@@ -195,7 +195,7 @@ def shard_payload(key: str, value: bytes) -> bytes:
 # Writing
 
 
-async def test_a_compare_and_set_waits_for_what_it_is_evaluated_against() -> None:
+async def test_compare_and_set_waits_for_pending_writes_of_its_key() -> None:
     """While a write of the key is pending nothing is evaluated; then exactly one of two that expect its version
     wins."""
     async with one_worker() as (shard, worker):
@@ -233,7 +233,7 @@ async def test_a_repeat_of_a_pending_request_has_the_same_outcome() -> None:
         assert shard.rows.sequence == 1
 
 
-async def test_too_few_replicas_refuse_writes_and_go_on_reading() -> None:
+async def test_too_few_replicas_refuse_writes_but_serve_reads() -> None:
     """Below `min_in_sync` writes are refused, definitely, and reads are not."""
     async with one_worker(StateSettings(min_in_sync=2)) as (shard, worker):
         await worker.core.write(put("a", request_id="r1"), scope())
@@ -280,7 +280,7 @@ async def test_a_write_is_not_acknowledged_on_too_few_replicas() -> None:
             await last
 
 
-async def test_deadlines_say_how_sure_they_are() -> None:
+async def test_deadline_errors_distinguish_definite_from_indefinite() -> None:
     """What was submitted ends as TimedOut, what waited for its turn or for the shard as Expired, which is definite."""
     async with one_worker() as (shard, worker):
         shard.is_held = True
@@ -305,7 +305,7 @@ async def test_deadlines_say_how_sure_they_are() -> None:
 # Changes of the primary
 
 
-async def test_requests_wait_out_a_change_and_are_passed_on() -> None:
+async def test_requests_are_held_during_a_handoff_and_then_forwarded() -> None:
     """Held while the shard hands off, requests go on at the new primary: the clients see a pause and no error."""
     rows = Rows()
     old, new = FakeShard(rows), FakeShard(rows, node_id="w2")
@@ -331,7 +331,7 @@ async def test_requests_wait_out_a_change_and_are_passed_on() -> None:
         assert one.service.router.forwarded == 2
 
 
-async def test_what_a_shard_passes_on_that_has_handed_off_waits_for_the_next_epoch() -> None:
+async def test_request_forwarded_after_a_handoff_waits_for_the_next_epoch() -> None:
     """Before either has heard of the cutover, the old primary passes on and the new one holds it."""
     rows = Rows()
     old, new = FakeShard(rows), FakeShard(rows, node_id="w2")
@@ -357,7 +357,7 @@ async def after_a_cutover() -> AsyncIterator[tuple[FakeShard, FakeWorker, FakeWo
         yield new, one, two
 
 
-async def test_what_is_passed_on_finds_its_stream_open(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_forwarding_stream_is_opened_in_advance(monkeypatch: pytest.MonkeyPatch) -> None:
     """The stream to a successor begins before any request needs it, and carries all that were held."""
     is_open = asyncio.Event()
 
@@ -378,7 +378,7 @@ async def test_what_is_passed_on_finds_its_stream_open(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("is_sender", [True, False])
-async def test_a_write_that_was_passed_on_may_be_repeated_whoever_stops(is_sender: bool) -> None:
+async def test_forwarded_write_is_retryable_if_either_worker_stops(is_sender: bool) -> None:
     """Its outcome is unknown, which clients ask about again, whichever end of the stream goes."""
     async with after_a_cutover() as (shard, one, two):
         shard.is_held = True
@@ -389,7 +389,7 @@ async def test_a_write_that_was_passed_on_may_be_repeated_whoever_stops(is_sende
             await writing
 
 
-async def test_what_a_stream_never_took_waits_for_news(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unsent_forwarded_write_waits_for_a_new_primary(monkeypatch: pytest.MonkeyPatch) -> None:
     """The successor's stream ends before the write is sent: it goes on where the shard is served next."""
 
     async def ends_at_once(*_: object) -> None:
@@ -404,7 +404,7 @@ async def test_what_a_stream_never_took_waits_for_news(monkeypatch: pytest.Monke
         assert (await writing).version == 1
 
 
-async def test_a_question_for_a_users_size_is_passed_on_with_the_epoch() -> None:
+async def test_describe_user_is_forwarded_with_the_epoch() -> None:
     """It has a call of its own, and waits like the others at a successor that does not know yet."""
     async with after_a_cutover() as (shard, one, two):
         shard.is_serving, shard.is_primary, shard.primary = False, False, one.place
@@ -415,7 +415,7 @@ async def test_a_question_for_a_users_size_is_passed_on_with_the_epoch() -> None
         assert (await asking).answered_by == two.address
 
 
-async def test_a_write_in_flight_goes_on_when_the_shard_stops() -> None:
+async def test_in_flight_write_is_retried_when_the_shard_stops() -> None:
     """A write that was in flight is tried again: always when it is definite, else only with a request id."""
     for error, request, expected in (
         (NotPrimary("stopped"), put("a"), None),
@@ -440,7 +440,7 @@ async def test_a_write_in_flight_goes_on_when_the_shard_stops() -> None:
             assert (await writing).version == 1
 
 
-async def test_doubt_is_never_forgotten() -> None:
+async def test_indefinite_write_never_ends_in_a_definite_error() -> None:
     """A write whose first try may have been applied does not end in a definite error because nobody could be asked."""
     shard = FakeShard(Rows())
     host = FakeHost(shard)
@@ -465,7 +465,7 @@ async def test_doubt_is_never_forgotten() -> None:
         (VersionConflict("another one"), VersionConflict),
     ],
 )
-async def test_what_ends_the_second_try_is_not_said_of_the_first(
+async def test_retry_error_does_not_hide_an_indefinite_first_attempt(
     second: CoordinatorError, expected: type[CoordinatorError]
 ) -> None:
     """What was sent when the disk became full may be applied once there is room, whatever its repetition is told."""
@@ -492,7 +492,7 @@ async def test_what_ends_the_second_try_is_not_said_of_the_first(
             assert expected is not OutcomeUnknown or "became full; then: " in str(caught.value)
 
 
-async def test_a_request_for_elsewhere_is_passed_on_once() -> None:
+async def test_misrouted_request_is_forwarded_once() -> None:
     """A worker passes a request on to the primary that it knows; one that was passed on is answered with the place."""
     held, far = FakeShard(Rows(), node_id="w2"), FakeHost()
     async with fake_workers(far, FakeHost(held)) as [one, two]:
@@ -510,7 +510,7 @@ async def test_a_request_for_elsewhere_is_passed_on_once() -> None:
             await one.core.read(get("a"), scope())
 
 
-async def test_news_are_waited_for_within_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wait_for_a_newer_assignment_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker that is behind what the sender knows waits for its assignment, and for no longer than that takes."""
     monkeypatch.setattr(routing, "ASSIGNMENT_WAIT_S", SOON_S)
     shard = FakeShard(Rows())
@@ -529,7 +529,7 @@ async def test_news_are_waited_for_within_bounds(monkeypatch: pytest.MonkeyPatch
         await reading
 
 
-async def test_a_primary_that_is_gone_is_not_a_reason_to_fail_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_request_waits_for_the_successor_of_an_unreachable_primary(monkeypatch: pytest.MonkeyPatch) -> None:
     """When the primary cannot be reached the request waits a moment for its successor, then names who was asked."""
     monkeypatch.setattr(routing, "ASSIGNMENT_WAIT_S", SOON_S)
     shard = FakeShard(Rows())
@@ -548,7 +548,7 @@ async def test_a_primary_that_is_gone_is_not_a_reason_to_fail_at_once(monkeypatc
         await reading
 
 
-async def test_only_so_many_requests_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiting_requests_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """What waits is bounded in number and in bytes; the rest is refused, definitely, and may come again."""
     monkeypatch.setattr(routing, "HELD_MAX", 2)
     shard = FakeShard(Rows())
@@ -618,7 +618,7 @@ def error_of_outcome(outcome: state_pb2.OperationOutcome) -> CoordinatorError:
     return error_of_detail(cluster_pb2.ErrorDetail.FromString(outcome.error))
 
 
-async def test_execute_goes_on_when_the_shard_stops_in_the_middle() -> None:
+async def test_execute_resumes_after_the_shard_stops_mid_batch() -> None:
     """Writes of a batch that were in flight when the shard stopped are done together once it serves again."""
     async with one_worker() as (shard, worker), stub_of(worker) as stub:
         shard.is_held = True
@@ -636,7 +636,7 @@ async def test_execute_goes_on_when_the_shard_stops_in_the_middle() -> None:
         assert isinstance(error_of_outcome(outcomes[3]), OutcomeUnknown)
 
 
-async def test_execute_answers_no_more_than_a_message_holds(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_execute_response_fits_the_message_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reads that do not fit any more are refused, to be asked again; writes always have their answer."""
     monkeypatch.setattr("worker_agent.state.service.EXECUTE_BYTES_MAX", 1_000)
     async with one_worker() as (_, worker), stub_of(worker) as stub:
@@ -661,7 +661,7 @@ async def test_execute_answers_no_more_than_a_message_holds(monkeypatch: pytest.
             assert [outcome.WhichOneof("outcome") for outcome in outcomes] == ["scan", *["error"] * 8]
 
 
-async def test_a_caller_hears_of_its_deadline_before_it_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_expired_call_is_answered_before_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     """A call that cannot start is answered before its deadline, so that the caller knows that it had no effect."""
     monkeypatch.setattr("worker_agent.state.operations.RESPONSE_RESERVE_S", 0.8)  # Outlasts a stall of the test.
     async with one_worker() as (shard, worker), stub_of(worker) as stub:

@@ -134,7 +134,7 @@ def test_a_pending_write_that_fails_leaves_no_trace() -> None:
     assert shard.overlay.of(ANN) == ()
 
 
-def test_a_request_id_is_one_request() -> None:
+def test_request_id_deduplicates_writes() -> None:
     """A repeat of a pending request is that request; one of an applied request has its version, whatever it says."""
     shard = Shard()
     first = shard.submit(put("a", expected=0), request_id="r1")
@@ -153,7 +153,7 @@ def test_a_request_id_is_one_request() -> None:
         ((put("a", b"x" * 50), put("b", b"x" * 49)), "would have 101 bytes, above the limit of 100"),
     ],
 )
-def test_limits(mutations: Sequence[state_pb2.Mutation], expected: str | None) -> None:
+def test_user_key_and_byte_limits_are_enforced(mutations: Sequence[state_pb2.Mutation], expected: str | None) -> None:
     """A user keeps at most so many keys, and so many bytes of keys and values; a refusal has both stats."""
     verdict = Shard().evaluate(write(*mutations))
     if expected is None:
@@ -177,7 +177,7 @@ def test_limits_count_pending_writes_and_are_exact() -> None:
     assert isinstance(shard.evaluate(write(put("d"))), Refuse)
 
 
-def test_above_a_limit_a_user_may_still_tidy_up() -> None:
+def test_user_above_a_limit_may_still_shrink_its_data() -> None:
     """When the limits were lowered below what a user keeps, writes that do not grow it pass, others do not."""
     shard = Shard()
     for number in range(4):
@@ -209,7 +209,7 @@ LONG = "é" * 257
         (state_pb2.WriteRequest(user="", mutations=[put("a")]), "a user must have 1 to 512 bytes of UTF-8, got 0"),
     ],
 )
-def test_what_can_never_be_right_is_refused(request_: state_pb2.WriteRequest, expected: str) -> None:
+def test_invalid_writes_are_refused(request_: state_pb2.WriteRequest, expected: str) -> None:
     """A faulty write is InvalidRequest, with what is wrong and what is allowed."""
     with pytest.raises(InvalidRequest, match=expected):
         check_write(request_, SETTINGS)
@@ -222,7 +222,7 @@ def test_a_write_of_many_large_values_is_refused_whole() -> None:
         check_write(write(*large), StateSettings())
 
 
-def test_reads_and_scans_are_checked_too() -> None:
+def test_invalid_reads_and_scans_are_refused() -> None:
     """So are faulty reads and scans; names of 512 bytes are the longest."""
     check_user("é" * 256)
     with pytest.raises(InvalidRequest, match="got 514"):
@@ -274,7 +274,7 @@ def test_large_values_make_short_pages_and_long_reads_are_refused() -> None:
     assert [item.key for item in read(state_pb2.ReadRequest(user=ANN, keys=keys[:3]), rows).items] == keys[:3]
 
 
-def test_a_page_of_large_values_is_one_moment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_of_large_values_is_a_consistent_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is read in several steps, and yet nothing that is applied between them shows; the next page shows it."""
     store = create_store(tmp_path / "1.sqlite", 1, 0, HASH_SPACE)
 

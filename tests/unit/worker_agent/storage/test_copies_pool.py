@@ -22,7 +22,7 @@ def test_only_the_copy_thread_has_low_priority() -> None:
     assert nice() == before
 
 
-def test_copies_are_made_where_no_priority_may_be_set(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copy_thread_works_if_its_priority_cannot_be_set(monkeypatch: pytest.MonkeyPatch) -> None:
     """A sandbox that refuses the call costs the priority, not the thread."""
 
     def refuse(which: int, who: int, priority: int) -> None:

@@ -97,7 +97,7 @@ def test_the_store_implements_the_interface(store: ShardStore) -> None:
     assert rows(store) == []
 
 
-def test_reads_show_what_was_applied(store: ShardStore) -> None:
+def test_reads_return_only_applied_records(store: ShardStore) -> None:
     """Values, versions, the order of bytes, prefixes, sizes and requests; what is only in the log is not shown."""
     reader = store.reader()
     write(store, "ann", {"b": b"1", "a": b"22", "\u00e9": b"", "a/\U0001f600": b"x", "a/\u00ff": b"y"}, "r1")
@@ -173,7 +173,7 @@ def test_the_log_has_no_gaps(store: ShardStore) -> None:
     assert store.read_log(3, records_max=1, bytes_max=1) == []
 
 
-def test_another_log_takes_the_place_of_what_was_not_applied(store: ShardStore, keep: Keep) -> None:
+def test_truncation_replaces_unapplied_records(store: ShardStore, keep: Keep) -> None:
     """A truncation gives back the epoch of the record that is last now; the epoch seen never falls; also on disk."""
     store.see_epoch(4)
     store.append([record(number, "ann", {"a": b"%d" % number}, epoch=number) for number in (1, 2, 3, 4)])
@@ -194,7 +194,7 @@ def test_another_log_takes_the_place_of_what_was_not_applied(store: ShardStore, 
     again.close()
 
 
-def test_the_log_keeps_what_may_be_needed(tmp_path: Path, keep: Keep) -> None:
+def test_log_trimming_keeps_unapplied_records(tmp_path: Path, keep: Keep) -> None:
     """Applied records leave beyond a number or their bytes; what is not applied stays, however much it is."""
     settings = StoreSettings(log_records_kept=16, log_bytes_kept=1_000)
     store = keep(create_store(tmp_path / "shard.db", *SHARD, settings))
@@ -241,7 +241,7 @@ def test_requests_expire_by_record_time(tmp_path: Path, keep: Keep) -> None:
     store.close()
 
 
-def test_tombstones_stay_only_while_they_are_kept(store: ShardStore) -> None:
+def test_tombstones_are_kept_only_while_a_replica_joins(store: ShardStore) -> None:
     """A removed key is a row of a copy while a replica joins, counts for no size or digest, and goes afterwards."""
     write(store, "ann", {"a": b"1", "b": b"2"})
     digest = store.digest()
@@ -332,7 +332,7 @@ def test_stats_report_the_median_of_the_users(store: ShardStore) -> None:
     assert (store.stats().users, store.stats().rows) == (11, 60)
 
 
-def test_a_store_is_of_one_shard(store: ShardStore) -> None:
+def test_store_of_another_shard_is_refused(store: ShardStore) -> None:
     """The file of another shard or range is refused; one that is not there is said to be not there."""
     store.close()
     with pytest.raises(CorruptData, match="store holds shard 7"):
@@ -346,7 +346,7 @@ def test_a_store_is_of_one_shard(store: ShardStore) -> None:
     open_store(store.path, *SHARD).close()
 
 
-def test_what_is_deleted_is_gone(store: ShardStore, tmp_path: Path, keep: Keep) -> None:
+def test_deleted_store_leaves_no_files(store: ShardStore, tmp_path: Path, keep: Keep) -> None:
     """No file is left, deleting again does nothing, and leftovers do not come back under the same name."""
     write(store, "ann", {"a": b"1"})
     wal = sidecar_path(store.path, "wal").read_bytes()
@@ -488,7 +488,7 @@ def test_a_user_is_not_copied_into_a_foreign_shard(tmp_path: Path, keep: Keep) -
     parent.close()
 
 
-def test_the_write_ahead_log_does_not_grow_for_ever(tmp_path: Path, keep: Keep) -> None:
+def test_write_ahead_log_is_bounded(tmp_path: Path, keep: Keep) -> None:
     """After so many changed pages it moves into the database, and is written over from its start."""
     store = keep(create_store(tmp_path / "shard.db", *SHARD, StoreSettings(checkpoint_pages=50)))
     for number in range(400):
@@ -499,7 +499,7 @@ def test_the_write_ahead_log_does_not_grow_for_ever(tmp_path: Path, keep: Keep) 
     store.close()
 
 
-def test_it_is_sqlite(store: ShardStore) -> None:
+def test_store_is_readable_with_sqlite_tools(store: ShardStore) -> None:
     """People can look into a store with SQLite's own tools while it is in use; SQLite finds nothing wrong."""
     write(store, "ann", {"a": b"1"})
     connection = sqlite3.connect(store.path)

@@ -114,7 +114,7 @@ def test_an_arbitrary_chunk_is_refused_or_harmless(source: ShardStore, joiner: S
     assert rows(joiner) == rows(source)
 
 
-def test_a_copy_needs_no_images_in_memory(
+def test_copy_works_without_sqlite_serialization(
     source: ShardStore, joiner: ShardStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Where SQLite is too old to make them, or to take them, they go through files; either side may be so."""
@@ -133,7 +133,7 @@ def test_a_copy_needs_no_images_in_memory(
         assert rows(joiner) == rows(source)
 
 
-def test_a_row_at_the_wrong_place_is_not_copied(source: ShardStore) -> None:
+def test_row_with_a_wrong_user_hash_is_not_copied(source: ShardStore) -> None:
     """A hash that is not the user's is corruption: the row would be found nowhere in its copy."""
     with closing(sqlite3.connect(source.path)) as connection, connection:
         connection.execute("UPDATE entries SET hash = hash + 1 WHERE user = CAST('user-3' AS BLOB)")

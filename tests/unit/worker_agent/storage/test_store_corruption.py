@@ -189,7 +189,7 @@ ALTERATIONS = {
 
 
 @pytest.mark.parametrize("statement", ALTERATIONS)
-def test_the_scrub_finds_what_does_not_add_up(tmp_path: Path, statement: str) -> None:
+def test_scrub_detects_inconsistent_data(tmp_path: Path, statement: str) -> None:
     """Rows, sizes, sums, requests and records that SQLite itself finds sound; on an open store, past its cache."""
     with closing(filled(tmp_path / "shard.db")) as store:
         scrub(store)
@@ -219,7 +219,7 @@ def test_a_reader_does_not_return_altered_rows(tmp_path: Path) -> None:
         assert reader.get("user-4", ["a"]) == [StateItem("a", b"\x04" * 240, 5)]
 
 
-def test_a_page_that_cannot_be_read_is_known_before_a_write(tmp_path: Path) -> None:
+def test_corrupt_page_is_detected_before_a_write(tmp_path: Path) -> None:
     """Where a key has its place on a corrupted page, whether it is there or not, the reader says that it is so."""
     store = filled(tmp_path / "shard.db")
     store.close()
@@ -361,7 +361,7 @@ def test_a_clean_stop_after_a_failed_sync_harms_nothing(tmp_path: Path) -> None:
     again.close()
 
 
-def test_large_values_make_a_long_log_and_long_scrub_batches(tmp_path: Path) -> None:
+def test_checkpoints_and_scrub_batches_are_bounded_by_bytes(tmp_path: Path) -> None:
     """A checkpoint comes by the size of what was written, a stretch of the scrub ends by it, though rows are few."""
     store = create_store(tmp_path / "shard.db", *SHARD)
     for number in range(40):
@@ -415,7 +415,7 @@ def level(store: ShardStore) -> int:
     return int(store._writer.connection.execute("PRAGMA synchronous").fetchone()[0])
 
 
-def test_what_must_be_durable_is_synced(tmp_path: Path) -> None:
+def test_durable_operations_are_synced(tmp_path: Path) -> None:
     """Records, epochs, truncations, a copy's begin and end are committed at FULL, rows at NORMAL, again and again."""
     store, source = create_store(tmp_path / "shard.db", *SHARD), filled(tmp_path / "source.db")
     for number in range(1, 4):
@@ -439,7 +439,7 @@ def test_what_must_be_durable_is_synced(tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_power_cut_takes_no_record(tmp_path: Path) -> None:
+def test_power_cut_loses_no_record(tmp_path: Path) -> None:
     """The write-ahead log ends anywhere behind the last sync, its last frame torn: all records and epochs are there,
     and what was applied is a prefix that the log completes."""
     store = filled(tmp_path / "shard.db")
