@@ -15,7 +15,7 @@ import pytest
 from coordinator.api.v1.session_pb2 import LaunchReport
 from coordinator.common.model.clock import SystemClock
 from coordinator.common.runtime import signals
-from tests.unit.worker_agent.cron.test_launcher import FAILED, SETTINGS, Desk, script
+from tests.integration.worker_agent.cron.test_launcher import FAILED, SETTINGS, Desk, script
 from tests.windows.support import needs_real_windows, wait_gone
 from worker_agent.process.child import RunProcess
 from worker_agent.process.watchdog import Watchdog

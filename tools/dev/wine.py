@@ -25,7 +25,7 @@ MAKE_COMMANDS = """
 import sys, distlib.scripts
 distlib.scripts.ScriptMaker(None, sys.prefix + "/Scripts").make_multiple(sys.argv[1:])
 """
-TEST_PACKAGES = ("distlib", "hypothesis", "pytest", "pytest-asyncio", "pytest-timeout")
+TEST_PACKAGES = ("distlib", "hypothesis", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist")
 
 
 def windows_path(path: Path) -> str:

@@ -2,7 +2,7 @@
 
 `SyncEngine` overrides the unsafe or slow methods under their mangled names and delegates them to `Hooks`. It also
 provides an accessor for each private field that the protocol needs. pyproject.toml pins the exact version. Reread
-`syncobj.py` before upgrading; tests/unit/coordinator/raft/test_engine.py detects names that have changed.
+`syncobj.py` before upgrading; tests/unit/coordinator/core/raft/test_engine.py detects names that have changed.
 
 Elections and leases read `pysyncobj.syncobj.monotonicTime`. It is set to the clock in common/model/clock.py,
 because PySyncObj's own clock stops during system suspend. The simulator patches the same name.

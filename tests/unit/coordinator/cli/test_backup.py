@@ -46,7 +46,7 @@ from coordinator.features.cron.machine.pause import OPEN
 from coordinator.features.cron.machine.tables import LAUNCHES
 from coordinator.server.rpc.masters import ClusterMasters
 from tests.support.machine_driver import MachineDriver
-from tests.unit.coordinator.cron.test_machine_launches import cluster, commit, finish
+from tests.unit.coordinator.features.cron.test_machine_launches import cluster, commit, finish
 
 NONCE = "0123456789abcdef"
 HEADER = snapshot_pb2.BackupHeader(cluster_name="local", term=7, taken_unix_ms=1_700_000_000_000, master_id="m2")

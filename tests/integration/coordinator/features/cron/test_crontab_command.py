@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from tests.unit.coordinator.cron.test_import import convert
+from tests.unit.coordinator.features.cron.test_import import convert
 
 
 def test_percent_signs_become_standard_input(tmp_path: Path) -> None:

@@ -1,0 +1,282 @@
+"""Every page and action in Chromium, against a real cluster. The last two tests kill daemons."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import pytest_asyncio
+from playwright.async_api import Browser, Locator, Page, async_playwright, expect
+
+from coordinator.api.v1.alert_types_pb2 import AlertRule
+from coordinator.client import ClusterClient
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import Refused
+from coordinator.dev.dashboard import running_dashboard
+from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.auth.tokens.sign_in import sign_in_link
+from coordinator.features.cron.model import CronJobSpec
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
+from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
+from tests.support.app_cluster import app_cluster
+from tests.support.waiting import WAIT_S, wait_until
+
+pytestmark = [pytest.mark.full, pytest.mark.asyncio(loop_scope="module")]
+APP = "tests.integration.coordinator.ui.app:app"
+MARKUP = "\"'><img src=x onerror=alert(1)>"
+SECTIONS = ("Workers", "Tasks", "Cron", "Scaling", "Quotas", "Alerts", "Events", "Overview")
+
+
+def configure(config: ClusterConfig) -> ClusterConfig:
+    jobs = (
+        CronJobSpec("report", "0 0 1 1 *", command=(sys.executable, "-c", f"print({MARKUP!r})")),
+        CronJobSpec("slow", "*/2 * * * * *", command=(sys.executable, "-c", "import time; time.sleep(30)")),
+    )
+    return replace(
+        config,
+        bottlenecks=BottleneckSettings(for_s=0, disk_io=("cpu_cores > 0", "memory_bytes > 0")),
+        cron=replace(config.cron, jobs=jobs),
+        monitoring=replace(config.monitoring, interval_s=1),
+        scaling=replace(config.scaling, pools=(PoolScalingSettings("default", instances_max=4),)),
+    )
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with app_cluster(tmp_path_factory.mktemp("cluster"), APP, masters=3, workers=3, change=configure) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def client(cluster: LocalCluster) -> ClusterClient:
+    return cluster.client()
+
+
+@pytest.fixture(scope="module")
+def link(cluster: LocalCluster, client: ClusterClient) -> Iterator[str]:
+    with running_dashboard(cluster) as address, sign_in_link(client.tokens, address) as url:
+        yield url
+    log = (cluster.directory / "logs" / "ui.log").read_text()
+    assert "Traceback" not in log, log
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def browser(chromium_binary: Path) -> AsyncIterator[Browser]:
+    expect.set_options(timeout=30_000)
+    async with async_playwright() as playwright:
+        async with await playwright.chromium.launch(executable_path=chromium_binary) as running:
+            yield running
+
+
+@pytest.fixture
+def errors() -> list[str]:
+    """Console errors, including violations of the content security policy. A test removes those that it expects."""
+    return []
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def page(browser: Browser, link: str, errors: list[str]) -> AsyncIterator[Page]:
+    async with await browser.new_context(base_url=link) as context:
+        opened = await context.new_page()
+        opened.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
+        opened.on("pageerror", lambda error: errors.append(str(error)))
+        await opened.goto(link.replace("#", "?next=/events#"))
+        await expect(card(opened, "Event log")).to_be_visible()
+        yield opened
+        assert errors == []
+
+
+def card(page: Page, title: str) -> Locator:
+    return page.get_by_role("region", name=title, exact=True)
+
+
+def row(page: Page, title: str, text: str) -> Locator:
+    return card(page, title).get_by_role("row").filter(has_text=text).first
+
+
+def master_row(page: Page, master_id: str) -> Locator:
+    """Match the first cell only: an uptime such as 1m35s also contains "m3"."""
+    return card(page, "Masters").get_by_role("row").filter(has_text=re.compile(rf"^\s*{master_id}"))
+
+
+async def click(scope: Page | Locator, name: str) -> None:
+    await (
+        scope.get_by_role("button", name=name, exact=True).or_(scope.get_by_role("link", name=name, exact=True)).click()
+    )
+
+
+async def test_submit_stream_and_cancel(page: Page, errors: list[str]) -> None:
+    """Input survives live updates and a refusal, and output appears while the task runs."""
+    await page.goto("/tasks/new?name=echo")
+    await page.get_by_label("User").fill(MARKUP)
+    await page.get_by_label("Arguments").fill("{")
+    await click(page, "Submit")
+    await expect(page.get_by_role("status")).to_contain_text("not valid JSON")
+    await page.get_by_label("Arguments").fill(json.dumps({"text": MARKUP, "seconds": 100}))
+    await page.wait_for_event("requestfinished", lambda request: request.method == "GET")
+    await click(page, "Submit")
+    await expect(card(page, "Output")).to_contain_text(MARKUP)
+    await expect(card(page, "Summary")).to_contain_text(MARKUP)
+    await click(page, "Cancel task")
+    await expect(card(page, "Summary").locator(".badge")).to_contain_text("cancelled")
+    assert "400" in errors.pop()
+
+
+async def test_a_pipeline_keeps_every_stage(page: Page, client: ClusterClient) -> None:
+    """Earlier stages keep their output and attempts, during the run and after it."""
+    handle = client.tasks.submit("relay", {"text": "first stage"})
+    await page.goto(f"/tasks/{handle.id}")
+    await expect(card(page, "Output")).to_contain_text("holding")
+    await expect(card(page, "Output")).to_contain_text("first stage")
+    await click(page, "Cancel task")
+    await expect(card(page, "Summary").locator(".badge")).to_contain_text("cancelled")
+    await expect(card(page, "Output")).to_contain_text("first stage")
+    await page.goto("/tasks?state=cancelled")
+    await click(card(page, "Latest tasks"), "hold")  # This link has the id of the last stage.
+    for text in ("Stage 1: echo", "succeeded", "Stage 2: hold"):
+        await expect(card(page, "Timeline")).to_contain_text(text)
+
+
+async def test_long_output_scrolls_to_its_end(page: Page, client: ClusterClient) -> None:
+    """The newest output stays in view."""
+    handle = client.tasks.submit("echo", {"text": "line\n" * 200, "seconds": 100})
+    await page.goto(f"/tasks/{handle.id}")
+    await expect(output := card(page, "Output").locator("pre")).to_contain_text("line")
+    await expect(output).not_to_have_js_property("scrollTop", 0)
+    handle.cancel()
+
+
+async def test_dead_letter_timeline_replay_and_quota(page: Page, client: ClusterClient) -> None:
+    """Markup in a user id, step, log or error is shown as text."""
+    client.tasks.submit("fail_once", {"text": MARKUP}, user=MARKUP).wait(WAIT_S)
+    await click(page, "Tasks")
+    await expect(card(page, "Pipelines")).to_contain_text("shout")
+    await click(row(page, "Dead letters", MARKUP), "fail_once")
+    for text in (f"Step {MARKUP}", f"got {MARKUP}", f"ValueError: {MARKUP}", "50 tokens"):
+        await expect(card(page, "Timeline")).to_contain_text(text)
+    await click(page, "Replay")
+    await expect(card(page, "Summary")).to_contain_text("succeeded")
+    await click(page, "Quotas")
+    await click(card(page, "Top users today"), MARKUP)
+    await expect(row(page, f"Limits of user {MARKUP}", "tokens per day")).to_contain_text("100")
+
+
+async def test_cron_page_pauses_and_triggers_jobs(page: Page, client: ClusterClient) -> None:
+    """A skipped run has its reason, and a job can be paused and triggered."""
+    skipped = wait_until(lambda: client.cron.history(missed=True).launches, "a run is skipped")[0]
+    await page.goto("/cron?missed=1")
+    await expect(card(page, "Runs")).to_contain_text(skipped.reason)
+    await click(row(page, "Jobs", "slow"), "Pause")
+    await expect(row(page, "Jobs", "slow")).to_contain_text("paused")
+    with suppress(Refused):  # The last run may have just ended.
+        client.cron.cancel("slow")
+    await page.goto("/cron?job=report")
+    await click(page, "Run now")
+    await page.locator(".runs").get_by_title("succeeded").click()
+    await expect(card(page, "Output")).to_contain_text(MARKUP)
+    assert not client.cron.history(job_id="report", omit_output=True).launches[0].output
+
+
+async def test_alerts_page_silences_an_alert(page: Page, client: ClusterClient) -> None:
+    """An alert appears on an open page, and can be silenced and restored."""
+    await click(page, "Alerts")
+    client.alerts.apply([AlertRule(name="Always", condition="slots > 0", severity="warning", summary=MARKUP)])
+    alert = row(page, "Active alerts", MARKUP)
+    await click(alert, "Silence")
+    await expect(alert).to_contain_text("silenced")
+    await click(page, "End silence")
+    await expect(alert).to_contain_text("firing")
+
+
+async def test_scaling_page_shows_decisions_and_plans(page: Page, client: ClusterClient) -> None:
+    """A new size is listed as a decision, and a plan has a URL."""
+    await click(page, "Scaling")
+    await click(page, "Pause autoscaling")
+    await expect(card(page, "Pool default")).to_contain_text("Resume autoscaling")
+    await page.get_by_label("Instances", exact=True).fill("4")
+    await click(page, "Set size")
+    await expect(card(page, "Decisions")).to_contain_text("3 → 4")
+    assert client.scaling.status().pools[0].desired == 4
+    client.scaling.set_size("default", 3)
+    await page.get_by_label("Concurrent users").fill("1000")
+    await page.keyboard.press("Enter")
+    await expect(row(page, "Capacity planner", "Planning model")).to_contain_text("2,400")
+    assert "users=1000" in page.url
+    await expect(page.locator(".legend")).to_contain_text("Instances")
+
+
+async def test_reader_is_refused(page: Page, client: ClusterClient, errors: list[str]) -> None:
+    """A shared URL survives sign-in, and the server refuses a reader who enables a button."""
+    await click(page, "Sign out")
+    await page.wait_for_url("**/login")
+    await page.goto("/cron?job=report")
+    await page.get_by_label("Token").fill(client.tokens.create("viewer", role="reader"))
+    await page.keyboard.press("Enter")
+    button = page.get_by_role("button", name="Pause", exact=True)
+    await expect(button).to_be_disabled()
+    await page.wait_for_load_state()
+    await button.evaluate("button => { button.disabled = false; button.click() }")
+    await expect(page.get_by_role("status")).to_contain_text("has role reader")
+    assert not client.cron.list(job_id="report").jobs[0].job.paused
+    assert "403" in errors.pop()
+
+
+async def test_every_section_by_keyboard_on_a_phone(page: Page) -> None:
+    """No section is wider than the screen or interprets markup, and the theme is remembered."""
+    await page.set_viewport_size({"width": 400, "height": 800})
+    await page.wait_for_load_state()
+    for scheme in ("dark", "light"):
+        await page.emulate_media(color_scheme=scheme)
+        await expect(page.locator("html")).to_have_attribute("data-theme", scheme)
+    await click(page, "Switch theme")
+    for name in SECTIONS:
+        await page.get_by_label("Sections").get_by_text(name).press("Enter")
+        await expect(page.get_by_role("heading", level=1)).to_contain_text(name)
+        await page.wait_for_load_state()
+        assert await page.evaluate("document.documentElement.scrollWidth") == 400, name
+        await expect(page.locator("main img")).to_have_count(0)
+    await expect(page.locator("html")).to_have_attribute("data-theme", "dark")
+    await expect(page.locator(".tile")).to_have_count(7)
+    await expect(card(page, "Bottleneck")).to_contain_text("cpu_cores > 0")
+    await expect(card(page, "CPU usage").locator(".js-line").first).to_be_attached()
+
+
+async def test_locate_drain_and_kill_a_worker(page: Page, cluster: LocalCluster, client: ClusterClient) -> None:
+    """A drain starts only after its dry run, and an open page shows a killed worker."""
+    await click(page, "Workers")
+    await page.get_by_label("User id").fill(MARKUP)
+    await click(page, "Find shard")
+    shard_id = client.shards.locate([MARKUP]).locations[0].shard_id
+    await expect(card(page, "Hash ring")).to_contain_text(f"{MARKUP} is in shard {shard_id}")
+    await click(row(page, "Workers", "w3"), "Drain…")
+    await expect(card(page, "Dry run")).to_contain_text("w3 is draining")
+    assert not client.nodes.list(node_id="w3").nodes[0].node.drain_requested
+    await click(page, "Start drain")
+    await expect(row(page, "Moves", "w3 →")).to_contain_text("done")
+    await click(page, "Cancel drain")
+    await expect(row(page, "Workers", "w3")).to_contain_text("active")
+    cluster.kill("w3")
+    await expect(row(page, "Workers", "w3")).to_contain_text("unreachable")
+    await click(page, "Overview")
+    await expect(card(page, "Health")).to_contain_text("Next: restart it")
+
+
+async def test_leader_change_and_outage(page: Page, cluster: LocalCluster) -> None:
+    """An open page follows a new leader, keeps its data as stale without masters, and recovers."""
+    await click(page, "Overview")
+    cluster.kill(leader := cluster.wait_leader())
+    await expect(master_row(page, cluster.wait_leader(other_than=leader))).to_contain_text("leader")
+    await expect(page.locator("#live")).to_contain_text("Live")
+    for master_id in cluster.master_ids:
+        cluster.kill(master_id)
+    await expect(page.get_by_role("alert")).to_contain_text("The data below is stale")
+    await expect(master_row(page, leader)).to_contain_text("unreachable")
+    cluster.start(cluster.master_ids)
+    await expect(master_row(page, leader)).not_to_contain_text("unreachable")
+    await expect(page.locator("#live")).to_contain_text("Live")

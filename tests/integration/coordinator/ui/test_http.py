@@ -1,0 +1,152 @@
+"""The dashboard's access control and input handling, against a real cluster."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+
+import pytest
+
+from coordinator.client import ClusterClient
+from coordinator.dev.dashboard import running_dashboard
+from coordinator.dev.local_cluster import LocalCluster
+from coordinator.ui.server import ACTIONS, PAGES
+from tests.support.app_cluster import app_cluster
+from tests.support.dashboard import Visitor
+from tests.support.waiting import WAIT_S, wait_until
+
+PATHS = [page.path.format(id="x", job="x", time=1) for page in PAGES] + ["/tasks/x/output"]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with app_cluster(
+        tmp_path_factory.mktemp("cluster"), "tests.integration.coordinator.ui.app:app", workers=1
+    ) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def client(cluster: LocalCluster) -> ClusterClient:
+    return cluster.client()
+
+
+@pytest.fixture(scope="module")
+def url(cluster: LocalCluster) -> Iterator[str]:
+    """A dashboard whose preferred port is taken."""
+    with socket.create_server(("127.0.0.1", 0)) as taken, running_dashboard(cluster, taken.getsockname()[1]) as address:
+        yield f"http://{address}"
+    log = (cluster.directory / "logs" / "ui.log").read_text()
+    assert "Traceback" not in log, log
+
+
+@pytest.fixture(scope="module")
+def secret(client: ClusterClient) -> str:
+    return client.tokens.create("operator", role="operator")
+
+
+def test_every_route_needs_a_session(url: str) -> None:
+    """Pages redirect to the sign-in form, and actions are refused."""
+    visitor = Visitor(url)
+    assert {visitor.get(path).status_code for path in PATHS} == {303}
+    assert {visitor.post(f"/actions/{action.name}").status_code for action in ACTIONS} == {401}
+    assert visitor.post("/login", token="fleet_wrong").status_code == 401
+    assert "script-src 'self';" in visitor.get("/login").headers["Content-Security-Policy"]
+
+
+def test_roles_follow_the_api(url: str, client: ClusterClient) -> None:
+    """A reader sees no payloads and changes nothing, and a service only runs work."""
+    reader, service = (Visitor(url).sign_in(client.tokens.create(role, role=role)) for role in ("reader", "service"))
+    refused = {path for path in PATHS if reader.get(path).status_code == 403}
+    assert refused == {"/workers/x/drain", "/tasks/new", "/tasks/x", "/tasks/x/output", "/cron/x/1"}
+    assert {reader.post(f"/actions/{action.name}").status_code for action in ACTIONS} == {403}
+    allowed = {action.name for action in ACTIONS if service.post(f"/actions/{action.name}").status_code != 403}
+    assert allowed == {"submit", "cancel", "trigger"}
+    client.tokens.revoke("reader")
+    wait_until(lambda: reader.get("/events").status_code == 303, "revocation ends the session")
+    assert service.post("/logout").ok
+    assert service.get("/").status_code == 303
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"X-CSRF-Token": ""},
+        {"X-CSRF-Token": "é"},
+        {"Origin": "null"},
+        {"Origin": "http://127.0.0.1:1"},
+        {"Host": "evil.example", "Origin": "http://evil.example"},
+        {"Host": "[:x"},
+    ],
+)
+def test_forged_requests_are_refused(url: str, secret: str, headers: dict[str, str]) -> None:
+    """A valid cookie is not enough."""
+    visitor = Visitor(url).sign_in(secret)
+    assert secret not in visitor.headers["Cookie"]
+    visitor.headers |= headers
+    assert visitor.post("/actions/submit", name="echo", arguments='{"text": ""}').status_code == 403
+
+
+@pytest.mark.parametrize("target", ["//evil.example", "/\\evil.example", "/\t/evil.example", "javascript:alert(1)"])
+def test_sign_in_stays_on_this_site(url: str, secret: str, target: str) -> None:
+    """The `next` parameter is not an open redirect."""
+    assert Visitor(url).post("/login", token=secret, next=target).json()["location"] == "/"
+
+
+def test_empty_pages_and_bad_input_are_explained(url: str, secret: str) -> None:
+    """Neither is reported as an outage or a server error."""
+    visitor = Visitor(url).sign_in(secret)
+    assert {visitor.get(path).status_code for path in PATHS} == {200}
+    assert {visitor.post(f"/actions/{action.name}").status_code for action in ACTIONS} <= {400, 404, 409}
+    for path, expected in {
+        "/cron": "clusterctl cron apply",
+        "/scaling": "clusterctl dev --demo",
+        "/scaling?users=1e99": "invalid users",
+        "/scaling?users=1.5": "whole number",
+        "/scaling?peak=0": "invalid peak factor",
+        "/tasks?state=asleep": "asleep",
+        "/tasks/new?name=nope": "unknown task",
+        "/workers?page=x": "invalid page",
+        "/workers?user=" + "x" * 600: "512",
+        "/workers/w1/drain": "unsafe",
+        "/nowhere": "no such page",
+    }.items():
+        text = visitor.get(path).text
+        assert expected in text, path
+        assert "is unreachable" not in text, path
+
+
+def test_attempts_keep_their_steps_and_tokens(url: str, secret: str, client: ClusterClient) -> None:
+    """The timeline survives success, counts an open reservation at its estimate, and is not listed for readers."""
+    handle = client.tasks.submit("fail_once", {"text": "<plan>"}, user="ann")
+    handle.wait(WAIT_S)
+    client.queues.replay([handle.id])
+    attempts = handle.wait(WAIT_S).attempts
+    assert [([step.name for step in each.steps], each.tokens) for each in attempts] == [(["<plan>#1"], 50), ([], 50)]
+    assert "<plan>" not in str(client.tasks.list())
+    text = Visitor(url).sign_in(secret).get(f"/tasks/{handle.id}").text
+    assert "Step &lt;plan&gt;" in text
+    assert "<plan>" not in text
+
+
+def test_the_audit_log_names_the_user(url: str, client: ClusterClient) -> None:
+    """Masters and workers both record the token behind an action."""
+    visitor = Visitor(url).sign_in(client.tokens.create("bea", role="operator"))
+    handle = client.tasks.submit("fail_once", {"text": ""}, user="bea")
+    handle.wait(WAIT_S)
+    assert visitor.post("/actions/replay", id=handle.id).ok
+    visitor.post("/actions/undrain", id="w1")
+    visitor.get("/workers/w1/drain")  # Reads are shared between users, so they name none.
+    logs = [log for log in client.access.audit().values() if not isinstance(log, Exception)]
+    actions = {each.action for log in logs for each in log.records if "for_token='bea'" in each.details}
+    assert actions == {"TaskService/ResolveDeadLetters", "ClusterService/UndrainNode"}
+
+
+def test_a_full_pool_is_a_bottleneck(url: str, secret: str, client: ClusterClient) -> None:
+    """Tasks can wait for slots while every resource is idle."""
+    visitor, (pool,) = Visitor(url).sign_in(secret), client.pools.list(pool="default")
+    arguments = {"text": "", "seconds": 100}
+    handles = [client.tasks.submit("echo", arguments, user=f"u{number}") for number in range(pool.slots + 1)]
+    wait_until(lambda: "<b>default</b> has no free slot" in visitor.get("/").text, "the overview names the pool")
+    for handle in handles:
+        handle.cancel()

@@ -1,0 +1,91 @@
+"""A rolling upgrade from an earlier commit, under load."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from coordinator.cli.main import run
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.core.machine.machine import supported_version
+from coordinator.dev.daemons import Daemon
+from coordinator.dev.quickstart import wait_serving
+from tests.integration.tools.deploy.load import running_load
+from tests.support.cluster import Cluster
+from tests.support.waiting import wait_until
+from tools.dev.environment import ROOT
+
+pytestmark = pytest.mark.full
+
+PREVIOUS_COMMIT = "c056980"
+"""Replace this with the tag of the last release once there is one."""
+PREVIOUS_CLUSTER_VERSION = 2
+
+
+@pytest.fixture
+def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The sources of the earlier commit."""
+    directory = tmp_path_factory.mktemp("previous")
+    try:
+        archive = subprocess.check_output(["git", "archive", PREVIOUS_COMMIT, "coordinator", "worker_agent"], cwd=ROOT)
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(f"this checkout lacks commit {PREVIOUS_COMMIT}; use a git clone with full history")
+    subprocess.run(["tar", "x"], input=archive, cwd=directory, check=True)
+    return directory
+
+
+def production(config: ClusterConfig) -> ClusterConfig:
+    return replace(
+        config,
+        placement=replace(config.placement, shards=12, replicas=3),
+        state=replace(config.state, min_in_sync=2),
+        workers=tuple(replace(worker, app="worker_agent.examples.agent:app") for worker in config.workers),
+    )
+
+
+def test_no_request_fails_during_an_upgrade(previous: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Old and new clients see no error and lose no write while each daemon restarts on the new code."""
+    upgraded: set[str] = set()
+
+    def command(daemon: Daemon) -> list[str]:
+        module = "coordinator.server.main" if daemon.id.startswith("m") else "worker_agent.main"
+        python = ["env", f"PYTHONPATH={ROOT if daemon.id in upgraded else previous}", sys.executable]
+        return [*python, "-m", module, "--config", str(daemon.config), "--id", daemon.id]
+
+    def upgrade(daemon_id: str) -> None:
+        upgraded.add(daemon_id)
+        assert not cluster.stop([daemon_id])
+        cluster.start([daemon_id])
+        assert run(["wait", "--wait-timeout", "60"]) == 0
+        sys.stdout.write(f"upgraded {daemon_id} after {old_load() + new_load()} rounds\n")
+
+    monkeypatch.setattr(Daemon, "command", property(command))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
+    with Cluster(tmp_path, change=production) as cluster:
+        monkeypatch.setenv("CLUSTER_CONFIG", str(cluster.config_path))
+        cluster.start()
+        client = cluster.client()
+        wait_serving(cluster, client, cluster.worker_ids)
+        assert run(["wait", "--wait-timeout", "60"]) == 0
+        with (
+            running_load(["env", f"PYTHONPATH={previous}"]) as old_load,
+            running_load(["env", f"PYTHONPATH={ROOT}"]) as new_load,
+        ):
+            upgrade("m1")
+            # Both releases lead the other, and each remaining master is stopped while it leads.
+            wait_until(lambda: client.masters.transfer("m1"), "the new release leads")
+            for master_id in ("m2", "m3"):
+                old_load()
+                client.masters.transfer(master_id)
+                assert client.status().cluster_version == PREVIOUS_CLUSTER_VERSION
+                upgrade(master_id)
+            wait_until(lambda: client.status().cluster_version == supported_version(), "the version is current")
+            for worker_id in cluster.worker_ids:
+                upgrade(worker_id)
+        assert client.join_tokens.create()
+        assert not cluster.exited()

@@ -1,0 +1,78 @@
+"""Backend selection, rendered configurations and reloads. Real proxies run in test_proxies.py."""
+
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree
+
+import pytest
+
+from coordinator.api.v1.catalog_pb2 import AppInstance, Catalog
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.tasks.edge.config_file import ConfigFile, ReloadFailed
+from coordinator.features.tasks.edge.model import Backend, Edge, select_backends
+from coordinator.features.tasks.edge.render import render_arr, render_nginx
+
+
+def select(**instances: dict[str, Any]) -> tuple[Backend, ...]:
+    catalog = Catalog()
+    for name, fields in instances.items():
+        fields = {"gateway_address": f"{name}:8080", "is_alive": True, "weight": 1, **fields}
+        catalog.instances[name].CopyFrom(AppInstance(id=name, **fields))
+    return select_backends(catalog)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"is_alive": False},
+        {"is_draining": True},
+        {"gateway_address": ""},
+        {"gateway_address": "a; include secrets; server b:80"},
+        {"gateway_address": "[::1%a; include secrets]:80"},
+        {"gateway_tls": True},
+    ],
+)
+def test_unusable_gateways_are_left_out(fields: dict[str, Any]) -> None:
+    """Only live gateways with a plain address and the majority's protocol get traffic."""
+    assert [backend.id for backend in select(c={}, b=fields, a={})] == ["a", "c"]
+
+
+def test_weights_stay_within_the_proxies_limits() -> None:
+    """Extreme worker weights are scaled to 1 to 256."""
+    assert [each.weight for each in select(a={"weight": 0.01}, b={"weight": 500}, c={"weight": 1000})] == [1, 128, 256]
+
+
+def test_nginx_defaults() -> None:
+    """nginx uses least connections, passive health checks and upstream keep-alive."""
+    text = render_nginx(Edge(select(agent_1={})))
+    for directive in (
+        "least_conn",
+        "server agent_1:8080 weight=5 max_fails=3 fail_timeout=30s",
+        "keepalive 32",
+        "listen 0.0.0.0:80",
+        "proxy_set_header X-Real-IP $remote_addr",
+        "proxy_connect_timeout 5s",
+        "proxy_send_timeout 60s",
+        "proxy_read_timeout 60s",
+        "proxy_pass http://agent_backend/health",
+    ):
+        assert f"{directive};" in text
+
+
+def test_arr_lists_each_host_once() -> None:
+    """The output is well-formed XML, and a farm that IIS would reject is an error."""
+    servers = ElementTree.fromstring(render_arr(Edge(select(a={}, b={})))).iter("server")
+    assert [(server.get("address"), server[0].get("httpPort")) for server in servers] == [("a", "8080"), ("b", "8080")]
+    with pytest.raises(InvalidRequest, match="several gateways use a"):
+        render_arr(Edge(select(a={}, b={"gateway_address": "a:8081"})))
+
+
+def test_a_failed_reload_is_retried_and_a_successful_one_is_not(tmp_path: Path) -> None:
+    """The reload command here succeeds once each time a directory is created."""
+    file = ConfigFile(tmp_path / "proxy.conf", f'rmdir "{tmp_path / "ready"}"')
+    with pytest.raises(ReloadFailed, match="exited with status"):
+        file.update("one")
+    (tmp_path / "ready").mkdir()
+    assert file.update("one")
+    assert not file.update("one")
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["one"]

@@ -1,1 +1,0 @@
-"""Masters under overload and in large clusters."""

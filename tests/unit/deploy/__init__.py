@@ -1,1 +1,0 @@
-"""Tests of the commands and checks that deployments use."""

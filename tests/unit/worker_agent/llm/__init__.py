@@ -1,1 +1,0 @@
-"""Tests of ctx.llm without a cluster."""
