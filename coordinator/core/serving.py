@@ -126,7 +126,7 @@ class ServerPart:
     heartbeat_observers: Sequence[Callable[[Master], Callable[[str, session_pb2.Heartbeat], None]]] = ()
     """Each returns a function that the leader calls with the worker id and message of every heartbeat."""
     cache_digests: Mapping[str, Callable[[Master, State, str], bytes]] = field(default_factory=dict)
-    """Each returns the digest of what the worker with this id caches (client/digests.py). Called per heartbeat."""
+    """Each returns the digest of what the worker with this id caches (rpc/digests.py). Called per heartbeat."""
     expositions: Sequence[Callable[[Master], Coroutine[Any, Any, str]]] = ()
     """Each returns text for `/metrics` that is too large to render without yielding."""
     register_metrics: Callable[[MetricsContext], None] = lambda context: None

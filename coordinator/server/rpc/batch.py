@@ -1,4 +1,4 @@
-"""Serve batches of calls (client/call_batcher.py).
+"""Serve batches of calls (common/rpc/call_batcher.py).
 
 Invariant: each call in a batch passes the same authorization and admission interceptors as an individual call.
 """
