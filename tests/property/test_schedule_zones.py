@@ -29,7 +29,6 @@ MUST_HAVE = {
     "Australia/Lord_Howe": 14,  # Half an hour.
     "America/Havana": 14,  # At midnight.
     "Europe/Dublin": 14,  # Summer time is the standard, winter time the exception.
-    "Africa/Casablanca": 15,  # Back for Ramadan, forward after it.
     "America/Scoresbysund": 13,
     "Antarctica/Troll": 14,  # Two hours.
     "Asia/Almaty": 1,  # Set back once, permanently.
@@ -142,6 +141,7 @@ def test_zone_enumeration_includes_unusual_transitions() -> None:
     for change in all_changes():
         counts[change.zone_name] = counts.get(change.zone_name, 0) + 1
     assert {name: counts.get(name, 0) for name in MUST_HAVE} == MUST_HAVE
+    assert counts["Africa/Casablanca"] >= 4  # Back for Ramadan, forward after it. Later years depend on tzdata.
     assert len(counts) >= 30
 
 

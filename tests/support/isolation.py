@@ -7,9 +7,8 @@ from __future__ import annotations
 
 import socket
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
-from unittest import mock
 
 import grpc
 import pytest
@@ -21,20 +20,26 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
     # Only record: an exception at this point can leave the code under test waiting for ever.
     if event in ("subprocess.Popen", "os.fork", "os.posix_spawn", "os.system"):
         _started.add("a process")
-    elif event == "socket.bind" and arguments[0].type == socket.SOCK_STREAM:
-        _started.add("a server")
 
 
 sys.addaudithook(_audit)
+
+
+def _recorded(start_server: Callable[..., Any]) -> Callable[..., Any]:
+    def start(*args: Any, **kwargs: Any) -> Any:
+        _started.add("a server")
+        return start_server(*args, **kwargs)
+
+    return start
 
 
 @pytest.fixture(autouse=True)
 def no_processes_or_servers() -> Iterator[None]:
     """Fail a test that starts a process or a server. Import this fixture into a directory's conftest.py."""
     _started.clear()
-    with mock.patch.object(grpc.aio, "server", wraps=grpc.aio.server) as grpc_server:  # It binds its ports in C.
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(socket.socket, "listen", _recorded(socket.socket.listen))
+        patch.setattr(grpc.aio, "server", _recorded(grpc.aio.server))  # It listens in C.
         yield
-    if grpc_server.called:
-        _started.add("a server")
     if _started:
         pytest.fail(f"the test started {' and '.join(sorted(_started))}; move it to tests/integration", pytrace=False)

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from tests.unit.worker_agent.storage.test_store import SHARD
 from worker_agent.storage.files import StoreInUse
-from worker_agent.storage.store import ShardStore, create_store, delete_store, open_store
+from worker_agent.storage.store import create_store, delete_store, open_store
 
 pytestmark = pytest.mark.windows
 
 
-def test_a_store_is_opened_once(store: ShardStore) -> None:
+def test_a_store_is_opened_once(tmp_path: Path) -> None:
     """A second opener is refused, in this process and in another one; so is its removal; closing frees it."""
+    store = create_store(tmp_path / "shard-7.db", *SHARD)
     with pytest.raises(StoreInUse, match="already open"):
         open_store(store.path, *SHARD)
     with pytest.raises(StoreInUse):

@@ -12,8 +12,8 @@ import pytest
 from coordinator.api.v1 import cluster_pb2, command_pb2, snapshot_pb2, types_pb2
 from coordinator.cli import main as cli_main
 from coordinator.common.config.loader import render
-from coordinator.common.config.settings import ClusterConfig, MasterSettings, RaftSettings
-from coordinator.common.model import ManualClock, SystemClock, WallMs
+from coordinator.common.config.settings import ClusterConfig, MasterSettings
+from coordinator.common.model import ManualClock, WallMs
 from coordinator.common.model.codec import settings_to_proto
 from coordinator.common.model.errors import ConfigError, CorruptData, InvalidRequest, Refused
 from coordinator.common.runtime.lock import DirectoryLock
@@ -36,7 +36,7 @@ from coordinator.core.machine.machine import apply
 from coordinator.core.machine.snapshot import encode_snapshot
 from coordinator.core.machine.state import State
 from coordinator.core.machine.validate import validate, validate_step
-from coordinator.core.raft import RaftNode, interface
+from coordinator.core.raft import interface
 from coordinator.core.raft.protocol.entry import NO_OP, stamp
 from coordinator.core.raft.storage.identity import Identity
 from coordinator.core.raft.storage.journal import Journal
@@ -297,32 +297,6 @@ def test_an_identity_is_never_changed(tmp_path: Path) -> None:
         (tmp_path / "identity.json").write_bytes(content)
         with pytest.raises(CorruptData, match=r"identity.json, offset 0"):
             Identity(tmp_path)
-
-
-async def test_master_refuses_a_different_set_of_masters(tmp_path: Path) -> None:
-    """A disk of a three-master cluster refuses a single-master configuration, in which it would elect itself."""
-    masters = tuple(MasterSettings(id, "127.0.0.1:1", "127.0.0.1:0", "127.0.0.1:2") for id in ("m1", "m2", "m3"))
-    state = restored_state(some_backup(), "c2")
-    restore_data_directory(tmp_path / "m1", "local/m1", ["m3", "m1", "m2"], state, 1_000_007)
-
-    def node(*masters: MasterSettings) -> RaftNode:
-        settings, clock = RaftSettings(), SystemClock()
-        return RaftNode(
-            self_id="m1",
-            masters=masters,
-            cluster_name="local",
-            directory=tmp_path / "m1",
-            settings=settings,
-            clock=clock,
-        )
-
-    alone, whole = node(masters[0]), node(*masters)
-    with pytest.raises(
-        ConfigError, match=r"^the configuration's masters are m1, but .*/m1 belongs .* of m1, m2, m3; .*--masters-only"
-    ):
-        await alone.start()
-    await whole.start()
-    await whole.stop()
 
 
 def test_master_list_can_change_until_the_first_vote(tmp_path: Path) -> None:

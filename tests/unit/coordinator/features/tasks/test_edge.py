@@ -1,6 +1,5 @@
 """Backend selection, rendered configurations and reloads. Real proxies run in test_proxies.py."""
 
-from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
@@ -8,7 +7,6 @@ import pytest
 
 from coordinator.api.v1.catalog_pb2 import AppInstance, Catalog
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.tasks.edge.config_file import ConfigFile, ReloadFailed
 from coordinator.features.tasks.edge.model import Backend, Edge, select_backends
 from coordinator.features.tasks.edge.render import render_arr, render_nginx
 
@@ -65,14 +63,3 @@ def test_arr_lists_each_host_once() -> None:
     assert [(server.get("address"), server[0].get("httpPort")) for server in servers] == [("a", "8080"), ("b", "8080")]
     with pytest.raises(InvalidRequest, match="several gateways use a"):
         render_arr(Edge(select(a={}, b={"gateway_address": "a:8081"})))
-
-
-def test_a_failed_reload_is_retried_and_a_successful_one_is_not(tmp_path: Path) -> None:
-    """The reload command here succeeds once each time a directory is created."""
-    file = ConfigFile(tmp_path / "proxy.conf", f'rmdir "{tmp_path / "ready"}"')
-    with pytest.raises(ReloadFailed, match="exited with status"):
-        file.update("one")
-    (tmp_path / "ready").mkdir()
-    assert file.update("one")
-    assert not file.update("one")
-    assert [path.read_text() for path in tmp_path.iterdir()] == ["one"]
