@@ -14,10 +14,10 @@ miss or when it `is_due`.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import TypeVar
 
 from coordinator.common.model.errors import CoordinatorError
@@ -29,6 +29,8 @@ LEADER_TIMEOUT_S = 0.5
 STALE_TIMEOUT_S = 2.0
 
 Response = TypeVar("Response")
+
+_log = logging.getLogger(__name__)
 
 
 class TableCache(ABC):
@@ -93,8 +95,12 @@ class TableCache(ABC):
             done, self._next_fetch_done = self._next_fetch_done, asyncio.Event()
             self._is_requested = self._fetch_wanted.is_set()
             self._fetch_wanted.clear()
-            with suppress(CoordinatorError):
+            try:
                 await self.start_fetch()
+            except CoordinatorError:
+                pass
+            except Exception:  # Keep polling, or revocations would stop arriving.
+                _log.exception("cannot update the cached table %s", self._name)
             done.set()
             await asyncio.sleep(self._pause_s)
             await self._digests.wait_for_poll(self._name, self._digest, self._interval_s, self._fetch_wanted)
@@ -106,7 +112,7 @@ class TableCache(ABC):
         self._fetched_at_s = loop.time()
         try:
             await self._update()
-        except CoordinatorError as error:
+        except Exception as error:
             self._problem = str(error)
             raise
         self._problem = None

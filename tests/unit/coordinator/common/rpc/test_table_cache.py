@@ -17,16 +17,16 @@ class Cache(TableCache):
     def __init__(self, interval_s: float = 0, pause_s: float = 0) -> None:
         self.leader = LeaderDigests()
         super().__init__(TOKENS, self.leader, interval_s=interval_s, pause_s=pause_s)
-        self.responses: asyncio.Queue[bytes | NoLeader] = asyncio.Queue()
+        self.responses: asyncio.Queue[bytes | Exception] = asyncio.Queue()
         self.fetches = 0
 
     async def _update(self) -> None:
         self.fetches += 1
-        if isinstance(response := await self.responses.get(), NoLeader):
+        if isinstance(response := await self.responses.get(), Exception):
             raise response
         self._digest = response
 
-    async def respond(self, response: bytes | NoLeader) -> None:
+    async def respond(self, response: bytes | Exception) -> None:
         self.responses.put_nowait(response)
         await settle()
 
@@ -77,4 +77,16 @@ async def test_a_miss_waits_for_a_fetch_that_starts_later() -> None:
     done = cache.refresh_soon()
     await cache.respond(b"2")
     assert (done.is_set(), cache._problem, cache.fetches) == (True, None, 3)
+    await cache.close()
+
+
+async def test_polling_survives_an_unexpected_error(caplog: pytest.LogCaptureFixture) -> None:
+    """Otherwise revocations would stop arriving, and callers of `refresh_soon` would wait for ever."""
+    cache = Cache(interval_s=FOREVER_S)
+    cache.start_polling()
+    await cache.respond(ValueError("a bug"))
+    assert "a bug" in caplog.text
+    done = cache.refresh_soon()
+    await cache.respond(b"digest")
+    assert done.is_set()
     await cache.close()
