@@ -18,7 +18,6 @@ from contextlib import contextmanager
 from itertools import count
 
 from coordinator.client import ClusterClient, connect
-from tests.support.waiting import WAIT_S
 
 PAUSE_S = 0.05
 
@@ -57,7 +56,7 @@ def _write(client: ClusterClient, name: str, done: threading.Event) -> Iterator[
 def _chat(client: ClusterClient, user: str, done: threading.Event) -> Iterator[None]:
     history: list[str] = []
     for message in map(str, count()):
-        history += [message, client.tasks.submit("chat", {"message": message}, user=user).result(timeout_s=WAIT_S)]
+        history += [message, client.tasks.submit("chat", {"message": message}, user=user).result()]
         yield
         if done.is_set():
             break

@@ -13,6 +13,7 @@ from coordinator.client import AsyncClusterClient
 from coordinator.client.state import AsyncStateClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.core.control.shards.stalls import AVOID_S
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.small_disk import fill, small_disk
@@ -57,7 +58,9 @@ async def test_a_full_disk_of_a_worker_costs_no_state(tmp_path: Path) -> None:
             primaries = {shard.primary for shard in cluster.client().shards.list().shards}
             assert primaries == {"w2"}
             ballast.unlink()
-            await asyncio.to_thread(wait_until, lambda: serves_again(cluster), "w1 is primary of some again")
+            await asyncio.to_thread(
+                wait_until, lambda: serves_again(cluster), "w1 is primary of some again", AVOID_S + WAIT_S
+            )
             assert await written(client, "after") == []
             for user in USERS:
                 assert set(await client.get_many(user, ["before", "after"])) == {"before", "after"}
