@@ -49,13 +49,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(5 * WAIT_S))
     if getattr(config.option, "loadgroup", False):
-        shared = {item for item in items if SHARED in getattr(item, "fixturenames", ())}
-        for item in shared:
-            item.add_marker(pytest.mark.xdist_group(SHARED))
-        # Files with few tests have the slow ones, so they start first. The shared cluster comes last, because it
-        # keeps running until the end.
-        sizes = Counter(item.path for item in items)
-        items.sort(key=lambda item: (item in shared, sizes[item.path]))
+        groups = {item: SHARED if SHARED in getattr(item, "fixturenames", ()) else str(item.path) for item in items}
+        for item in items:
+            if groups[item] == SHARED:
+                item.add_marker(pytest.mark.xdist_group(SHARED))
+        sizes = Counter(groups.values())
+        items.sort(key=lambda item: (sizes[groups[item]], groups[item]))  # Small groups have the slow tests.
 
 
 class GroupScheduling(LoadScopeScheduling):  # type: ignore[misc]

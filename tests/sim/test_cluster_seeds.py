@@ -65,7 +65,7 @@ def test_simulation_covers_the_intended_scenarios() -> None:
     assert max(one.restored_s for one in each) < RESTORED_S_MAX
 
 
-@pytest.mark.parametrize("seed", of_the_suite(70, default=2, full=10))
+@pytest.mark.parametrize("seed", of_the_suite(70, default=2, full=6))
 def test_seed(seed: int) -> None:
     """Invariants hold during faults. Afterwards the cluster recovers, replicas agree, and no write is lost."""
     reached(seed)

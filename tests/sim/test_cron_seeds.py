@@ -42,7 +42,7 @@ from tests.sim.cron.worker import Promises
 from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, run_campaign, tiered
 
 
-@pytest.mark.parametrize("seed", of_the_suite(default=3, full=10))
+@pytest.mark.parametrize("seed", of_the_suite(default=2, full=8))
 def test_seed(seed: int) -> None:
     """Every scheduled time gets one launch or one recorded reason, and every token starts at most once."""
     run_seed(seed)

@@ -75,6 +75,7 @@ def test_idle_workers_stop_polling_and_still_learn_of_changes(cluster: LocalClus
     wait_until(lambda: not any(is_accepted(cluster, name, token) for name in cluster.worker_ids), "refusal")
 
 
+@pytest.mark.full
 def test_workers_do_not_fetch_the_changes_of_other_instances(cluster: LocalCluster) -> None:
     """Otherwise a rolling restart of n instances would cost the masters n * n catalog fetches."""
     wait_until_polls_stop(cluster)

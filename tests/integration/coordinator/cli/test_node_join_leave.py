@@ -215,6 +215,7 @@ def test_repeated_join_recovers_from_a_kill_and_cancels_a_drain(cluster: LocalCl
     assert view.replicas > 0
 
 
+@pytest.mark.full
 def test_join_and_leave_errors_are_explained(cluster: LocalCluster, worker: LocalWorker, tmp_path: Path) -> None:
     """An id in use, a missing configuration and an unreachable cluster each produce a clear message."""
     taken = tool("node-join", "--id", "w1", "--config", str(cluster.config_path), "--dir", str(tmp_path / "other"))

@@ -160,6 +160,7 @@ async def test_master_error_takes_precedence_over_connection_errors() -> None:
                 await client.status()
 
 
+@pytest.mark.full
 async def test_a_timeout_does_not_hide_an_earlier_error() -> None:
     """A read raises the master's error. A change may have been applied, so its timeout only quotes that error."""
     for expected, is_change in ((NoLeader, False), (TimedOut, True)):
@@ -323,6 +324,7 @@ def test_only_transient_errors_are_retried(error: errors.CoordinatorError, expec
     assert may_retry(error) is expected
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("first", [OutcomeUnknown("the leader changed"), TimedOut("no answer")])
 async def test_an_unknown_outcome_is_kept_when_the_last_attempt_is_definite(first: errors.IndefiniteError) -> None:
     """A change whose first attempt may have been applied never ends with a definite error."""

@@ -173,6 +173,7 @@ def test_second_start_keeps_the_data(prepared: Path, tmp_path: Path) -> None:
     assert {view["node"]["id"]: view["node"]["weight"] for view in nodes["nodes"]} == {"w1": 2, "w2": 1}
 
 
+@pytest.mark.full
 def test_import_failure_names_file_and_line(prepared: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A broken app is reported before a new or existing directory is changed."""
     (tmp_path / "broken.py").write_text("import os\nimport no_such_package\n")
@@ -214,6 +215,7 @@ def test_port_in_use_gives_a_one_line_error(prepared: Path) -> None:
     assert done.stderr.count("\n") == 1
 
 
+@pytest.mark.full
 def test_unusable_directories_are_rejected(tmp_path: Path) -> None:
     """An unrelated non-empty directory, an incomplete one and a plain file are each rejected with one line."""
     foreign, half, file = tmp_path / "foreign", tmp_path / "half", tmp_path / "file"
@@ -230,6 +232,7 @@ def test_unusable_directories_are_rejected(tmp_path: Path) -> None:
     assert (foreign / "letter.txt").read_text() == "dear"
 
 
+@pytest.mark.full
 def test_usage_errors_exit_with_status_2(tmp_path: Path) -> None:
     """Invalid worker counts, conflicting options and unknown options exit with status 2."""
     for arguments in (
@@ -335,6 +338,7 @@ def test_completion_asks_the_cluster(running: Running) -> None:
         assert {answer.split(",")[1] for answer in done.stdout.splitlines()} == wanted
 
 
+@pytest.mark.full
 def test_second_quickstart_on_a_running_directory_is_refused(running: Running) -> None:
     """A directory in use is rejected with one line that names its processes, and the first cluster keeps running."""
     done = run_quickstart("--dir", str(running.directory))

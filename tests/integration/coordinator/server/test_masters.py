@@ -139,6 +139,7 @@ def test_all_masters_restarted_keep_the_state(cluster: LocalCluster) -> None:
     assert shards[0].hi == shards[1].lo
 
 
+@pytest.mark.full
 def test_masters_stop_cleanly_and_the_leader_hands_over(cluster: LocalCluster) -> None:
     """On SIGTERM, the leader transfers leadership and exits with status 0."""
     leader = cluster.wait_leader()
@@ -255,6 +256,7 @@ def test_health_is_served_over_http_and_grpc(cluster: LocalCluster) -> None:
     wait_until(lambda: grpc_health() == not_serving, "m3 is not serving")
 
 
+@pytest.mark.full
 def test_port_in_use_gives_a_one_line_error(tmp_path: Path) -> None:
     """If any of the three ports is in use, the daemon exits with status 1 and one line that names the address."""
     cluster = Cluster(tmp_path, masters=3, workers=0)
@@ -270,6 +272,7 @@ def test_port_in_use_gives_a_one_line_error(tmp_path: Path) -> None:
         assert "Traceback" not in ended.stderr
 
 
+@pytest.mark.full
 def test_unknown_id_error_lists_the_configured_ids(tmp_path: Path) -> None:
     """An unknown --id exits with status 1 and one line that lists the configured ids. Omitting it is a usage error."""
     cluster = Cluster(tmp_path, masters=3, workers=0)

@@ -246,6 +246,7 @@ async def test_full_disk_loses_the_output_but_not_the_run(
     await desk.launcher.stop()
 
 
+@pytest.mark.full
 async def test_slow_disk_neither_blocks_the_loop_nor_fills_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -134,6 +134,7 @@ async def test_the_end_of_the_lease_ends_the_run(tmp_path: Path, master: FakeMas
         assert report.reason == "given up; the worker had already aborted the run without a result"
 
 
+@pytest.mark.full
 async def test_a_killed_agent_leaves_its_run_until_the_lease_ends(tmp_path: Path, master: FakeMaster) -> None:
     """After kill -9 of the agent without a restart, its run continues until the lease expires and then ends."""
     master.lease_s = 3.0

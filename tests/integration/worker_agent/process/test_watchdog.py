@@ -74,6 +74,7 @@ async def host(directory: Path, lease_s: float = LEASE_S, grace_s: float = GRACE
 posix_only = pytest.mark.skipif(os.name != "posix", reason="process groups")
 
 
+@pytest.mark.full
 @posix_only
 @pytest.mark.parametrize("is_group_killed", [False, True])
 async def test_runs_of_a_killed_agent_end_with_its_lease(tmp_path: Path, is_group_killed: bool) -> None:
@@ -197,6 +198,7 @@ def test_agent_is_considered_stalled_after_lease_expiry() -> None:
     assert agent_state.hung_in_s(400.0, 0.5) == math.inf, "it was given back"
 
 
+@pytest.mark.full
 @posix_only
 async def test_runs_of_a_stalled_agent_end_with_its_lease(tmp_path: Path) -> None:
     """SIGSTOP, not kill -9: the run with its child ends all the same, before the leader gives it to others."""

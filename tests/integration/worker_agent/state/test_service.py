@@ -661,6 +661,7 @@ async def test_execute_response_fits_the_message_limit(monkeypatch: pytest.Monke
             assert [outcome.WhichOneof("outcome") for outcome in outcomes] == ["scan", *["error"] * 8]
 
 
+@pytest.mark.full
 async def test_expired_call_is_answered_before_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     """A call that cannot start is answered before its deadline, so that the caller knows that it had no effect."""
     monkeypatch.setattr("worker_agent.state.operations.RESPONSE_RESERVE_S", 0.8)  # Outlasts a stall of the test.

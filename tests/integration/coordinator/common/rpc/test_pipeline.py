@@ -411,6 +411,7 @@ async def test_streaming_connection_has_no_idle_timeout(monkeypatch: pytest.Monk
     await links.close()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("found_by", ["connect", "call"])
 async def test_a_dead_worker_is_not_redialled_forever(found_by: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(workers, "FAILED_IDLE_S", 0.05)

@@ -305,6 +305,7 @@ def test_the_worker_certificate_is_bound_to_the_role(cluster: LocalCluster, port
             operator.client_context().wrap_socket(connection, server_hostname=name)
 
 
+@pytest.mark.full
 def test_plaintext_mode_works_and_logs_a_warning(tmp_path: Path) -> None:
     """A cluster configured for plaintext works, and each daemon logs one warning."""
 
@@ -319,6 +320,7 @@ def test_plaintext_mode_works_and_logs_a_warning(tmp_path: Path) -> None:
             assert cluster.process(daemon).log.read_text().count("anyone who can connect has full access") == 1
 
 
+@pytest.mark.full
 def test_daemon_without_a_valid_certificate_exits_with_advice(tmp_path: Path) -> None:
     """A daemon with a missing, mismatched or expired certificate exits with a one-line error."""
     with Cluster(tmp_path, masters=1, workers=1) as cluster:

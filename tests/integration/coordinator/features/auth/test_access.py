@@ -132,6 +132,7 @@ def test_changes_are_audited(cluster: LocalCluster) -> None:
     assert "RemoveNode  Refused  node_id=w1" in refused
 
 
+@pytest.mark.full
 def test_daemons_renew_their_certificates(cluster: LocalCluster) -> None:
     """Both daemons load a replaced certificate that is about to expire, renew it, and serve the result."""
     short = [

@@ -36,6 +36,7 @@ def apply(cluster: LocalCluster, directory: Path, job_id: str, schedule: str) ->
     return cron(cluster, "apply", str(directory / "job.json"))
 
 
+@pytest.mark.full
 def test_a_one_shot_job_runs_once(cluster: LocalCluster, tmp_path: Path) -> None:
     assert "in the past" in apply(cluster, tmp_path, ONCE, "@at 2020-01-01T00:00:00Z").stderr
     at = format_wall(WallMs(1000 * int(time.time() + 6 * SLOWDOWN)))

@@ -109,6 +109,7 @@ def test_resources_include_the_children_of_handlers(client: ClusterClient) -> No
     task.cancel()
 
 
+@pytest.mark.full
 def test_throttled_work_is_not_demand(client: ClusterClient) -> None:
     task = client.tasks.submit("throttled", {})
     wait_for(client, "busy_slots == 1 and throttled_slots == 1 and demand == 0", "pool", "gpt")

@@ -185,6 +185,7 @@ def test_slow_starts_are_pending_until_they_fail(tmp_path: Path) -> None:
         assert not pool.client.scaling.status().pools[0].HasField("decision")
 
 
+@pytest.mark.full
 def test_the_status_names_a_failing_provisioner(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The error appears even though no start has failed."""
     succeed, fail = (sys.executable, "-c", "pass"), (sys.executable, "-c", "raise SystemExit(3)")

@@ -196,6 +196,7 @@ def test_a_hung_application_gets_no_tasks_until_it_recovers(fleet: Fleet) -> Non
     assert set(fleet.route("round_robin", 6)) == WORKERS
 
 
+@pytest.mark.full
 def test_an_instance_gets_no_tasks_until_its_first_passed_probe(fleet: Fleet) -> None:
     fleet.cluster.restart("w3")
     with fleet.fault("loading", "w3"):

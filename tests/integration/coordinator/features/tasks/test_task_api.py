@@ -145,6 +145,7 @@ def test_dead_letters_are_listed_replayed_and_dropped(cli: Cli, client: ClusterC
         dropped.get()
 
 
+@pytest.mark.full
 def test_draining_a_stateless_instance_waits_for_its_task(cli: Cli, client: ClusterClient, tmp_path: Path) -> None:
     """The task finishes in place. New tasks wait, and the status says why."""
     (view,) = client.nodes.list(node_id="w3").nodes
