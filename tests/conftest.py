@@ -44,8 +44,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)  # Before xdist reads its markers.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Give every test a time limit, and order the integration tests for `GroupScheduling`."""
+    """Check the markers, give every test a time limit, and order the integration tests for `GroupScheduling`."""
     for item in items:
+        if item.get_closest_marker("cpu_bound") and not item.get_closest_marker("full"):
+            raise pytest.UsageError(f"{item.nodeid} would never run: a `cpu_bound` test must also be marked `full`")
         if not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(5 * WAIT_S))
     if getattr(config.option, "loadgroup", False):

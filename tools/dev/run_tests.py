@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import subprocess
 import sys
 import time
 from collections.abc import Iterable, Sequence
-from itertools import pairwise
 from pathlib import Path
 
 from tools.dev.environment import ROOT
@@ -24,6 +24,8 @@ SERVERS = "COORDINATOR_TESTS_SERVERS"
 CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 INTEGRATION_PROCESSES = min(CORES * 3 // 2, 12)
 """More than the cores, because these tests mostly wait."""
+NO_TESTS_STATUS = 5
+"""pytest's exit status when it runs no test."""
 
 CHECKS = {
     "ruff": ("ruff", "check", "."),
@@ -41,22 +43,23 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="tools/test", description=__doc__, allow_abbrev=False)
     parser.add_argument("--all", action="store_true", help="also run the tests marked `full`, as CI does")
     parser.add_argument("--durations", type=int, metavar="N", help="show the N slowest tests of each group (0: all)")
+    parser.add_argument("-m", dest="markers", default="", help="select by pytest markers, such as `campaign`")
     only = parser.add_mutually_exclusive_group()
     only.add_argument("--checks", action="store_true", help="run only the static checks")
     only.add_argument("--tests", action="store_true", help="run only the tests")
     options, rest = parser.parse_known_args(arguments)
     os.environ["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
-    os.environ[SERVERS] = "required" if options.all or rest else "forbidden"
-    tier = "not campaign and not models" + ("" if options.all else " and not full")
+    tier = selection(options.markers, options.all)
+    os.environ[SERVERS] = "forbidden" if "not full" in tier else "required"
     pytest = [sys.executable, "-m", "pytest"]
     if options.durations is not None:
         pytest.append(f"--durations={options.durations}")
 
     steps: list[Step] = [] if options.tests else [*CHECKS.items()]
-    if ("-m", "windows") in pairwise(rest):
-        steps = [windows_step(pytest, rest)]
-    elif rest and not options.checks:
-        steps.append(("tests", [*pytest, "-m", tier, *rest]))  # The last -m wins, as in `tools/test -m campaign`.
+    if options.markers == "windows":
+        steps = [windows_step(pytest, ["-m", tier, *rest])]
+    elif (rest or options.markers) and not options.checks:
+        steps.append(("tests", [*pytest, "-m", tier, *rest]))
     elif not options.checks:
         steps += suite_steps(pytest, tier, options.all)
 
@@ -64,6 +67,15 @@ def main(arguments: list[str]) -> int:
     failed = run_steps(steps)
     heading(f"{'FAILED: ' + ', '.join(failed) if failed else 'passed'} ({time.monotonic() - started_s:.0f} s)")
     return 1 if failed else 0
+
+
+def selection(markers: str, is_full: bool) -> str:
+    """Return pytest's marker expression. It excludes the slow tiers, except those that `markers` asks for."""
+    wanted = {"full", "campaign", "models"}.intersection(re.findall(r"(?<!not )\b\w+", markers))
+    excluded = [name for name in ("campaign", "models") if name not in wanted]
+    if not is_full and not wanted:
+        excluded.append("full")
+    return " and ".join([*([f"({markers})"] if markers else []), *(f"not {name}" for name in excluded)])
 
 
 def suite_steps(pytest: Sequence[str], tier: str, is_full: bool) -> list[Step]:
@@ -86,7 +98,7 @@ def windows_step(pytest: Sequence[str], arguments: Sequence[str]) -> Step:
     # Name the files, because many others cannot be imported on Windows.
     files = [path for path in sorted(ROOT.glob("tests/**/test_*.py")) if b"pytest.mark.windows" in path.read_bytes()]
     paths = " ".join(path.relative_to(ROOT).as_posix() for path in files)
-    return "Windows tests", [*python, *pytest[1:], "-o", f"testpaths={paths}", *arguments, "-m", "windows and not full"]
+    return "Windows tests", [*python, *pytest[1:], "-o", f"testpaths={paths}", *arguments]
 
 
 def heading(text: str) -> None:
@@ -102,6 +114,8 @@ def run_steps(steps: Iterable[Step]) -> list[str]:
         started_s = time.monotonic()
         if status := subprocess.call(command, cwd=ROOT):
             failed.append(name)
+        if status == NO_TESTS_STATUS:
+            print("no test was selected; a test marked `full` needs --all, and a campaign needs `-m campaign`")
         print(f"-- {name}: {'FAILED' if status else 'passed'} in {time.monotonic() - started_s:.1f} s", flush=True)
     return failed
 

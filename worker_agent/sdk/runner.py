@@ -14,10 +14,7 @@ from worker_agent.sdk.context import Context
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.resources import Resources, SdkSettings
-from worker_agent.sdk.runtime import (
-    Invocation,
-    Runtime,
-)
+from worker_agent.sdk.runtime import Invocation, Runtime
 
 
 def describe_error(error: BaseException) -> str:

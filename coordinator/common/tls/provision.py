@@ -11,15 +11,7 @@ from pathlib import Path
 
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError
-from coordinator.common.tls.certificates import (
-    Identity,
-    Role,
-    ca_files,
-    create_ca,
-    describe,
-    issue,
-    leaf_files,
-)
+from coordinator.common.tls.certificates import Identity, Role, ca_files, create_ca, describe, issue, leaf_files
 
 OPERATOR = "admin"
 """The id of the generated operator certificate."""

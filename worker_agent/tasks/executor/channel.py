@@ -24,11 +24,7 @@ from pydantic_core import ArgsKwargs
 
 from coordinator.common.model import errors
 from coordinator.features.tasks.model import BATCH_BYTES
-from worker_agent.sdk.runtime import (
-    R,
-    Request,
-    Response,
-)
+from worker_agent.sdk.runtime import R, Request, Response
 
 ENDPOINT_VARIABLE = "TASK_EXECUTOR_ENDPOINT"
 """Holds "PORT:TOKEN". The handler process connects on loopback, which works on every platform, and sends the token."""

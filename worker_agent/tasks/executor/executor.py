@@ -30,10 +30,7 @@ from worker_agent.sdk.resources import SdkSettings
 from worker_agent.tasks.executor.attempt import Services, Stream
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
-from worker_agent.tasks.executor.commands import (
-    CheckDependencies,
-    Ping,
-)
+from worker_agent.tasks.executor.commands import CheckDependencies, Ping
 from worker_agent.tasks.executor.process import CANCEL_GRACE_S
 from worker_agent.tasks.executor.state import TaskState
 from worker_agent.tasks.executor.stream import DispatcherStream

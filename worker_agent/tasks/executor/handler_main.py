@@ -27,12 +27,7 @@ from worker_agent.sdk.loader import load_app, locate_error
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
-from worker_agent.sdk.runtime import (
-    Invocation,
-    R,
-    Request,
-    Response,
-)
+from worker_agent.sdk.runtime import Invocation, R, Request, Response
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, RequestDecoder
 from worker_agent.tasks.executor.commands import (
     Cancel,

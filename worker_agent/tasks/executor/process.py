@@ -27,24 +27,9 @@ from worker_agent.process.environment import without_secrets
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.quotas.process_limits import limit_process
 from worker_agent.sdk.resources import SdkSettings
-from worker_agent.sdk.runtime import (
-    Invocation,
-    R,
-    Request,
-    Response,
-    RuntimeRequest,
-)
+from worker_agent.sdk.runtime import Invocation, R, Request, Response, RuntimeRequest
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed, RequestDecoder
-from worker_agent.tasks.executor.commands import (
-    Cancel,
-    Close,
-    CollectMetrics,
-    Load,
-    Ping,
-    Run,
-    RunResult,
-    Start,
-)
+from worker_agent.tasks.executor.commands import Cancel, Close, CollectMetrics, Load, Ping, Run, RunResult, Start
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 IMPORT_TIMEOUT_S = 120.0

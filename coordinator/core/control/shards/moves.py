@@ -36,15 +36,7 @@ from typing import assert_never
 from coordinator.api.v1 import command_pb2
 from coordinator.common.config.settings import MoveSettings
 from coordinator.common.model import Monotonic, Move, MoveKind, MovePhase, NodeState, Shard, WallMs
-from coordinator.core.control.interface import (
-    Action,
-    Applied,
-    Event,
-    ProposalEnded,
-    ReplicasReported,
-    Step,
-    Tokens,
-)
+from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, ReplicasReported, Step, Tokens
 from coordinator.core.control.proposals import Proposals
 from coordinator.core.control.shards.reports import HANDED_OFF, LOST, SERVING, ReplicaStatus, Reports
 from coordinator.core.control.shards.stalls import Stalls

@@ -9,9 +9,7 @@ import pytest
 from coordinator.common.config.settings import MasterSettings, RaftSettings
 from coordinator.common.model import SystemClock
 from coordinator.common.model.errors import ConfigError
-from coordinator.core.machine.backup import (
-    restored_state,
-)
+from coordinator.core.machine.backup import restored_state
 from coordinator.core.raft import RaftNode
 from coordinator.core.raft.storage.restore import restore_data_directory
 from tests.unit.coordinator.cli.test_backup import some_backup

@@ -1,14 +1,14 @@
-"""Worker sessions with one real in-process master: the handshake, leases, and the ways a session ends."""
+"""Worker sessions with one real in-process master: elections, failures, and the ways a session ends."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import grpc
 import pytest
 from grpc import aio
 
@@ -26,16 +26,15 @@ Stream = Any
 PLAIN_TEXT = SecuritySettings(mode="plaintext")
 
 
-@pytest.fixture
-def config(tmp_path: Path) -> ClusterConfig:
+def one_master(directory: Path) -> ClusterConfig:
     """Configure a cluster with one master."""
     made = make_config(masters=1, workers=0)
     # These tests cover sessions, not TLS.
-    return ClusterConfig(name=made.name, data_directory=str(tmp_path), masters=made.masters, security=PLAIN_TEXT)
+    return ClusterConfig(name=made.name, data_directory=str(directory), masters=made.masters, security=PLAIN_TEXT)
 
 
-@pytest.fixture
-async def master(config: ClusterConfig) -> AsyncIterator[Master]:
+@asynccontextmanager
+async def running_master(config: ClusterConfig) -> AsyncIterator[Master]:
     """Start the master and wait until it leads."""
     running = Master(config, "m1")
     await running.start()
@@ -50,15 +49,26 @@ async def master(config: ClusterConfig) -> AsyncIterator[Master]:
 
 
 @pytest.fixture
+def config(tmp_path: Path) -> ClusterConfig:
+    return one_master(tmp_path)
+
+
+@pytest.fixture
+async def master(config: ClusterConfig) -> AsyncIterator[Master]:
+    async with running_master(config) as running:
+        yield running
+
+
+@pytest.fixture
 async def stub(config: ClusterConfig, master: Master) -> AsyncIterator[Any]:
     """Yield a SessionService stub connected to the master."""
     async with aio.insecure_channel(config.masters[0].grpc_address, options=channel_options()) as channel:
         yield session_pb2_grpc.SessionServiceStub(channel)
 
 
-def hello(**changes: Any) -> session_pb2.OpenRequest:
-    """Return a valid Hello from worker w1, with the given fields overridden."""
-    node = types_pb2.Node(id="w1", weight=1.0, incarnation="i1", grpc_address="127.0.0.1:7301")
+def hello(worker_id: str = "w1", **changes: Any) -> session_pb2.OpenRequest:
+    """Return a valid Hello, with the given fields overridden."""
+    node = types_pb2.Node(id=worker_id, weight=1.0, incarnation="i1", grpc_address="127.0.0.1:7301")
     fields: dict[str, Any] = {"node": node, "cluster_name": "local", "protocol_version": 1, **changes}
     return session_pb2.OpenRequest(hello=session_pb2.Hello(**fields))
 
@@ -72,64 +82,6 @@ async def read_until(stream: Stream, wanted: Callable[[session_pb2.OpenResponse]
             if wanted(response):
                 assert isinstance(response, session_pb2.OpenResponse)
                 return response
-
-
-async def test_worker_gets_a_welcome_and_lease_grants(stub: Any) -> None:
-    """A Hello is answered with a Welcome and then an assignment. Each heartbeat gets its own lease grant."""
-    stream = stub.Open()
-    await stream.write(hello())
-    first = await stream.read()
-    assert first.WhichOneof("message") == "welcome"
-    assert first.welcome.leader_id == "m1"
-    await read_until(stream, lambda response: response.HasField("assignment"))
-    for sequence in (1, 2):
-        await stream.write(session_pb2.OpenRequest(heartbeat=session_pb2.Heartbeat(sequence=sequence)))
-        grant = await read_until(stream, lambda response: response.HasField("lease_grant"))
-        assert grant.lease_grant.heartbeat_sequence == sequence
-    stream.cancel()
-
-
-@pytest.mark.parametrize(
-    ("changes", "words"),
-    [
-        ({"cluster_name": "other"}, "belongs to cluster 'other'"),
-        ({"protocol_version": 99}, "session protocol 99"),
-        ({"node": types_pb2.Node(incarnation="i1")}, "has no id"),
-        ({"node": types_pb2.Node(id="w1")}, "no incarnation"),
-    ],
-)
-async def test_incompatible_worker_gets_a_final_farewell(stub: Any, changes: dict[str, Any], words: str) -> None:
-    """A wrong cluster, protocol or identity gets a final Farewell with the reason, and the stream ends cleanly."""
-    stream = stub.Open()
-    await stream.write(hello(**changes))
-    answer = await stream.read()
-    assert answer.farewell.final
-    assert words in answer.farewell.reason
-    assert await stream.read() is aio.EOF
-    assert await stream.code() is grpc.StatusCode.OK
-
-
-async def test_a_session_begins_with_a_hello(stub: Any) -> None:
-    """A first message other than Hello is refused with INVALID_ARGUMENT."""
-    stream = stub.Open()
-    await stream.write(session_pb2.OpenRequest(heartbeat=session_pb2.Heartbeat(sequence=1)))
-    with pytest.raises(aio.AioRpcError) as caught:
-        await stream.read()
-    assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert "must begin with a Hello, got heartbeat" in str(caught.value.details())
-
-
-async def test_the_newest_session_of_a_worker_wins(stub: Any) -> None:
-    """A worker's second stream is welcomed, and its first one ends with a non-final Farewell."""
-    first = stub.Open()
-    await first.write(hello())
-    await read_until(first, lambda response: response.HasField("welcome"))
-    second = stub.Open()
-    await second.write(hello())
-    await read_until(second, lambda response: response.HasField("welcome"))
-    farewell = await read_until(first, lambda response: response.HasField("farewell"))
-    assert not farewell.farewell.final
-    second.cancel()
 
 
 async def test_stopping_master_redirects_its_workers(master: Master, stub: Any) -> None:

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-import pytest_asyncio
 
-from coordinator.common.model.errors import (
-    ConfigError,
-)
+from coordinator.common.model.errors import ConfigError
 from tests.integration.coordinator.core.raft.test_raft_cluster import (
     AFTER_HELLO,
     BEFORE_HELLO,
@@ -19,16 +15,10 @@ from tests.integration.coordinator.core.raft.test_raft_cluster import (
     hello,
     until_cut,
 )
-from tests.support.raft_cluster import RaftCluster, cluster
+from tests.support.raft_cluster import RaftCluster
 from tests.support.raft_machine import command
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def masters(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[RaftCluster]:
-    async with cluster(tmp_path_factory.mktemp("raft")) as running:
-        yield running
 
 
 @pytest.mark.parametrize("content", [*BEFORE_HELLO.values(), *(hello() + data for data in AFTER_HELLO.values())],

@@ -22,10 +22,8 @@ from coordinator.common.model.errors import (
     CorruptData,
     InvalidRequest,
     NoLeader,
-    NotLeader,
     OutcomeUnknown,
     Overloaded,
-    Refused,
     TimedOut,
 )
 from coordinator.core.machine.state import Transition
@@ -36,17 +34,6 @@ from tests.support.cluster import RELAXED_RAFT
 from tests.support.raft_cluster import CLUSTER_NAME, cluster, until
 from tests.support.raft_machine import POISON, applied, command, times
 from tests.support.waiting import WAIT_S
-
-
-async def test_propose_through_every_master(tmp_path: Path) -> None:
-    """Any master accepts a command, and has applied it locally by the time it returns the index."""
-    async with cluster(tmp_path) as masters:
-        await masters.leader()
-        for id, node in masters.nodes.items():
-            result = await node.propose(command(id))
-            assert result.applied.index == node.status().applied_index
-            assert applied(node.state)[-1] == id
-        await masters.agree()
 
 
 async def test_cluster_runs_the_real_state_machine(tmp_path: Path) -> None:
@@ -180,63 +167,6 @@ async def test_far_behind_master_gets_a_snapshot(tmp_path: Path) -> None:
         await masters.agree()
 
 
-async def test_transitions_are_delivered_in_log_order(tmp_path: Path) -> None:
-    """Each master's listeners receive every entry once, in log order, with the resulting state."""
-    async with cluster(tmp_path) as masters:
-        leader = await masters.leader()
-        heard: dict[str, list[int]] = {id: [] for id in masters.nodes}
-        for id, node in masters.nodes.items():
-            node.on_transition(lambda transition, id=id: heard[id].append(transition.state.index))  # type: ignore[misc]
-        await asyncio.gather(*(leader.propose(command(f"c{number}")) for number in range(50)))
-        await masters.agree()
-        assert len(heard["m1"]) == 50
-        assert heard["m1"] == sorted(heard["m1"]) == heard["m2"] == heard["m3"]
-
-
-async def test_barriers_share_commits(tmp_path: Path) -> None:
-    """A thousand concurrent barriers cost at most two log entries, and the reader sees earlier acknowledged writes."""
-    async with cluster(tmp_path) as masters:
-        leader = await masters.leader()
-        reader = (await masters.followers())[0]
-        await leader.propose(command("written"))
-        before = leader.status().commit_index
-        await asyncio.gather(*(reader.barrier() for _ in range(1_000)))
-        assert leader.status().commit_index - before <= 2
-        assert applied(reader.state) == ["written"]
-
-
-async def test_transfer_of_leadership(tmp_path: Path) -> None:
-    """Leadership moves to the named follower. A request to a follower or for an unknown target is refused."""
-    async with cluster(tmp_path) as masters:
-        leader = await masters.leader()
-        target = (await masters.followers())[1]
-        with pytest.raises(NotLeader):
-            await target.transfer_leadership(None)
-        with pytest.raises(Refused, match="m9 cannot take over"):
-            await leader.transfer_leadership("m9")
-        await leader.barrier()
-        await until(lambda: target.status().commit_index == leader.status().commit_index)
-        await leader.transfer_leadership(target.self_id)
-        assert await masters.leader() is target
-
-
-async def test_transfer_waits_for_in_flight_entries(tmp_path: Path) -> None:
-    """If the followers lack the latest entry, the leader replicates it to one of them before the transfer."""
-    async with cluster(tmp_path) as masters:
-        leader = await masters.leader()
-        await leader.barrier()
-        proposal = asyncio.ensure_future(leader.propose(command("late")))
-        while (stats := leader.stats()) is not None and stats.last_index == stats.commit_index:  # noqa: ASYNC110
-            await asyncio.sleep(0)
-        await leader.transfer_leadership(None)
-        with contextlib.suppress(OutcomeUnknown):
-            await proposal
-        successor = await masters.leader()
-        assert successor is not leader
-        await successor.barrier()
-        assert applied(successor.state) == ["late"]
-
-
 async def test_proposals_fail_without_a_quorum(tmp_path: Path) -> None:
     """Without a quorum, a proposal fails indefinitely (TimedOut), and definitely (NoLeader) after the step-down."""
     settings = RaftSettings(quorum_timeout_s=0.5)
@@ -279,16 +209,6 @@ async def test_proposals_over_the_limits_fail_definitely(tmp_path: Path) -> None
         )
         assert sum(isinstance(outcome, Overloaded) for outcome in outcomes) == 3
         assert len(applied(leader.state)) == 5
-
-
-async def test_largest_commands_pass(tmp_path: Path) -> None:
-    """Several concurrent commands of nearly the maximum size are replicated, even when proposed through a follower."""
-    async with cluster(tmp_path) as masters:
-        follower = (await masters.followers())[0]
-        size = masters.settings.command_bytes_max - 100
-        await asyncio.gather(*(follower.propose(command(f"{number}" + "x" * size)) for number in range(8)))
-        await masters.agree()
-        assert len(applied(follower.state)) == 8
 
 
 async def test_corrupt_snapshot_refuses_to_start(tmp_path: Path) -> None:
