@@ -113,7 +113,7 @@ def run_with_disk_loss(seed: int) -> Counter[str]:
 
 @pytest.mark.parametrize("seed", of_the_suite(6, default=1, full=3))
 def test_seed_with_disk_loss(seed: int) -> None:
-    """With `min_in_sync = 2` every shard returns by itself, even if the disk held its only in-sync replica."""
+    """With `min_in_sync = 2` every shard returns without loss, even if the disk held its only in-sync replica."""
     run_with_disk_loss(seed)
 
 

@@ -10,14 +10,15 @@ Planned changes are operator commands. They go through the log and may be reject
 from __future__ import annotations
 
 import random
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.common.model import MoveKind, Shard
+from coordinator.common.model import Monotonic, MoveKind, Shard
 from coordinator.common.model.codec import settings_to_proto
-from coordinator.common.model.errors import CoordinatorError, CorruptData
+from coordinator.common.model.errors import CoordinatorError, CorruptData, Refused
 from coordinator.core.machine.state import State
 from tests.sim.raft import faults
 from tests.sim.replica import faults as replica_faults
@@ -410,7 +411,7 @@ class Changes:
         return command_pb2.Command(merge_shards=merge)
 
     def settle(self, state: State) -> None:
-        """Restore the replica count, undrain all workers, and release all quarantined shards."""
+        """Restore the replica count, undrain all workers, release quarantined shards and recover set-aside copies."""
         if state.settings.replicas != self._world.cluster_plan.workers.replicas:
             self.propose(self._set_replicas(state, self._world.cluster_plan.workers.replicas))
         for name, node in sorted(state.nodes.items()):
@@ -419,6 +420,25 @@ class Changes:
         for shard_id, shard in sorted(state.shards.items()):
             if shard.quarantine:
                 self.propose(command_pb2.Command(release_shard=command_pb2.ReleaseShard(shard_id=shard_id)))
+            elif shard.eligible:
+                self._recover_set_aside_copy(shard)
+
+    def _recover_set_aside_copy(self, shard: Shard) -> None:
+        """Recover a lost shard whose eligible replica extends past a fork, which the masters leave to an operator.
+
+        That happens if a primary sends records that its backup never gets, and the backup then restarts alone and
+        loses its disk. The world still checks that no acknowledged write is lost.
+        """
+        leader = self._world.leader()
+        if leader is None or (control := self._world.lead_of(leader).control) is None:
+            return
+        [health] = control.copies.health([shard])
+        for copy in health.copies:
+            if health.is_lost and copy.is_set_aside and copy.node_id in shard.eligible:
+                with suppress(Refused):
+                    plan = control.copies.plan_recovery(Monotonic(leader.monotonic()), shard, copy.node_id)
+                    self.propose(command_pb2.Command(recover_shard=plan))
+                return
 
 
 class Faults:
