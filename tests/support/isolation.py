@@ -38,7 +38,8 @@ def no_processes_or_servers() -> Iterator[None]:
     """Fail a test that starts a process or a server. Import this fixture into a directory's conftest.py."""
     _started.clear()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(socket.socket, "listen", _recorded(socket.socket.listen))
+        if sys.platform != "win32":  # There, every event loop listens to create its socket pair.
+            patch.setattr(socket.socket, "listen", _recorded(socket.socket.listen))
         patch.setattr(grpc.aio, "server", _recorded(grpc.aio.server))  # It listens in C.
         yield
     if _started:

@@ -12,8 +12,6 @@ from tests.unit.worker_agent.storage.test_store import SHARD
 from worker_agent.storage.files import StoreInUse
 from worker_agent.storage.store import create_store, delete_store, open_store
 
-pytestmark = pytest.mark.windows
-
 
 def test_a_store_is_opened_once(tmp_path: Path) -> None:
     """A second opener is refused, in this process and in another one; so is its removal; closing frees it."""
