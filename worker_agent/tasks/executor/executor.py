@@ -80,8 +80,9 @@ class Executor:
         )
         self._registration = catalog_pb2.RegisterAppRequest()
         self._registration_problem = "the app is not registered yet"
-        self._instance = catalog_pb2.AppInstance(weight=settings.weight)
+        self._instance = catalog_pb2.AppInstance()
         """This instance's entry in the catalog."""
+        self._weight = settings.weight
         self._streams: list[DispatcherStream] = []
         self._background: list[asyncio.Task[None]] = []
         self._health = ("healthy", "")
@@ -201,6 +202,8 @@ class Executor:
         if instance.restart_unix_ms > self._instance.restart_unix_ms:
             _log.warning("restarting the handler processes to relieve memory pressure")
             self._supervisor.restart()
+        if instance.is_alive:  # Before the worker's first session, the masters do not know its weight.
+            self._weight = instance.weight
         self._instance = instance
 
     async def _register(self) -> None:
@@ -239,7 +242,7 @@ class Executor:
             is_draining=self.is_draining,
             health=self._health[0],
             health_reason=self._health[1],
-            weight=self._instance.weight,
+            weight=self._weight,
             cpu_percent=metrics.cpu_percent,
             memory_percent=metrics.memory_percent,
             thinking_ms=self.recorded.thinking_ms,
