@@ -9,11 +9,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
-import psutil
 from redis import Redis, RedisError
 
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.ports import free_ports
+from tests.support import freezing
 from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.state.redis_cluster import SLOTS, RedisProcess
 from tools.dev.conda_package import CondaPackage
@@ -29,12 +29,9 @@ ACK_TIMEOUT_S = 2
 @contextmanager
 def frozen(daemon: Daemon) -> Iterator[None]:
     """Suspend a process, so that its connections stay open but get no response."""
-    process = psutil.Process(daemon.process_id)
-    process.suspend()
-    try:
+    assert daemon.process_id
+    with freezing.frozen(daemon.process_id):
         yield
-    finally:
-        process.resume()
 
 
 class RedisServer(RedisProcess):

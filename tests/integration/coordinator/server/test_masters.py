@@ -26,6 +26,7 @@ from coordinator.common.tls import tls
 from coordinator.common.tls.certificates import Role
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster, unique_name
+from tests.support.freezing import freeze
 from tests.support.waiting import WAIT_S, wait_until
 
 SHARDS = PlacementSettings().shards
@@ -113,7 +114,7 @@ def test_forwarded_calls_are_retried_when_the_leader_hangs(cluster: LocalCluster
     client = cluster.client(followers)
     process_id = cluster.process(leader).process_id
     assert process_id is not None
-    os.kill(process_id, signal.SIGSTOP)
+    freeze(process_id)
     assert client.status().leader_id in followers
     os.kill(process_id, signal.SIGCONT)
     wait_until(lambda: not any(master.problem for master in client.masters.list().masters), "all masters answer")

@@ -18,6 +18,7 @@ import pytest
 
 from coordinator.common.model.clock import monotonic_s
 from tests.integration.worker_agent.cron.test_launcher import Desk, find_with_token, script
+from tests.support.freezing import freeze
 from tests.support.waiting import WAIT_S
 from worker_agent.cron.command import token_of
 from worker_agent.process import watchdog, watchdog_main
@@ -203,7 +204,7 @@ def test_agent_is_considered_stalled_after_lease_expiry() -> None:
 async def test_runs_of_a_stalled_agent_end_with_its_lease(tmp_path: Path) -> None:
     """SIGSTOP, not kill -9: the run with its child ends all the same, before the leader gives it to others."""
     async with host(tmp_path) as it:
-        os.kill(it.process.pid, signal.SIGSTOP)
+        freeze(it.process.pid)
         try:
             async with asyncio.timeout(LEASE_S + WAIT_S):
                 await asyncio.gather(*(wait_for_exit(each) for each in (it.run, it.child)))

@@ -30,6 +30,7 @@ from coordinator.features.tasks.model import marker_key
 from coordinator.features.tasks.settings import PoolSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import Cluster
+from tests.support.freezing import freeze
 from tests.support.waiting import WAIT_S, wait_until
 from tests.unit.worker_agent.sdk.test_sdk import guide_examples
 from worker_agent.process.finder import is_alive
@@ -283,7 +284,7 @@ def test_a_worker_that_wakes_after_its_lease_commits_nothing(tmp_path: Path) -> 
         victim = psutil.Process(cluster.process(client.pools.list(pool="default")[0].dispatchers[0]).process_id)
         handles: list[Any] = client.tasks.submit_many([{"name": "increment", "user": user} for user in users])
         handles[0].result(WAIT_S)
-        victim.suspend()
+        freeze(victim.pid)
         assert {handle.result(WAIT_S) for handle in handles} == {1}
         victim.resume()
         wait_for_instances(cluster)

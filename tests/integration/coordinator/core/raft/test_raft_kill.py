@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.dev.ports import free_ports
+from tests.support.freezing import freeze
 from tests.support.raft_cluster import IDS, until
 from tests.support.waiting import WAIT_S
 from tools.dev.environment import ROOT
@@ -153,7 +154,7 @@ async def test_paused_leader_is_replaced_and_comes_back_as_follower(tmp_path: Pa
         leader = await masters.agreed_leader()
         await masters.write("before", 60)
         paused = masters.masters.pop(leader)
-        paused.process.send_signal(signal.SIGSTOP)
+        freeze(paused.process.pid)
         try:
             assert await masters.agreed_leader() != leader
             await masters.write("meanwhile", 60)

@@ -24,6 +24,7 @@ from coordinator.features.tasks.client import TaskHandle
 from tests.integration.coordinator.dev.test_quickstart import Running
 from tests.integration.coordinator.features.tasks.test_task_api import Cli
 from tests.support.cluster import Cluster
+from tests.support.freezing import freeze
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
@@ -226,7 +227,7 @@ def test_a_pool_without_a_healthy_instance_is_replaced(tmp_path: Path) -> None:
     """The only instance freezes, and another takes over."""
     with start_pool(tmp_path, replace(FAST, instances_max=1)) as pool:
         frozen = pool.client.tasks.submit("hold", {"until": "."}).result(WAIT_S)
-        psutil.Process(frozen).suspend()
+        freeze(frozen)
         wait_until(lambda: "emergency" in [each.rule for each in pool.history()], "the emergency is recorded")
         assert pool.client.tasks.submit("hold", {"until": "."}).result(WAIT_S) != frozen
 

@@ -19,6 +19,7 @@ from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError
 from tests.support.app_cluster import app_cluster
+from tests.support.freezing import freeze
 from tests.support.raft_cluster import until
 from tests.support.waiting import WAIT_S
 from worker_agent import App, BlockingContext
@@ -137,7 +138,7 @@ async def test_recycling_a_browser_that_does_not_close(settings: BrowserSettings
             tree = [old, *old.children(recursive=True), strays[0]]
             for process in tree:
                 with contextlib.suppress(psutil.NoSuchProcess):
-                    process.suspend()
+                    freeze(process.pid)
         await use(pool)
         await until(lambda: all(map(is_dead, tree)) and not old.is_running())
     assert is_dead(strays[1])

@@ -16,6 +16,7 @@ from coordinator.common.config.sdk import CacheSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.clock import ManualClock
 from tests.support.brokers import RedisServer
+from tests.support.freezing import freeze
 from tests.support.postgres import PostgresServer
 from tests.support.raft_cluster import until
 from worker_agent.sdk import metrics
@@ -214,7 +215,7 @@ async def test_outage(
             outage.callback(server.start)
         else:
             for process in (parent := psutil.Process(server.process_id), *parent.children()):
-                process.suspend()
+                freeze(process.pid)
                 outage.callback(process.resume)
         assert await cache.get_or_load(fleet, "loaded", Loader("1"), DAY_S) == "1"
         await cache.delete(fleet, "deleted")
