@@ -61,6 +61,8 @@ from worker_agent.shards.host import Shards
 from worker_agent.state.service import StateService
 from worker_agent.tasks.dispatcher.host import Dispatchers
 from worker_agent.tasks.dispatcher.service import TaskService
+from worker_agent.tasks.journal.collector import Collector
+from worker_agent.tasks.journal.store import Journals
 from worker_agent.telemetry.health import WorkerStatus, health_document, health_parts, heartbeat_metrics, make_registry
 from worker_agent.telemetry.probes import WORKER_PATH, HealthProbes
 from worker_agent.telemetry.readiness import Readiness
@@ -200,6 +202,7 @@ class WorkerAgent:
         self._dispatchers.start()
         stack.push_async_callback(self._dispatchers.close)
         stack.push_async_callback(self._state.close)
+        stack.push_async_callback(_start_tasks(self._collector.run()))
         readiness = Readiness(self._cluster, self._status)
         stack.push_async_callback(_start_tasks(readiness.run()))
         registry = make_registry(self._status)
@@ -307,11 +310,16 @@ class WorkerAgent:
         self._state = StateService(self._shards, state, node.id, credentials)
         self._launcher = self._make_launcher()
         launches = LaunchService(self._launcher, self._settings.id)
+        journals = Journals(self._cluster.state.send, self._clock)
+        self._collector = Collector(
+            lambda: self._shards.shards, self._state.core, journals, self._cluster.task_router, self._config.tasks
+        )
         self._dispatchers = Dispatchers(
             node.id,
             self._config,
             self._shards,
             self._cluster.task_router,
+            journals,
             self._clock,
             self._cluster.quotas.policy_cache,
         )

@@ -302,8 +302,12 @@ class ModelReader:
     def transaction(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def keys(self, user: str, limit: int) -> list[str]:
-        return [item.key for item in self.scan(user, "", "", limit)]
+    def keys(self, user: str, limit: int, prefix: str = "") -> list[str]:
+        return [item.key for item in self.scan(user, "", prefix, limit)]
+
+    def size_before(self, user: str, end_key: str) -> UserSize:
+        items = [item for item in self.scan(user, "", "", 1 << 30) if item.key < end_key]
+        return UserSize(len(items), sum(len(item.key.encode()) + len(item.value) for item in items))
 
     def snapshot(self) -> AbstractContextManager[Self]:
         return nullcontext(deepcopy(self))

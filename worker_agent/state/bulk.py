@@ -31,9 +31,8 @@ def list_users(request: state_pb2.ListUsersRequest, reader: Reader, hi: int) -> 
         following = state_pb2.ListUsersRequest(from_hash=key_hash(users[-1]), after_user=users[-1], limit=limit)
     elif hi < HASH_SPACE:
         following = state_pb2.ListUsersRequest(from_hash=hi, limit=limit)
-    return state_pb2.ListUsersResponse(
-        users=[user for user in users if not user.startswith(SYSTEM_PREFIX)], next=following
-    )
+    listed = [user for user in users if user < SYSTEM_PREFIX and min(reader.keys(user, 1), default="") < SYSTEM_PREFIX]
+    return state_pb2.ListUsersResponse(users=listed, next=following)
 
 
 def export_users(snapshot: Reader, from_hash: int, hi: int) -> Iterator[state_pb2.ExportUsersResponse]:

@@ -19,7 +19,7 @@ which makes batches cheap.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
@@ -33,6 +33,7 @@ from coordinator.common.model.errors import (
     IndefiniteError,
     NotPrimary,
     OutcomeUnknown,
+    QuotaExceeded,
     TimedOut,
     TooFewReplicas,
 )
@@ -67,6 +68,8 @@ class StateCore:
         """Writes that are waiting for earlier writes, by user."""
         self.write_times = WriteTimes()
         """Latency of the writes submitted on this worker."""
+        self.over_journal_budget: Collection[str] = ()
+        """The users who may not start another task journal. The journal collector sets this."""
 
     # Routed requests
 
@@ -353,6 +356,11 @@ class StateCore:
             case AlreadyPending() | WaitFor():
                 return None
             case Accept(payload, write):
+                if request.starts_journal and request.user in self.over_journal_budget:
+                    raise QuotaExceeded(
+                        f"journals that are still needed fill tasks.history_bytes_max in shard {shard.shard_id}; "
+                        "let this user's tasks finish, drop their dead letters, or raise the limit"
+                    )
                 if self._is_below_min_in_sync(shard):
                     raise TooFewReplicas(
                         f"shard {shard.shard_id} has {shard.in_sync_count} in-sync replicas, and writes need "

@@ -12,7 +12,8 @@ yet applied.
 An accepted write therefore never depends on a pending one, provided it enters the log in the same event loop step. A
 rejection reveals applied rows, so the caller must treat it as a read and check its leases (core.py).
 
-A write that shrinks a user is allowed even above a limit, so that users can clean up after a limit is lowered.
+A write that shrinks a user is allowed even above a limit, so that users can clean up after a limit is lowered. Task
+journals do not count towards the limits.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ from coordinator.api.v1 import replication_pb2, state_pb2
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import KEY_BYTES_MAX, check_key
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused, VersionConflict
-from coordinator.common.model.keys import CACHE_PREFIX, SYSTEM_PREFIX
-from worker_agent.storage.interface import Reader, StateItem
+from coordinator.common.model.keys import CACHE_PREFIX, JOURNAL_PREFIX, SYSTEM_PREFIX
+from worker_agent.storage.interface import Reader, StateItem, UserSize
 
 MUTATIONS_MAX = 1_000
 WRITE_BYTES_MAX = 8 << 20
@@ -140,16 +141,17 @@ def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, 
     keys_bound = size.keys + write.keys_put + sum(other.keys_put for other in pending)
     bytes_bound = size.bytes + write.bytes_put + sum(other.bytes_put for other in pending)
     may_exceed = keys_bound > settings.user_keys_max or bytes_bound > settings.user_bytes_max
-    if may_exceed and not user.startswith(CACHE_PREFIX):  # Cache versions have a fixed bound of their own.
-        if pending:
-            return WaitFor(tuple(pending))
+    if may_exceed and write.keys_put and not user.startswith(CACHE_PREFIX):  # Cache versions have a bound of their own.
+        if counted := tuple(other for other in pending if min(other.keys, default="") < JOURNAL_PREFIX):
+            return WaitFor(counted)
         if excess := _limit_error(request, reader, settings):
             return Refuse(excess)
     return Accept(_effects(request).SerializeToString(), write)
 
 
 def _delete_user(request: state_pb2.WriteRequest, reader: Reader) -> Accept | Refuse:
-    keys = reader.keys(request.user, DELETE_USER_KEYS_MAX + 1)
+    # Journals stay, because they are what keeps a finished task from running again.
+    keys = [key for key in reader.keys(request.user, DELETE_USER_KEYS_MAX + 1) if key < JOURNAL_PREFIX]
     if len(keys) > DELETE_USER_KEYS_MAX:
         message = f"cannot delete a user with more than {DELETE_USER_KEYS_MAX} keys atomically; delete some keys first"
         return Refuse(Refused(RefusalReason.PRECONDITION, message))
@@ -183,12 +185,13 @@ def _items(user: str, keys: Sequence[str], reader: Reader) -> Iterator[StateItem
 
 def _limit_error(request: state_pb2.WriteRequest, reader: Reader, settings: StateSettings) -> Refused | None:
     """Return an error if the write would exceed a per-user limit, counting applied rows only."""
-    before = reader.size(request.user)
+    before = state_size(reader, request.user)
+    mutations = [mutation for mutation in request.mutations if mutation.key < JOURNAL_PREFIX]
     keys_after, bytes_after = before.keys, before.bytes
-    for item in _items(request.user, [mutation.key for mutation in request.mutations], reader):
+    for item in _items(request.user, [mutation.key for mutation in mutations], reader):
         keys_after -= 1
         bytes_after -= item_bytes(item.key, item.value)
-    for mutation in request.mutations:
+    for mutation in mutations:
         if mutation.HasField("put"):
             keys_after += 1
             bytes_after += item_bytes(mutation.key, mutation.put)
@@ -205,13 +208,18 @@ def _limit_error(request: state_pb2.WriteRequest, reader: Reader, settings: Stat
     return None
 
 
+def state_size(reader: Reader, user: str) -> UserSize:
+    """Return a user's size without task journals."""
+    return reader.size_before(user, JOURNAL_PREFIX) if reader.keys(user, 1, JOURNAL_PREFIX) else reader.size(user)
+
+
 def item_bytes(key: str, value: bytes) -> int:
     """Return the bytes that an item counts towards its user's limit."""
     return len(key.encode("utf-8")) + len(value)
 
 
 def _pending_write(request: state_pb2.WriteRequest) -> PendingWrite:
-    puts = [mutation for mutation in request.mutations if mutation.HasField("put")]
+    puts = [mutation for mutation in request.mutations if mutation.HasField("put") and mutation.key < JOURNAL_PREFIX]
     return PendingWrite(
         user=request.user,
         request_id=request.request_id,
@@ -237,7 +245,7 @@ def _effects(request: state_pb2.WriteRequest) -> replication_pb2.Effects:
 
 def check_user(user: str, include_hidden: bool = False) -> None:
     """Raise InvalidRequest if the user name is invalid."""
-    _check_name("user", user, include_hidden and user.startswith(CACHE_PREFIX))
+    _check_name("user", user, include_hidden and user.startswith((CACHE_PREFIX, JOURNAL_PREFIX)))
 
 
 def check_write(request: state_pb2.WriteRequest, settings: StateSettings) -> None:
@@ -257,7 +265,7 @@ def check_write(request: state_pb2.WriteRequest, settings: StateSettings) -> Non
         seen.add(mutation.key)
         if mutation.WhichOneof("operation") is None or not (mutation.HasField("put") or mutation.delete):
             raise InvalidRequest(f"the mutation of key {mutation.key!r} sets neither put nor delete; set one")
-        if len(mutation.put) > settings.value_bytes_max:
+        if len(mutation.put) > settings.value_bytes_max and not mutation.key.startswith(JOURNAL_PREFIX):
             raise InvalidRequest(
                 f"the value of key {mutation.key!r} has {len(mutation.put)} bytes, above the limit of "
                 f"{settings.value_bytes_max}; split it across several keys"
@@ -282,7 +290,7 @@ def check_read(request: state_pb2.ReadRequest) -> None:
 
 def check_scan(request: state_pb2.ScanRequest) -> None:
     """Raise InvalidRequest if the scan is malformed or too large."""
-    check_user(request.user)
+    check_user(request.user, request.include_hidden)
     if request.limit > SCAN_ITEMS_MAX:
         raise InvalidRequest(f"a page must have at most {SCAN_ITEMS_MAX} items, got {request.limit}")
     for what, name in (("from_key", request.from_key), ("prefix", request.prefix)):
@@ -359,7 +367,7 @@ def _after(key: str) -> str:
 
 def describe(request: state_pb2.DescribeUserRequest, reader: Reader) -> state_pb2.DescribeUserResponse:
     """Return the user's size. The caller fills in the limits and the shard."""
-    size = reader.size(request.user)
+    size = state_size(reader, request.user)
     return state_pb2.DescribeUserResponse(keys=size.keys, bytes=size.bytes)
 
 

@@ -239,9 +239,10 @@ class BufferedReader:
         items += [StateItem(*row) for row in live[:limit]]
         return sorted(items, key=lambda item: item.key)[:limit]
 
-    def keys(self, user: str, limit: int) -> list[str]:
+    def keys(self, user: str, limit: int, prefix: str = "") -> list[str]:
         rows = self._users[user].rows if user in self._users else {}
-        keys = [key for key in self._stored.keys(user, limit + len(rows)) if key not in rows]
+        rows = {key: row for key, row in rows.items() if key.startswith(prefix)}
+        keys = [key for key in self._stored.keys(user, limit + len(rows), prefix) if key not in rows]
         return sorted(keys + [key for key, (_, value) in rows.items() if value is not None])[:limit]
 
     def users(self, after: str, limit: int, from_hash: int = 0) -> list[str]:
@@ -254,6 +255,16 @@ class BufferedReader:
     def size(self, user: str) -> UserSize:
         buffered = self._users.get(user)
         return self._stored.size(user) if buffered is None else UserSize(buffered.keys, buffered.size_bytes)
+
+    def size_before(self, user: str, end_key: str) -> UserSize:
+        rows = self._users[user].rows if user in self._users else {}
+        values = {key: value for key, (_, value) in rows.items() if key < end_key}
+        with self.transaction():
+            stored = self._stored.size_before(user, end_key)
+            _, replaced = self._stored.describe_rows([(user, key) for key in values])
+        removed = [len(key.encode()) + length for (_, key), (length, _) in replaced.items()]
+        added = [len(key.encode()) + len(value) for key, value in values.items() if value is not None]
+        return UserSize(stored.keys + len(added) - len(removed), stored.bytes + sum(added) - sum(removed))
 
     def request(self, user: str, request_id: str) -> int | None:
         if (buffered := self._users.get(user)) is not None and request_id in buffered.requests:

@@ -117,8 +117,8 @@ class Reader(Protocol):
         """Return up to `limit` users that have keys, in hash order: after the user `after`, else from `from_hash`."""
         ...
 
-    def keys(self, user: str, limit: int) -> list[str]:
-        """Return up to `limit` keys of a user, without their values."""
+    def keys(self, user: str, limit: int, prefix: str = "") -> list[str]:
+        """Return a user's first `limit` keys with the given prefix, without their values."""
         ...
 
     def scan(self, user: str, from_key: str, prefix: str, limit: int) -> list[StateItem]:
@@ -127,6 +127,10 @@ class Reader(Protocol):
 
     def size(self, user: str) -> UserSize:
         """Return a user's key count and total size."""
+        ...
+
+    def size_before(self, user: str, end_key: str) -> UserSize:
+        """Return the count and size of a user's keys that sort before `end_key`. The cost grows with their number."""
         ...
 
     def request(self, user: str, request_id: str) -> int | None:

@@ -22,7 +22,9 @@ _SCAN = (
     "SELECT key, version, value, digest FROM entries"
     " WHERE hash = ? AND user = ? AND key >= ? AND key < ? AND value IS NOT NULL ORDER BY key LIMIT ?"
 )
-_KEYS = "SELECT key FROM entries WHERE hash = ? AND user = ? AND length(value) IS NOT NULL ORDER BY key LIMIT ?"
+_RANGE = "FROM entries WHERE hash = ? AND user = ? AND key >= ? AND key < ? AND length(value) IS NOT NULL"
+_KEYS = f"SELECT key {_RANGE} ORDER BY key LIMIT ?"
+_RANGE_SIZE = f"SELECT count(*), coalesce(sum(length(key) + length(value)), 0) {_RANGE}"
 _SIZE = "SELECT keys, bytes, digest, proof FROM users WHERE hash = ? AND user = ?"
 _USERS = "SELECT user, keys, bytes, digest, proof FROM users WHERE (hash, user) > (?, ?) ORDER BY hash, user LIMIT ?"
 _DESCRIBE_ROWS = (
@@ -64,11 +66,19 @@ class StoreReader:
             reader.applied()  # SQLite takes the snapshot at the first read.
             yield reader
 
-    def keys(self, user: str, limit: int) -> list[str]:
-        """Return up to `limit` keys of a user, without their values."""
+    def keys(self, user: str, limit: int, prefix: str = "") -> list[str]:
+        """Return a user's first `limit` keys with the given prefix, without their values."""
+        name, start = user.encode(), prefix.encode()
+        where = (user_hash(name), name, start, start + b"\xff", limit)
+        with translate_errors(self._path):
+            return [key.decode() for (key,) in self._connection.execute(_KEYS, where)]
+
+    def size_before(self, user: str, end_key: str) -> UserSize:
+        """Return the count and size of a user's keys that sort before `end_key`."""
         name = user.encode()
         with translate_errors(self._path):
-            return [key.decode() for (key,) in self._connection.execute(_KEYS, (user_hash(name), name, limit))]
+            where = (user_hash(name), name, b"", end_key.encode())
+            return UserSize(*self._connection.execute(_RANGE_SIZE, where).fetchone())
 
     def get(self, user: str, keys: Sequence[str]) -> list[StateItem]:
         """Return the items for the keys that exist, in request order."""

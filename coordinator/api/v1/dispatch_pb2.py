@@ -26,41 +26,41 @@ from coordinator.api.v1 import catalog_pb2 as coordinator_dot_api_dot_v1_dot_cat
 from coordinator.api.v1 import task_pb2 as coordinator_dot_api_dot_v1_dot_task__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!coordinator/api/v1/dispatch.proto\x12\x12\x63oordinator.api.v1\x1a coordinator/api/v1/catalog.proto\x1a\x1d\x63oordinator/api/v1/task.proto\".\n\nAttemptRef\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\x8e\x01\n\rExecutorHello\x12\x11\n\tpartition\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\t\x12\x12\n\ntask_names\x18\x04 \x03(\t\x12,\n\x04held\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\"\xc3\x01\n\x0eInstanceStatus\x12\r\n\x05slots\x18\x01 \x01(\r\x12\x13\n\x0bis_draining\x18\x02 \x01(\x08\x12\x0e\n\x06health\x18\x03 \x01(\t\x12\x15\n\rhealth_reason\x18\x04 \x01(\t\x12\x0e\n\x06weight\x18\x05 \x01(\x01\x12\x13\n\x0b\x63pu_percent\x18\x06 \x01(\x01\x12\x16\n\x0ememory_percent\x18\x07 \x01(\x01\x12\x13\n\x0bthinking_ms\x18\x08 \x01(\x01\x12\x14\n\x0cis_dedicated\x18\t \x01(\x08\"O\n\x0eStepCheckpoint\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\r\n\x05value\x18\x04 \x01(\t\"O\n\rEmittedOutput\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\r\n\x05index\x18\x03 \x01(\r\x12\r\n\x05value\x18\x04 \x01(\t\"\xf0\x01\n\rAttemptResult\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x33\n\x07outcome\x18\x03 \x01(\x0e\x32\".coordinator.api.v1.AttemptOutcome\x12\x0e\n\x06result\x18\x04 \x01(\t\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x0b\n\x03log\x18\x06 \x01(\t\x12\x15\n\rretry_after_s\x18\x07 \x01(\x01\x12\x34\n\x08throttle\x18\x8c\x01 \x01(\x0e\x32!.coordinator.api.v1.ThrottleScope\x12\x0f\n\x06tokens\x18\xd2\x01 \x01(\x01\"\xbb\x02\n\rExecutorFrame\x12\x30\n\x05hello\x18\x01 \x01(\x0b\x32!.coordinator.api.v1.ExecutorHello\x12\x32\n\x06status\x18\x02 \x01(\x0b\x32\".coordinator.api.v1.InstanceStatus\x12\x13\n\x0bheartbeat_s\x18\x03 \x01(\x01\x12\x31\n\x05steps\x18\x04 \x03(\x0b\x32\".coordinator.api.v1.StepCheckpoint\x12\x31\n\x06output\x18\x05 \x03(\x0b\x32!.coordinator.api.v1.EmittedOutput\x12\x32\n\x07results\x18\x06 \x03(\x0b\x32!.coordinator.api.v1.AttemptResult\x12\x15\n\x0cpool_pause_s\x18\x8c\x01 \x01(\x01\"\xc2\x03\n\x0eTaskAssignment\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x11\n\targuments\x18\x05 \x01(\t\x12\x32\n\x08priority\x18\x06 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x11\n\ttimeout_s\x18\x07 \x01(\x01\x12<\n\x05steps\x18\x08 \x03(\x0b\x32-.coordinator.api.v1.TaskAssignment.StepsEntry\x12K\n\rtrace_context\x18\t \x03(\x0b\x32\x34.coordinator.api.v1.TaskAssignment.TraceContextEntry\x12\x19\n\x11submitted_unix_ms\x18\n \x01(\x03\x12\x0f\n\x07isolate\x18\x14 \x01(\x08\x1a,\n\nStepsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xbe\x02\n\x0f\x44ispatcherFrame\x12\x0f\n\x07lease_s\x18\x01 \x01(\x01\x12\x13\n\x0bheartbeat_s\x18\x02 \x01(\x01\x12\x35\n\tstep_acks\x18\x03 \x03(\x0b\x32\".coordinator.api.v1.StepCheckpoint\x12\x33\n\x0bresult_acks\x18\x04 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12/\n\x07revoked\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12\x37\n\x0b\x61ssignments\x18\x06 \x03(\x0b\x32\".coordinator.api.v1.TaskAssignment\x12/\n\x07\x63\x61ncels\x18\x07 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef*~\n\rThrottleScope\x12\x1e\n\x1aTHROTTLE_SCOPE_UNSPECIFIED\x10\x00\x12\x17\n\x13THROTTLE_SCOPE_USER\x10\x01\x12\x17\n\x13THROTTLE_SCOPE_POOL\x10\x02\x12\x1b\n\x17THROTTLE_SCOPE_INSTANCE\x10\x03\x32g\n\x0f\x44ispatchService\x12T\n\x06\x41ttach\x12!.coordinator.api.v1.ExecutorFrame\x1a#.coordinator.api.v1.DispatcherFrame(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!coordinator/api/v1/dispatch.proto\x12\x12\x63oordinator.api.v1\x1a coordinator/api/v1/catalog.proto\x1a\x1d\x63oordinator/api/v1/task.proto\"6\n\x14GetTaskStatesRequest\x12\x0b\n\x03ids\x18\x01 \x03(\t\x12\x11\n\tpartition\x18\x02 \x01(\t\"\xac\x01\n\x15GetTaskStatesResponse\x12\x45\n\x06states\x18\x01 \x03(\x0b\x32\x35.coordinator.api.v1.GetTaskStatesResponse.StatesEntry\x1aL\n\x0bStatesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12,\n\x05value\x18\x02 \x01(\x0e\x32\x1d.coordinator.api.v1.TaskState:\x02\x38\x01\".\n\nAttemptRef\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\x8e\x01\n\rExecutorHello\x12\x11\n\tpartition\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\t\x12\x12\n\ntask_names\x18\x04 \x03(\t\x12,\n\x04held\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\"\xc3\x01\n\x0eInstanceStatus\x12\r\n\x05slots\x18\x01 \x01(\r\x12\x13\n\x0bis_draining\x18\x02 \x01(\x08\x12\x0e\n\x06health\x18\x03 \x01(\t\x12\x15\n\rhealth_reason\x18\x04 \x01(\t\x12\x0e\n\x06weight\x18\x05 \x01(\x01\x12\x13\n\x0b\x63pu_percent\x18\x06 \x01(\x01\x12\x16\n\x0ememory_percent\x18\x07 \x01(\x01\x12\x13\n\x0bthinking_ms\x18\x08 \x01(\x01\x12\x14\n\x0cis_dedicated\x18\t \x01(\x08\"\xa5\x02\n\rAttemptResult\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x33\n\x07outcome\x18\x03 \x01(\x0e\x32\".coordinator.api.v1.AttemptOutcome\x12\x0e\n\x06result\x18\x04 \x01(\t\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x0f\n\x07outputs\x18\x08 \x01(\r\x12\x19\n\x11submitted_unix_ms\x18\t \x01(\x03\x12\x14\n\x0cunused_steps\x18\n \x03(\t\x12\x15\n\rretry_after_s\x18\x07 \x01(\x01\x12\x34\n\x08throttle\x18\x8c\x01 \x01(\x0e\x32!.coordinator.api.v1.ThrottleScope\x12\x0f\n\x06tokens\x18\xd2\x01 \x01(\x01\"\x86\x02\n\rExecutorFrame\x12\x30\n\x05hello\x18\x01 \x01(\x0b\x32!.coordinator.api.v1.ExecutorHello\x12\x32\n\x06status\x18\x02 \x01(\x0b\x32\".coordinator.api.v1.InstanceStatus\x12\x13\n\x0bheartbeat_s\x18\x03 \x01(\x01\x12/\n\x07\x65mitted\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12\x32\n\x07results\x18\x06 \x03(\x0b\x32!.coordinator.api.v1.AttemptResult\x12\x15\n\x0cpool_pause_s\x18\x8c\x01 \x01(\x01\"\x8b\x04\n\x0eTaskAssignment\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x11\n\targuments\x18\x05 \x01(\t\x12\x32\n\x08priority\x18\x06 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x11\n\ttimeout_s\x18\x07 \x01(\x01\x12K\n\rtrace_context\x18\t \x03(\x0b\x32\x34.coordinator.api.v1.TaskAssignment.TraceContextEntry\x12\x19\n\x11submitted_unix_ms\x18\n \x01(\x03\x12\x0f\n\x07isolate\x18\x14 \x01(\x08\x12\x13\n\x0brun_unix_ms\x18\x15 \x01(\x03\x12\x10\n\x08is_keyed\x18\x16 \x01(\x08\x12\x11\n\tcaller_id\x18\x17 \x01(\t\x12\x11\n\tparent_id\x18\x18 \x01(\t\x12\x14\n\x0c\x61ttempts_max\x18\x19 \x01(\r\x12\x36\n\x08pipeline\x18\x1a \x01(\x0b\x32$.coordinator.api.v1.PipelinePosition\x12\x18\n\x10\x64\x65\x61\x64line_unix_ms\x18\x1b \x01(\x03\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x87\x02\n\x0f\x44ispatcherFrame\x12\x0f\n\x07lease_s\x18\x01 \x01(\x01\x12\x13\n\x0bheartbeat_s\x18\x02 \x01(\x01\x12\x33\n\x0bresult_acks\x18\x04 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12/\n\x07revoked\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12\x37\n\x0b\x61ssignments\x18\x06 \x03(\x0b\x32\".coordinator.api.v1.TaskAssignment\x12/\n\x07\x63\x61ncels\x18\x07 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef*~\n\rThrottleScope\x12\x1e\n\x1aTHROTTLE_SCOPE_UNSPECIFIED\x10\x00\x12\x17\n\x13THROTTLE_SCOPE_USER\x10\x01\x12\x17\n\x13THROTTLE_SCOPE_POOL\x10\x02\x12\x1b\n\x17THROTTLE_SCOPE_INSTANCE\x10\x03\x32\xcd\x01\n\x0f\x44ispatchService\x12T\n\x06\x41ttach\x12!.coordinator.api.v1.ExecutorFrame\x1a#.coordinator.api.v1.DispatcherFrame(\x01\x30\x01\x12\x64\n\rGetTaskStates\x12(.coordinator.api.v1.GetTaskStatesRequest\x1a).coordinator.api.v1.GetTaskStatesResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.dispatch_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_TASKASSIGNMENT_STEPSENTRY']._loaded_options = None
-  _globals['_TASKASSIGNMENT_STEPSENTRY']._serialized_options = b'8\001'
+  _globals['_GETTASKSTATESRESPONSE_STATESENTRY']._loaded_options = None
+  _globals['_GETTASKSTATESRESPONSE_STATESENTRY']._serialized_options = b'8\001'
   _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._loaded_options = None
   _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_options = b'8\001'
-  _globals['_THROTTLESCOPE']._serialized_start=2010
-  _globals['_THROTTLESCOPE']._serialized_end=2136
-  _globals['_ATTEMPTREF']._serialized_start=122
-  _globals['_ATTEMPTREF']._serialized_end=168
-  _globals['_EXECUTORHELLO']._serialized_start=171
-  _globals['_EXECUTORHELLO']._serialized_end=313
-  _globals['_INSTANCESTATUS']._serialized_start=316
-  _globals['_INSTANCESTATUS']._serialized_end=511
-  _globals['_STEPCHECKPOINT']._serialized_start=513
-  _globals['_STEPCHECKPOINT']._serialized_end=592
-  _globals['_EMITTEDOUTPUT']._serialized_start=594
-  _globals['_EMITTEDOUTPUT']._serialized_end=673
-  _globals['_ATTEMPTRESULT']._serialized_start=676
-  _globals['_ATTEMPTRESULT']._serialized_end=916
-  _globals['_EXECUTORFRAME']._serialized_start=919
-  _globals['_EXECUTORFRAME']._serialized_end=1234
-  _globals['_TASKASSIGNMENT']._serialized_start=1237
-  _globals['_TASKASSIGNMENT']._serialized_end=1687
-  _globals['_TASKASSIGNMENT_STEPSENTRY']._serialized_start=1590
-  _globals['_TASKASSIGNMENT_STEPSENTRY']._serialized_end=1634
-  _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_start=1636
-  _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_end=1687
-  _globals['_DISPATCHERFRAME']._serialized_start=1690
-  _globals['_DISPATCHERFRAME']._serialized_end=2008
-  _globals['_DISPATCHSERVICE']._serialized_start=2138
-  _globals['_DISPATCHSERVICE']._serialized_end=2241
+  _globals['_THROTTLESCOPE']._serialized_start=2097
+  _globals['_THROTTLESCOPE']._serialized_end=2223
+  _globals['_GETTASKSTATESREQUEST']._serialized_start=122
+  _globals['_GETTASKSTATESREQUEST']._serialized_end=176
+  _globals['_GETTASKSTATESRESPONSE']._serialized_start=179
+  _globals['_GETTASKSTATESRESPONSE']._serialized_end=351
+  _globals['_GETTASKSTATESRESPONSE_STATESENTRY']._serialized_start=275
+  _globals['_GETTASKSTATESRESPONSE_STATESENTRY']._serialized_end=351
+  _globals['_ATTEMPTREF']._serialized_start=353
+  _globals['_ATTEMPTREF']._serialized_end=399
+  _globals['_EXECUTORHELLO']._serialized_start=402
+  _globals['_EXECUTORHELLO']._serialized_end=544
+  _globals['_INSTANCESTATUS']._serialized_start=547
+  _globals['_INSTANCESTATUS']._serialized_end=742
+  _globals['_ATTEMPTRESULT']._serialized_start=745
+  _globals['_ATTEMPTRESULT']._serialized_end=1038
+  _globals['_EXECUTORFRAME']._serialized_start=1041
+  _globals['_EXECUTORFRAME']._serialized_end=1303
+  _globals['_TASKASSIGNMENT']._serialized_start=1306
+  _globals['_TASKASSIGNMENT']._serialized_end=1829
+  _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_start=1778
+  _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_end=1829
+  _globals['_DISPATCHERFRAME']._serialized_start=1832
+  _globals['_DISPATCHERFRAME']._serialized_end=2095
+  _globals['_DISPATCHSERVICE']._serialized_start=2226
+  _globals['_DISPATCHSERVICE']._serialized_end=2431
 # @@protoc_insertion_point(module_scope)

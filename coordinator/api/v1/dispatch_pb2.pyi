@@ -4,7 +4,7 @@ isort:skip_file
 The stream between an instance's executor and a partition's dispatcher.
 
 The executor holds an attempt from its assignment until its result is acked or it is revoked. After reconnecting, it
-lists every held attempt in the hello, then resends their output and their unacked steps and results. The dispatcher
+lists every held attempt in the hello, then resends their unacked results. The dispatcher
 ignores duplicates. A claim that the same incarnation does not list never arrived, and is queued again at no cost.
 
 One lease covers all attempts on a stream. The executor sends a heartbeat at least every lease_s / 4, and the lease
@@ -57,6 +57,78 @@ THROTTLE_SCOPE_POOL: ThrottleScope.ValueType  # 2
 THROTTLE_SCOPE_INSTANCE: ThrottleScope.ValueType  # 3
 """None: only this instance is full. The task keeps its place in the queue."""
 Global___ThrottleScope: _TypeAlias = ThrottleScope  # noqa: Y015
+
+@_typing.final
+class GetTaskStatesRequest(_message.Message):
+    """Requests the states of tasks in one partition."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IDS_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    partition: _builtins.str
+    """"POOL.INDEX"."""
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """At most 1,000."""
+
+    def __init__(
+        self,
+        *,
+        ids: _abc.Iterable[_builtins.str] | None = ...,
+        partition: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids", "partition", b"partition"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetTaskStatesRequest: _TypeAlias = GetTaskStatesRequest  # noqa: Y015
+
+@_typing.final
+class GetTaskStatesResponse(_message.Message):
+    """The states of tasks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class StatesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _task_pb2.TaskState.ValueType
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _task_pb2.TaskState.ValueType = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    STATES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def states(self) -> _containers.ScalarMap[_builtins.str, _task_pb2.TaskState.ValueType]:
+        """By id. A task is absent only if it certainly has no record."""
+
+    def __init__(
+        self,
+        *,
+        states: _abc.Mapping[_builtins.str, _task_pb2.TaskState.ValueType] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["states", b"states"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetTaskStatesResponse: _TypeAlias = GetTaskStatesResponse  # noqa: Y015
 
 @_typing.final
 class AttemptRef(_message.Message):
@@ -181,74 +253,6 @@ class InstanceStatus(_message.Message):
 Global___InstanceStatus: _TypeAlias = InstanceStatus  # noqa: Y015
 
 @_typing.final
-class StepCheckpoint(_message.Message):
-    """The result of `ctx.step`. The handler continues once it is acked."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    TASK_ID_FIELD_NUMBER: _builtins.int
-    ATTEMPT_FIELD_NUMBER: _builtins.int
-    NAME_FIELD_NUMBER: _builtins.int
-    VALUE_FIELD_NUMBER: _builtins.int
-    task_id: _builtins.str
-    """The task."""
-    attempt: _builtins.int
-    """The attempt number."""
-    name: _builtins.str
-    """Unique within the task."""
-    value: _builtins.str
-    """JSON; empty in an ack."""
-    def __init__(
-        self,
-        *,
-        task_id: _builtins.str = ...,
-        attempt: _builtins.int = ...,
-        name: _builtins.str = ...,
-        value: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "name", b"name", "task_id", b"task_id", "value", b"value"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___StepCheckpoint: _TypeAlias = StepCheckpoint  # noqa: Y015
-
-@_typing.final
-class EmittedOutput(_message.Message):
-    """A value from `ctx.emit`. Not acked."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    TASK_ID_FIELD_NUMBER: _builtins.int
-    ATTEMPT_FIELD_NUMBER: _builtins.int
-    INDEX_FIELD_NUMBER: _builtins.int
-    VALUE_FIELD_NUMBER: _builtins.int
-    task_id: _builtins.str
-    """The task."""
-    attempt: _builtins.int
-    """The attempt number."""
-    index: _builtins.int
-    """Position within the attempt, starting at 1."""
-    value: _builtins.str
-    """JSON."""
-    def __init__(
-        self,
-        *,
-        task_id: _builtins.str = ...,
-        attempt: _builtins.int = ...,
-        index: _builtins.int = ...,
-        value: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "index", b"index", "task_id", b"task_id", "value", b"value"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___EmittedOutput: _TypeAlias = EmittedOutput  # noqa: Y015
-
-@_typing.final
 class AttemptResult(_message.Message):
     """The end of an attempt. It frees the slot."""
 
@@ -259,7 +263,9 @@ class AttemptResult(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
-    LOG_FIELD_NUMBER: _builtins.int
+    OUTPUTS_FIELD_NUMBER: _builtins.int
+    SUBMITTED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    UNUSED_STEPS_FIELD_NUMBER: _builtins.int
     RETRY_AFTER_S_FIELD_NUMBER: _builtins.int
     THROTTLE_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
@@ -273,14 +279,20 @@ class AttemptResult(_message.Message):
     """JSON, on success."""
     error: _builtins.str
     """One line, otherwise."""
-    log: _builtins.str
-    """The tail of the handler's log."""
+    outputs: _builtins.int
+    """Entries in the journal's output log."""
+    submitted_unix_ms: _builtins.int
+    """The submission time in the journal, which is earlier than the record's if the record was lost or had expired."""
     retry_after_s: _builtins.float
     """If positive, replaces the backoff before the next attempt."""
     throttle: Global___ThrottleScope.ValueType
     """Set with RELEASED if the task was throttled: which other tasks should also wait for `retry_after_s`."""
     tokens: _builtins.float
     """Model tokens charged to the attempt."""
+    @_builtins.property
+    def unused_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """See Task."""
+
     def __init__(
         self,
         *,
@@ -289,14 +301,16 @@ class AttemptResult(_message.Message):
         outcome: _task_pb2.AttemptOutcome.ValueType = ...,
         result: _builtins.str = ...,
         error: _builtins.str = ...,
-        log: _builtins.str = ...,
+        outputs: _builtins.int = ...,
+        submitted_unix_ms: _builtins.int = ...,
+        unused_steps: _abc.Iterable[_builtins.str] | None = ...,
         retry_after_s: _builtins.float = ...,
         throttle: Global___ThrottleScope.ValueType = ...,
         tokens: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "log", b"log", "outcome", b"outcome", "result", b"result", "retry_after_s", b"retry_after_s", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "outcome", b"outcome", "outputs", b"outputs", "result", b"result", "retry_after_s", b"retry_after_s", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens", "unused_steps", b"unused_steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -311,8 +325,7 @@ class ExecutorFrame(_message.Message):
     HELLO_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
     HEARTBEAT_S_FIELD_NUMBER: _builtins.int
-    STEPS_FIELD_NUMBER: _builtins.int
-    OUTPUT_FIELD_NUMBER: _builtins.int
+    EMITTED_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
     POOL_PAUSE_S_FIELD_NUMBER: _builtins.int
     heartbeat_s: _builtins.float
@@ -328,12 +341,8 @@ class ExecutorFrame(_message.Message):
         """Set in the first frame and after a change."""
 
     @_builtins.property
-    def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___StepCheckpoint]:
-        """Steps to store."""
-
-    @_builtins.property
-    def output(self) -> _containers.RepeatedCompositeFieldContainer[Global___EmittedOutput]:
-        """Output to stream."""
+    def emitted(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptRef]:
+        """Attempts whose journals have new output."""
 
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptResult]:
@@ -345,14 +354,13 @@ class ExecutorFrame(_message.Message):
         hello: Global___ExecutorHello | None = ...,
         status: Global___InstanceStatus | None = ...,
         heartbeat_s: _builtins.float = ...,
-        steps: _abc.Iterable[Global___StepCheckpoint] | None = ...,
-        output: _abc.Iterable[Global___EmittedOutput] | None = ...,
+        emitted: _abc.Iterable[Global___AttemptRef] | None = ...,
         results: _abc.Iterable[Global___AttemptResult] | None = ...,
         pool_pause_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat_s", b"heartbeat_s", "hello", b"hello", "output", b"output", "pool_pause_s", b"pool_pause_s", "results", b"results", "status", b"status", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["emitted", b"emitted", "heartbeat_s", b"heartbeat_s", "hello", b"hello", "pool_pause_s", b"pool_pause_s", "results", b"results", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -363,26 +371,6 @@ class TaskAssignment(_message.Message):
     """An attempt to run. Its claim is durable."""
 
     DESCRIPTOR: _descriptor.Descriptor
-
-    @_typing.final
-    class StepsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.str
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.str = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
     class TraceContextEntry(_message.Message):
@@ -411,14 +399,20 @@ class TaskAssignment(_message.Message):
     ARGUMENTS_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
     TIMEOUT_S_FIELD_NUMBER: _builtins.int
-    STEPS_FIELD_NUMBER: _builtins.int
     TRACE_CONTEXT_FIELD_NUMBER: _builtins.int
     SUBMITTED_UNIX_MS_FIELD_NUMBER: _builtins.int
     ISOLATE_FIELD_NUMBER: _builtins.int
+    RUN_UNIX_MS_FIELD_NUMBER: _builtins.int
+    IS_KEYED_FIELD_NUMBER: _builtins.int
+    CALLER_ID_FIELD_NUMBER: _builtins.int
+    PARENT_ID_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
+    PIPELINE_FIELD_NUMBER: _builtins.int
+    DEADLINE_UNIX_MS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
-    """The attempt number. Above 1, look for a completion marker before running the handler."""
+    """The attempt number."""
     name: _builtins.str
     """The handler."""
     user: _builtins.str
@@ -433,13 +427,25 @@ class TaskAssignment(_message.Message):
     """Distinguishes tasks that reuse an id after the earlier record has expired."""
     isolate: _builtins.bool
     """An earlier attempt crashed, so run this one alone in a process."""
-    @_builtins.property
-    def steps(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Step results of earlier attempts."""
-
+    run_unix_ms: _builtins.int
+    """See Task."""
+    is_keyed: _builtins.bool
+    """See Task."""
+    caller_id: _builtins.str
+    """See Task."""
+    parent_id: _builtins.str
+    """See Task. The journal keeps this and the following fields, to submit the task again if its record is lost."""
+    attempts_max: _builtins.int
+    """See Task."""
+    deadline_unix_ms: _builtins.int
+    """0 for none."""
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The caller's W3C trace context."""
+
+    @_builtins.property
+    def pipeline(self) -> _task_pb2.PipelinePosition:
+        """See Task."""
 
     def __init__(
         self,
@@ -451,14 +457,20 @@ class TaskAssignment(_message.Message):
         arguments: _builtins.str = ...,
         priority: _catalog_pb2.TaskPriority.ValueType = ...,
         timeout_s: _builtins.float = ...,
-        steps: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         trace_context: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         submitted_unix_ms: _builtins.int = ...,
         isolate: _builtins.bool = ...,
+        run_unix_ms: _builtins.int = ...,
+        is_keyed: _builtins.bool = ...,
+        caller_id: _builtins.str = ...,
+        parent_id: _builtins.str = ...,
+        attempts_max: _builtins.int = ...,
+        pipeline: _task_pb2.PipelinePosition | None = ...,
+        deadline_unix_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "isolate", b"isolate", "name", b"name", "priority", b"priority", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_unix_ms", b"deadline_unix_ms", "is_keyed", b"is_keyed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "run_unix_ms", b"run_unix_ms", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -472,7 +484,6 @@ class DispatcherFrame(_message.Message):
 
     LEASE_S_FIELD_NUMBER: _builtins.int
     HEARTBEAT_S_FIELD_NUMBER: _builtins.int
-    STEP_ACKS_FIELD_NUMBER: _builtins.int
     RESULT_ACKS_FIELD_NUMBER: _builtins.int
     REVOKED_FIELD_NUMBER: _builtins.int
     ASSIGNMENTS_FIELD_NUMBER: _builtins.int
@@ -482,16 +493,12 @@ class DispatcherFrame(_message.Message):
     heartbeat_s: _builtins.float
     """The latest heartbeat received; 0 for none."""
     @_builtins.property
-    def step_acks(self) -> _containers.RepeatedCompositeFieldContainer[Global___StepCheckpoint]:
-        """Steps that are durable."""
-
-    @_builtins.property
     def result_acks(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptRef]:
         """Results that are durable."""
 
     @_builtins.property
     def revoked(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptRef]:
-        """Attempts that are no longer current. Stop and forget them, but keep their completion markers."""
+        """Attempts that are no longer current. Stop and forget them."""
 
     @_builtins.property
     def assignments(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskAssignment]:
@@ -506,7 +513,6 @@ class DispatcherFrame(_message.Message):
         *,
         lease_s: _builtins.float = ...,
         heartbeat_s: _builtins.float = ...,
-        step_acks: _abc.Iterable[Global___StepCheckpoint] | None = ...,
         result_acks: _abc.Iterable[Global___AttemptRef] | None = ...,
         revoked: _abc.Iterable[Global___AttemptRef] | None = ...,
         assignments: _abc.Iterable[Global___TaskAssignment] | None = ...,
@@ -514,7 +520,7 @@ class DispatcherFrame(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "cancels", b"cancels", "heartbeat_s", b"heartbeat_s", "lease_s", b"lease_s", "result_acks", b"result_acks", "revoked", b"revoked", "step_acks", b"step_acks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "cancels", b"cancels", "heartbeat_s", b"heartbeat_s", "lease_s", b"lease_s", "result_acks", b"result_acks", "revoked", b"revoked"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

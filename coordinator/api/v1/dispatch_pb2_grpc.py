@@ -40,6 +40,11 @@ class DispatchServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.ExecutorFrame.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.DispatcherFrame.FromString,
                 _registered_method=True)
+        self.GetTaskStates = channel.unary_unary(
+                '/coordinator.api.v1.DispatchService/GetTaskStates',
+                request_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesResponse.FromString,
+                _registered_method=True)
 
 
 class DispatchServiceServicer:
@@ -53,6 +58,13 @@ class DispatchServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetTaskStates(self, request, context):
+        """Tells the shard that holds some journals whether their tasks still need them.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_DispatchServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -60,6 +72,11 @@ def add_DispatchServiceServicer_to_server(servicer, server):
                     servicer.Attach,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.ExecutorFrame.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.DispatcherFrame.SerializeToString,
+            ),
+            'GetTaskStates': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetTaskStates,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -90,6 +107,33 @@ class DispatchService:
             '/coordinator.api.v1.DispatchService/Attach',
             coordinator_dot_api_dot_v1_dot_dispatch__pb2.ExecutorFrame.SerializeToString,
             coordinator_dot_api_dot_v1_dot_dispatch__pb2.DispatcherFrame.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetTaskStates(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.DispatchService/GetTaskStates',
+            coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -4,7 +4,7 @@ isort:skip_file
 The stream between an instance's executor and a partition's dispatcher.
 
 The executor holds an attempt from its assignment until its result is acked or it is revoked. After reconnecting, it
-lists every held attempt in the hello, then resends their output and their unacked steps and results. The dispatcher
+lists every held attempt in the hello, then resends their unacked results. The dispatcher
 ignores duplicates. A claim that the same incarnation does not list never arrived, and is queued again at no cost.
 
 One lease covers all attempts on a stream. The executor sends a heartbeat at least every lease_s / 4, and the lease
@@ -44,6 +44,8 @@ class DispatchServiceStub:
     def __new__(cls, channel: _aio.Channel) -> DispatchServiceAsyncStub: ...
     Attach: _grpc.StreamStreamMultiCallable[_dispatch_pb2.ExecutorFrame, _dispatch_pb2.DispatcherFrame]
     """Offers slots to a dispatcher, which answers the hello at once. Fails with NotPrimary if it is, or moves, elsewhere."""
+    GetTaskStates: _grpc.UnaryUnaryMultiCallable[_dispatch_pb2.GetTaskStatesRequest, _dispatch_pb2.GetTaskStatesResponse]
+    """Tells the shard that holds some journals whether their tasks still need them."""
 
 @_typing.type_check_only
 class DispatchServiceAsyncStub(DispatchServiceStub):
@@ -52,6 +54,8 @@ class DispatchServiceAsyncStub(DispatchServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Attach: _aio.StreamStreamMultiCallable[_dispatch_pb2.ExecutorFrame, _dispatch_pb2.DispatcherFrame]  # type: ignore[assignment]
     """Offers slots to a dispatcher, which answers the hello at once. Fails with NotPrimary if it is, or moves, elsewhere."""
+    GetTaskStates: _aio.UnaryUnaryMultiCallable[_dispatch_pb2.GetTaskStatesRequest, _dispatch_pb2.GetTaskStatesResponse]  # type: ignore[assignment]
+    """Tells the shard that holds some journals whether their tasks still need them."""
 
 class DispatchServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by every worker, for workers only."""
@@ -63,5 +67,13 @@ class DispatchServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_dispatch_pb2.DispatcherFrame], _abc.AsyncIterator[_dispatch_pb2.DispatcherFrame]]:
         """Offers slots to a dispatcher, which answers the hello at once. Fails with NotPrimary if it is, or moves, elsewhere."""
+
+    @_abc_1.abstractmethod
+    def GetTaskStates(
+        self,
+        request: _dispatch_pb2.GetTaskStatesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dispatch_pb2.GetTaskStatesResponse, _abc.Awaitable[_dispatch_pb2.GetTaskStatesResponse]]:
+        """Tells the shard that holds some journals whether their tasks still need them."""
 
 def add_DispatchServiceServicer_to_server(servicer: DispatchServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

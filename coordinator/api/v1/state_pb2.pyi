@@ -70,6 +70,7 @@ class WriteRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     IS_FORWARDED_FIELD_NUMBER: _builtins.int
     DELETE_USER_FIELD_NUMBER: _builtins.int
+    STARTS_JOURNAL_FIELD_NUMBER: _builtins.int
     INCLUDE_HIDDEN_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The user, 1 to 512 bytes of UTF-8."""
@@ -78,9 +79,11 @@ class WriteRequest(_message.Message):
     is_forwarded: _builtins.bool
     """True if another worker forwarded the request. It is not forwarded again."""
     delete_user: _builtins.bool
-    """Deletes all keys of the user atomically. `mutations` must be empty."""
+    """Deletes all keys of the user atomically, except for task journals. `mutations` must be empty."""
+    starts_journal: _builtins.bool
+    """The write starts a task journal. It is refused while the user's journals exceed the shard's budget."""
     include_hidden: _builtins.bool
-    """Allows the user's hidden keys, where executors keep task completion markers. Not for applications."""
+    """Allows the user's hidden keys, which hold task journals. Not for applications."""
     @_builtins.property
     def mutations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Mutation]:
         """The changes, with at most one per key."""
@@ -93,11 +96,12 @@ class WriteRequest(_message.Message):
         request_id: _builtins.str = ...,
         is_forwarded: _builtins.bool = ...,
         delete_user: _builtins.bool = ...,
+        starts_journal: _builtins.bool = ...,
         include_hidden: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_user", b"delete_user", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "mutations", b"mutations", "request_id", b"request_id", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_user", b"delete_user", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "mutations", b"mutations", "request_id", b"request_id", "starts_journal", b"starts_journal", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -181,7 +185,7 @@ class ReadRequest(_message.Message):
     is_forwarded: _builtins.bool
     """As in WriteRequest."""
     include_hidden: _builtins.bool
-    """Allows the user's hidden keys, where executors keep task completion markers. Not for applications."""
+    """Allows the user's hidden keys, which hold task journals. Not for applications."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys; 1,000 at most."""
@@ -261,7 +265,7 @@ class ScanRequest(_message.Message):
     is_forwarded: _builtins.bool
     """As in WriteRequest."""
     include_hidden: _builtins.bool
-    """Allows the user's hidden keys, where executors keep task completion markers. Not for applications."""
+    """Allows the user's hidden keys, which hold task journals. Not for applications."""
     def __init__(
         self,
         *,

@@ -45,6 +45,8 @@ class _TaskStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskState.V
     """A pipeline stage has succeeded, and the next stage has not accepted the item yet."""
     TASK_STATE_FORWARDED: _TaskState.ValueType  # 8
     """Final for this stage: the item continues as `next_task_id`."""
+    TASK_STATE_SEALING: _TaskState.ValueType  # 9
+    """About to become `closing_state`, unless its journal shows that it has already succeeded."""
 
 class TaskState(_TaskState, metaclass=_TaskStateEnumTypeWrapper):
     """The lifecycle of a task."""
@@ -67,6 +69,8 @@ TASK_STATE_FORWARDING: TaskState.ValueType  # 7
 """A pipeline stage has succeeded, and the next stage has not accepted the item yet."""
 TASK_STATE_FORWARDED: TaskState.ValueType  # 8
 """Final for this stage: the item continues as `next_task_id`."""
+TASK_STATE_SEALING: TaskState.ValueType  # 9
+"""About to become `closing_state`, unless its journal shows that it has already succeeded."""
 Global___TaskState: _TypeAlias = TaskState  # noqa: Y015
 
 class _AttemptOutcome:
@@ -156,6 +160,7 @@ class TaskSubmission(_message.Message):
     PARENT_ID_FIELD_NUMBER: _builtins.int
     ID_FIELD_NUMBER: _builtins.int
     PIPELINE_FIELD_NUMBER: _builtins.int
+    CALLER_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The task or pipeline."""
     arguments: _builtins.str
@@ -171,13 +176,15 @@ class TaskSubmission(_message.Message):
     timeout_s: _builtins.float
     """Overrides the time limit of one attempt."""
     idempotency_key: _builtins.str
-    """Submissions with the same name, user and key are one task for as long as its record is kept."""
+    """Submissions with the same name, user and key are one task for as long as its record or journal is kept."""
     attempts_max: _builtins.int
     """Overrides the total number of runs."""
     parent_id: _builtins.str
     """The task that submitted this one."""
     id: _builtins.str
     """Set by the router, so that its retries apply once. Ignored unless the request has a `partition`."""
+    caller_id: _builtins.str
+    """The task whose handler submitted this one. The outcome is kept for as long as that task can run again."""
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """W3C trace context: traceparent, tracestate and baggage."""
@@ -202,10 +209,11 @@ class TaskSubmission(_message.Message):
         parent_id: _builtins.str = ...,
         id: _builtins.str = ...,
         pipeline: Global___PipelinePosition | None = ...,
+        caller_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts_max", b"attempts_max", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "id", b"id", "idempotency_key", b"idempotency_key", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "id", b"id", "idempotency_key", b"idempotency_key", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -260,11 +268,9 @@ class TaskAttempt(_message.Message):
     FINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
     OUTCOME_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
-    LOG_FIELD_NUMBER: _builtins.int
-    STEPS_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
-    """The fencing token. Starts at 1 and is never reused, even by a replay."""
+    """Starts at 1, and continues after a replay."""
     instance_id: _builtins.str
     """The worker."""
     incarnation: _builtins.str
@@ -277,14 +283,8 @@ class TaskAttempt(_message.Message):
     """How it ended."""
     error: _builtins.str
     """One line, such as "ValueError: no such city"."""
-    log: _builtins.str
-    """The tail of the handler's log, including any traceback."""
     tokens: _builtins.float
     """Model tokens charged to it. Set when the worker reports its end."""
-    @_builtins.property
-    def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___CompletedStep]:
-        """The first 50 steps that it completed, in order."""
-
     def __init__(
         self,
         *,
@@ -295,73 +295,97 @@ class TaskAttempt(_message.Message):
         finished_unix_ms: _builtins.int = ...,
         outcome: Global___AttemptOutcome.ValueType = ...,
         error: _builtins.str = ...,
-        log: _builtins.str = ...,
-        steps: _abc.Iterable[Global___CompletedStep] | None = ...,
         tokens: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "log", b"log", "number", b"number", "outcome", b"outcome", "started_unix_ms", b"started_unix_ms", "steps", b"steps", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "number", b"number", "outcome", b"outcome", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TaskAttempt: _TypeAlias = TaskAttempt  # noqa: Y015
 
 @_typing.final
-class CompletedStep(_message.Message):
-    """The completion of a `ctx.step`."""
+class JournalEntry(_message.Message):
+    """One entry of a task's journal."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    KIND_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    STARTED_UNIX_MS_FIELD_NUMBER: _builtins.int
     FINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """In the step log: step, failure or read. In the output log: output or retraction. In the line log: line."""
+    index: _builtins.int
+    """Position within its log, starting at 1."""
+    attempt: _builtins.int
+    """The attempt that wrote it."""
+    key: _builtins.str
+    """Identifies the call in a replay."""
     name: _builtins.str
-    """The first 100 characters of its name."""
+    """The name of a step."""
+    value: _builtins.str
+    """JSON, except for the text of a line."""
+    started_unix_ms: _builtins.int
+    """When a step began, or a line was written."""
     finished_unix_ms: _builtins.int
-    """When the dispatcher received its result."""
+    """When a step ended."""
     def __init__(
         self,
         *,
+        kind: _builtins.str = ...,
+        index: _builtins.int = ...,
+        attempt: _builtins.int = ...,
+        key: _builtins.str = ...,
         name: _builtins.str = ...,
+        value: _builtins.str = ...,
+        started_unix_ms: _builtins.int = ...,
         finished_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished_unix_ms", b"finished_unix_ms", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "finished_unix_ms", b"finished_unix_ms", "index", b"index", "key", b"key", "kind", b"kind", "name", b"name", "started_unix_ms", b"started_unix_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CompletedStep: _TypeAlias = CompletedStep  # noqa: Y015
+Global___JournalEntry: _TypeAlias = JournalEntry  # noqa: Y015
 
 @_typing.final
 class TaskOutput(_message.Message):
-    """A value passed to `ctx.emit`. Ordered by (stage, attempt, index). A new attempt starts its output again."""
+    """A value passed to `ctx.emit`, or a retraction. Ordered by (stage, index), in one sequence across attempts."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     STAGE_FIELD_NUMBER: _builtins.int
-    ATTEMPT_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
+    RETRACTED_FIELD_NUMBER: _builtins.int
     stage: _builtins.int
     """The pipeline stage; 0 for a plain task."""
-    attempt: _builtins.int
-    """The attempt number."""
     index: _builtins.int
-    """Position within the attempt, starting at 1."""
+    """Position within the stage, starting at 1. Values that were retracted before they were read leave gaps."""
     value: _builtins.str
-    """JSON."""
+    """JSON; empty in a retraction."""
+    @_builtins.property
+    def retracted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The indexes of earlier values to discard, because the work that emitted them was interrupted or redone."""
+
     def __init__(
         self,
         *,
         stage: _builtins.int = ...,
-        attempt: _builtins.int = ...,
         index: _builtins.int = ...,
         value: _builtins.str = ...,
+        retracted: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "index", b"index", "stage", b"stage", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "retracted", b"retracted", "stage", b"stage", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -372,26 +396,6 @@ class Task(_message.Message):
     """A task record. Backends store this message."""
 
     DESCRIPTOR: _descriptor.Descriptor
-
-    @_typing.final
-    class StepsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.str
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.str = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
     class TraceContextEntry(_message.Message):
@@ -434,8 +438,12 @@ class Task(_message.Message):
     FINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     CANCEL_REQUESTED_FIELD_NUMBER: _builtins.int
-    STEPS_FIELD_NUMBER: _builtins.int
-    OUTPUT_FIELD_NUMBER: _builtins.int
+    OUTPUTS_FIELD_NUMBER: _builtins.int
+    CLOSING_STATE_FIELD_NUMBER: _builtins.int
+    RUN_UNIX_MS_FIELD_NUMBER: _builtins.int
+    IS_KEYED_FIELD_NUMBER: _builtins.int
+    CALLER_ID_FIELD_NUMBER: _builtins.int
+    UNUSED_STEPS_FIELD_NUMBER: _builtins.int
     TRACE_CONTEXT_FIELD_NUMBER: _builtins.int
     PARENT_ID_FIELD_NUMBER: _builtins.int
     PIPELINE_FIELD_NUMBER: _builtins.int
@@ -481,6 +489,16 @@ class Task(_message.Message):
     """Submission order among the partition's unfinished tasks."""
     cancel_requested: _builtins.bool
     """A caller cancelled it while it was running or forwarding."""
+    outputs: _builtins.int
+    """Entries in its output log, as of the last attempt that reported."""
+    closing_state: Global___TaskState.ValueType
+    """While SEALING: FAILED, CANCELLED or EXPIRED."""
+    run_unix_ms: _builtins.int
+    """When it was submitted or last replayed. Only a later run can reopen a sealed journal."""
+    is_keyed: _builtins.bool
+    """Whether its id comes from an idempotency key, so that it may have a journal before its first attempt."""
+    caller_id: _builtins.str
+    """See TaskSubmission."""
     parent_id: _builtins.str
     """The submitting task or the previous pipeline stage."""
     next_task_id: _builtins.str
@@ -492,12 +510,8 @@ class Task(_message.Message):
         """The latest attempts, oldest first."""
 
     @_builtins.property
-    def steps(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Checkpointed step results as JSON, by step name. Dropped on success."""
-
-    @_builtins.property
-    def output(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskOutput]:
-        """The last attempt's output, stored when the task finishes. The oldest is dropped beyond the payload limit."""
+    def unused_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The first 20 recorded steps that the successful attempt did not ask for, as after a change of code or state."""
 
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -531,8 +545,12 @@ class Task(_message.Message):
         finished_unix_ms: _builtins.int = ...,
         sequence: _builtins.int = ...,
         cancel_requested: _builtins.bool = ...,
-        steps: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
-        output: _abc.Iterable[Global___TaskOutput] | None = ...,
+        outputs: _builtins.int = ...,
+        closing_state: Global___TaskState.ValueType = ...,
+        run_unix_ms: _builtins.int = ...,
+        is_keyed: _builtins.bool = ...,
+        caller_id: _builtins.str = ...,
+        unused_steps: _abc.Iterable[_builtins.str] | None = ...,
         trace_context: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         parent_id: _builtins.str = ...,
         pipeline: Global___PipelinePosition | None = ...,
@@ -541,7 +559,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "cancel_requested", b"cancel_requested", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "name", b"name", "next_task_id", b"next_task_id", "output", b"output", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "result", b"result", "sequence", b"sequence", "serial", b"serial", "state", b"state", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "is_keyed", b"is_keyed", "name", b"name", "next_task_id", b"next_task_id", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "result", b"result", "run_unix_ms", b"run_unix_ms", "sequence", b"sequence", "serial", b"serial", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -680,6 +698,64 @@ class GetTaskResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetTaskResponse: _TypeAlias = GetTaskResponse  # noqa: Y015
+
+@_typing.final
+class ReadJournalRequest(_message.Message):
+    """Requests entries of a task's journal."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    LOG_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The task id."""
+    log: _builtins.str
+    """"steps" or "lines"."""
+    after: _builtins.int
+    """Start after this index."""
+    partition: _builtins.str
+    """See TaskService."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        log: _builtins.str = ...,
+        after: _builtins.int = ...,
+        partition: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "id", b"id", "log", b"log", "partition", b"partition"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadJournalRequest: _TypeAlias = ReadJournalRequest  # noqa: Y015
+
+@_typing.final
+class ReadJournalResponse(_message.Message):
+    """A page of entries."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalEntry]:
+        """In order; empty if there are no more at the moment."""
+
+    def __init__(
+        self,
+        *,
+        entries: _abc.Iterable[Global___JournalEntry] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadJournalResponse: _TypeAlias = ReadJournalResponse  # noqa: Y015
 
 @_typing.final
 class WaitTasksRequest(_message.Message):
@@ -967,7 +1043,7 @@ class ResolveDeadLettersRequest(_message.Message):
     queue: _builtins.str
     """Only this queue."""
     drop: _builtins.bool
-    """Delete them. Otherwise they are queued again with the same id and checkpoints, and a new attempt budget."""
+    """Delete them. Otherwise they are queued again with the same id and journal, and a new attempt budget."""
     partition: _builtins.str
     """See TaskService."""
     @_builtins.property

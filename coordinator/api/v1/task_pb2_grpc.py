@@ -47,6 +47,11 @@ class TaskServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskResponse.FromString,
                 _registered_method=True)
+        self.ReadJournal = channel.unary_unary(
+                '/coordinator.api.v1.TaskService/ReadJournal',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReadJournalRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReadJournalResponse.FromString,
+                _registered_method=True)
         self.WaitTasks = channel.unary_stream(
                 '/coordinator.api.v1.TaskService/WaitTasks',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.WaitTasksRequest.SerializeToString,
@@ -93,7 +98,14 @@ class TaskServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetTask(self, request, context):
-        """Returns a task with its attempts and logs, and why it is waiting.
+        """Returns a task with its attempts, and why it is waiting.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadJournal(self, request, context):
+        """Returns a page of a task's steps or log lines. It does not follow a pipeline item to its next stage.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -153,6 +165,11 @@ def add_TaskServiceServicer_to_server(servicer, server):
                     servicer.GetTask,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskResponse.SerializeToString,
+            ),
+            'ReadJournal': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadJournal,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReadJournalRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReadJournalResponse.SerializeToString,
             ),
             'WaitTasks': grpc.unary_stream_rpc_method_handler(
                     servicer.WaitTasks,
@@ -242,6 +259,33 @@ class TaskService:
             '/coordinator.api.v1.TaskService/GetTask',
             coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadJournal(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.TaskService/ReadJournal',
+            coordinator_dot_api_dot_v1_dot_task__pb2.ReadJournalRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.ReadJournalResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -39,7 +39,9 @@ class TaskServiceStub:
     SubmitTasks: _grpc.UnaryUnaryMultiCallable[_task_pb2.SubmitTasksRequest, _task_pb2.SubmitTasksResponse]
     """Submits independent tasks, in order. An accepted task is durable."""
     GetTask: _grpc.UnaryUnaryMultiCallable[_task_pb2.GetTaskRequest, _task_pb2.GetTaskResponse]
-    """Returns a task with its attempts and logs, and why it is waiting."""
+    """Returns a task with its attempts, and why it is waiting."""
+    ReadJournal: _grpc.UnaryUnaryMultiCallable[_task_pb2.ReadJournalRequest, _task_pb2.ReadJournalResponse]
+    """Returns a page of a task's steps or log lines. It does not follow a pipeline item to its next stage."""
     WaitTasks: _grpc.UnaryStreamMultiCallable[_task_pb2.WaitTasksRequest, _task_pb2.WaitTasksResponse]
     """Reports each task once, when it has finished."""
     StreamTask: _grpc.UnaryStreamMultiCallable[_task_pb2.StreamTaskRequest, _task_pb2.StreamTaskResponse]
@@ -64,7 +66,9 @@ class TaskServiceAsyncStub(TaskServiceStub):
     SubmitTasks: _aio.UnaryUnaryMultiCallable[_task_pb2.SubmitTasksRequest, _task_pb2.SubmitTasksResponse]  # type: ignore[assignment]
     """Submits independent tasks, in order. An accepted task is durable."""
     GetTask: _aio.UnaryUnaryMultiCallable[_task_pb2.GetTaskRequest, _task_pb2.GetTaskResponse]  # type: ignore[assignment]
-    """Returns a task with its attempts and logs, and why it is waiting."""
+    """Returns a task with its attempts, and why it is waiting."""
+    ReadJournal: _aio.UnaryUnaryMultiCallable[_task_pb2.ReadJournalRequest, _task_pb2.ReadJournalResponse]  # type: ignore[assignment]
+    """Returns a page of a task's steps or log lines. It does not follow a pipeline item to its next stage."""
     WaitTasks: _aio.UnaryStreamMultiCallable[_task_pb2.WaitTasksRequest, _task_pb2.WaitTasksResponse]  # type: ignore[assignment]
     """Reports each task once, when it has finished."""
     StreamTask: _aio.UnaryStreamMultiCallable[_task_pb2.StreamTaskRequest, _task_pb2.StreamTaskResponse]  # type: ignore[assignment]
@@ -98,7 +102,15 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _task_pb2.GetTaskRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_task_pb2.GetTaskResponse, _abc.Awaitable[_task_pb2.GetTaskResponse]]:
-        """Returns a task with its attempts and logs, and why it is waiting."""
+        """Returns a task with its attempts, and why it is waiting."""
+
+    @_abc_1.abstractmethod
+    def ReadJournal(
+        self,
+        request: _task_pb2.ReadJournalRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_task_pb2.ReadJournalResponse, _abc.Awaitable[_task_pb2.ReadJournalResponse]]:
+        """Returns a page of a task's steps or log lines. It does not follow a pipeline item to its next stage."""
 
     @_abc_1.abstractmethod
     def WaitTasks(

@@ -19,6 +19,9 @@ hidden key, which only requests with `include_hidden` can reach. Both are replic
 """
 CACHE_PREFIX = f"{SYSTEM_PREFIX}cache/"
 """The system keys that hold cache versions. As an exception, reads and writes with `include_hidden` can reach them."""
+JOURNAL_PREFIX = f"{SYSTEM_PREFIX}journal/"
+"""The hidden keys of task journals, which sort last and do not count towards a user's size. It also starts the system
+keys that hold the journals of tasks without a user, which `include_hidden` can reach like those of the cache."""
 HASH_SPACE = 1 << 64
 """Number of key hashes; the `hi` of the last shard."""
 

@@ -42,6 +42,7 @@ FINAL_STATES = frozenset(
         task_pb2.TASK_STATE_FORWARDED,
     }
 )
+REPLAYABLE_STATES = frozenset({task_pb2.TASK_STATE_FAILED, task_pb2.TASK_STATE_EXPIRED})
 
 
 class TaskClass(NamedTuple):
@@ -130,14 +131,6 @@ def task_partition(task_id: str) -> str:
 def partition_key(partition: str) -> str:
     """Return the system key of a partition. The primary of the key's shard hosts the dispatcher."""
     return f"{SYSTEM_PREFIX}tasks/{partition}"
-
-
-MARKER_PREFIX = f"{SYSTEM_PREFIX}done/"
-
-
-def marker_key(task_id: str, submitted_unix_ms: int) -> str:
-    """Return the hidden key, in the user's own state, that records a task's completion. Keys sort oldest first."""
-    return f"{MARKER_PREFIX}{submitted_unix_ms:013d}/{task_id}"
 
 
 def find_definition(catalog: catalog_pb2.Catalog, name: str) -> catalog_pb2.TaskDefinition:

@@ -13,6 +13,7 @@ _CALLERS = SUBMITTERS | {Role.WORKER}
 ROLES = {
     _TASKS + "SubmitTasks": _CALLERS,
     _TASKS + "GetTask": _CALLERS,
+    _TASKS + "ReadJournal": _CALLERS,
     _TASKS + "WaitTasks": _CALLERS,
     _TASKS + "StreamTask": _CALLERS,
     _TASKS + "CancelTask": _CALLERS,
@@ -20,6 +21,7 @@ ROLES = {
     _TASKS + "ResolveDeadLetters": OPERATORS | {Role.WORKER},
     _TASKS + "GetPoolStats": READERS,
     "/coordinator.api.v1.DispatchService/Attach": frozenset({Role.WORKER}),
+    "/coordinator.api.v1.DispatchService/GetTaskStates": frozenset({Role.WORKER}),
     _CATALOG + "GetCatalog": READERS,
     _CATALOG + "RegisterApp": frozenset({Role.WORKER, Role.MASTER}),
 }

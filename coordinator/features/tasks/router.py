@@ -16,7 +16,7 @@ from copy import copy
 from importlib import import_module
 from typing import Any, TypeVar
 
-from coordinator.api.v1 import catalog_pb2, task_pb2
+from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
 from coordinator.common.model import check_key, errors, key_hash
 from coordinator.common.model.errors import CoordinatorError
@@ -90,6 +90,12 @@ class TaskRouter:
         trace_context = _current_trace_context()
         futures = [self._enqueue(submission, catalog, trace_context) for submission in submissions]
         return [await future for future in futures]
+
+    async def requeue(self, submission: TaskSubmission) -> None:
+        """Submit a task under the id that it already has. Raises like `submit`."""
+        (outcome,) = await self._send_batch(model.task_partition(submission.id), [submission])
+        if isinstance(outcome, CoordinatorError):
+            raise outcome
 
     def _enqueue(
         self, original: TaskSubmission, catalog: catalog_pb2.Catalog, trace_context: dict[str, str]
@@ -175,6 +181,12 @@ class TaskRouter:
             while stages[0].pipeline.stage:
                 stages.insert(0, await fetch(stages[0].parent_id))
         return stages
+
+    async def read_journal(self, task_id: str, log: str, after: int = 0) -> Sequence[task_pb2.JournalEntry]:
+        """Return the next page of one stage's "steps" or "lines"; empty at the end. Raises TaskNotFound."""
+        request = task_pb2.ReadJournalRequest(id=task_id, log=log, after=after)
+        response: task_pb2.ReadJournalResponse = await self._call(model.task_partition(task_id), "ReadJournal", request)
+        return response.entries
 
     async def cancel(self, task_id: str) -> Task:
         """Request cancellation and return the task, which may still be running. Raises TaskNotFound."""
@@ -277,6 +289,35 @@ class TaskRouter:
                 request.ids[index] = next_id
         partitions = set(map(model.task_partition, request.ids)) or await self._partitions(request.pool)
         return sum(response.count for response in await self._call_all(partitions, "ResolveDeadLetters", request))
+
+    async def states(self, task_ids: Iterable[str]) -> dict[str, task_pb2.TaskState.ValueType]:
+        """Return each task's own state, which is unspecified if it has no record. For workers only.
+
+        Tasks whose dispatcher cannot tell are left out, so that one unavailable pool does not hold up the others.
+        """
+        by_partition: dict[str, list[str]] = {}
+        states = {}
+        for task_id in set(task_ids):
+            try:
+                by_partition.setdefault(model.task_partition(task_id), []).append(task_id)
+            except errors.TaskNotFound:
+                states[task_id] = task_pb2.TASK_STATE_UNSPECIFIED
+
+        async def fetch(request: dispatch_pb2.GetTaskStatesRequest) -> None:
+            with suppress(CoordinatorError):
+                response = await self._calls.call_primary(
+                    _partition_hash(request.partition),
+                    lambda link, attempt_s: link.dispatch.GetTaskStates(request, timeout=attempt_s),
+                    STATS_TIMEOUT_S,
+                )
+                states.update(
+                    {each: response.states.get(each, task_pb2.TASK_STATE_UNSPECIFIED) for each in request.ids}
+                )
+
+        for partition, ids in by_partition.items():
+            for batch in model.batches(ids, len):
+                await fetch(dispatch_pb2.GetTaskStatesRequest(ids=batch, partition=partition))
+        return states
 
     async def stats(self, pool: str = "") -> list[task_pb2.PartitionStats]:
         """Return the statistics of each partition. One whose dispatcher does not answer has `problem` set."""

@@ -40,6 +40,7 @@ from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.tasks.dispatcher.machine import DispatchMachine
 from worker_agent.tasks.dispatcher.records import DONE, FINISHED_INDEX, FORWARDED_INDEX, OPEN, PAGE_ROWS, Records
 from worker_agent.tasks.dispatcher.table import Turn
+from worker_agent.tasks.journal.store import Journals
 
 T = TypeVar("T")
 Listener = Callable[[Task | None], None]
@@ -49,6 +50,10 @@ PROBE_S = 0.5
 PING_S = 2.0
 SWEEP_S_MAX = 60.0
 INBOX_EVENTS_MAX = 10_000
+SEALS_MAX = 200
+"""Concurrent seals. A whole backlog can expire at once."""
+CANCEL_WAIT_S = 1.0
+"""How long a cancellation waits for the seal, so that it normally returns the final state."""
 
 _log = logging.getLogger(__name__)
 
@@ -97,12 +102,14 @@ class Dispatcher:
         config: ClusterConfig,
         home: HomeStore,
         next_stage: NextStage,
+        journals: Journals,
         clock: Clock,
         observe: Callable[[Turn], None] = lambda _: None,
         user_weight: Callable[[str], float] = lambda _: 1,
     ) -> None:
         self.partition = partition
         self.clock = clock
+        self.journals = journals
         self.is_loaded = False
         self.failure: CoordinatorError | None = None
         """Why it stopped; None while it runs."""
@@ -124,6 +131,7 @@ class Dispatcher:
         self._streams: set[Attachment] = set()
         self._listeners: dict[str, list[Listener]] = {}
         self._pumps: dict[str, BacklogPump] = {}
+        self._sealing = asyncio.Semaphore(SEALS_MAX)
         self._resources = AsyncExitStack()
         self._tasks = BackgroundTasks(self._on_task_error)
         self._tasks.spawn(self._run())
@@ -180,7 +188,13 @@ class Dispatcher:
 
     async def cancel(self, task_id: str) -> Task:
         """Durably cancel a task. Raises TaskNotFound."""
-        return await self._request(lambda: copy(self.machine.cancel(task_id)), [task_id])
+        final: asyncio.Queue[Task] = asyncio.Queue()
+        with self.listen([task_id], lambda task: final.put_nowait(task) if task else None):
+            task = await self._request(lambda: copy(self.machine.cancel(task_id)), [task_id])
+            if task.state == lifecycle.SEALING:
+                with suppress(TimeoutError):
+                    return copy(await asyncio.wait_for(final.get(), CANCEL_WAIT_S))
+        return task
 
     async def resolve_dead(self, task_ids: Sequence[str], drop: bool) -> int:
         """Replay or drop dead letters, and return how many."""
@@ -427,6 +441,8 @@ class Dispatcher:
             self._pumps[entry.queue].publish(entry)
         for task in turn.forwards:
             self._tasks.spawn(self._forward(task))
+        for task in turn.seals:
+            self._tasks.spawn(self._seal(task))
         self._observe(turn)
         self._meter.observe(turn, self.clock.monotonic())
 
@@ -456,6 +472,17 @@ class Dispatcher:
             if await self._request(report):
                 return
             await asyncio.sleep(backoff.next_s())
+
+    async def _seal(self, task: Task) -> None:
+        """Seal a task's journal, however long its shard is unavailable, and report the outcome to the machine."""
+        backoff = Backoff(0.05, 5.0)
+        while True:
+            with suppress(CoordinatorError):
+                async with self._sealing:
+                    head = await self.journals.seal(task)
+                break
+            await asyncio.sleep(backoff.next_s())
+        self._post(_Event(partial(self.machine.on_sealed, task.id, head)))
 
     def _on_delivery(self, queue: str, task_ids: list[str]) -> None:
         self._post(_Event(partial(self.machine.table.deliver, queue, task_ids)))

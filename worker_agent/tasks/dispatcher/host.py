@@ -25,6 +25,7 @@ from worker_agent.state.interface import ShardHost
 from worker_agent.tasks.backends.brokers import load_client
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.metrics import TaskMetrics
+from worker_agent.tasks.journal.store import Journals
 
 CHECK_INTERVAL_S = 5.0
 
@@ -42,6 +43,7 @@ class Dispatchers:
         config: ClusterConfig,
         shards: ShardHost,
         router: TaskRouter,
+        journals: Journals,
         clock: Clock,
         quotas: PolicyCache,
     ) -> None:
@@ -52,6 +54,7 @@ class Dispatchers:
         self.router = router
         self.metrics = TaskMetrics(self.stats)
         self._config = config
+        self._journals = journals
         self._shards = shards
         self._quotas = quotas
         self._clock = clock
@@ -119,6 +122,7 @@ class Dispatchers:
                 self._config,
                 EmbeddedStore(self._shards, key, self._config.state.min_in_sync),
                 self.router,
+                self._journals,
                 self._clock,
                 partial(self.metrics.observe, pool),
                 user_weight=lambda user: self._quotas.latest().weight(user),

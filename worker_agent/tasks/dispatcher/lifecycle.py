@@ -6,9 +6,10 @@ import json
 import random
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
+from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.runtime.backoff import backoff_s
-from coordinator.features.tasks.model import CLASSES, ERROR_CHARS_MAX, LOG_CHARS_MAX, state_name
+from coordinator.features.tasks.model import CLASSES, ERROR_CHARS_MAX, state_name
 from coordinator.features.tasks.settings import TaskSettings
 
 WAITING = task_pb2.TASK_STATE_WAITING
@@ -19,10 +20,12 @@ CANCELLED = task_pb2.TASK_STATE_CANCELLED
 EXPIRED = task_pb2.TASK_STATE_EXPIRED
 FORWARDING = task_pb2.TASK_STATE_FORWARDING
 FORWARDED = task_pb2.TASK_STATE_FORWARDED
+SEALING = task_pb2.TASK_STATE_SEALING
 
 TRANSITIONS = {
-    WAITING: {RUNNING, CANCELLED, EXPIRED},
-    RUNNING: {WAITING, SUCCEEDED, FORWARDING, FAILED, CANCELLED, EXPIRED},
+    WAITING: {RUNNING, SEALING, CANCELLED, EXPIRED},
+    RUNNING: {WAITING, SUCCEEDED, FORWARDING, SEALING, CANCELLED},
+    SEALING: {SUCCEEDED, FORWARDING, FAILED, CANCELLED, EXPIRED},
     FORWARDING: {FORWARDED, FAILED, CANCELLED, EXPIRED},
     FAILED: {WAITING},  # An operator replays a dead letter.
 }
@@ -32,8 +35,6 @@ RETRIED_OUTCOMES = {
     task_pb2.ATTEMPT_OUTCOME_LOST,
     task_pb2.ATTEMPT_OUTCOME_CRASHED,
 }
-TIMELINE_STEPS_MAX = 50
-TIMELINE_NAME_CHARS_MAX = 100
 ATTEMPTS_KEPT = 10
 CANCEL_REASON = "a caller cancelled it"
 
@@ -48,8 +49,6 @@ def finish(task: Task, state: task_pb2.TaskState.ValueType, now_ms: int, error: 
     """Move a task to a final state."""
     _move(task, state)
     task.finished_unix_ms, task.error = now_ms, error[:ERROR_CHARS_MAX]
-    if state != FAILED:  # A replay reuses the checkpoints.
-        task.ClearField("steps")
     if state != SUCCEEDED:
         task.result = ""
     if state == FORWARDED:
@@ -63,7 +62,6 @@ def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -
     if task.attempts:
         number += task.attempts[-1].number
         del task.attempts[: 1 - ATTEMPTS_KEPT]
-        task.ClearField("output")
     task.attempts.add(number=number, instance_id=instance_id, incarnation=incarnation, started_unix_ms=now_ms)
     return dispatch_pb2.TaskAssignment(
         task_id=task.id,
@@ -74,18 +72,43 @@ def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -
         arguments=task.arguments,
         priority=task.priority,
         timeout_s=min(task.timeout_s, _time_left_s(task, now_ms)) if task.has_deadline else task.timeout_s,
-        steps=task.steps or None,
         trace_context=task.trace_context or None,
         submitted_unix_ms=task.submitted_unix_ms,
+        run_unix_ms=task.run_unix_ms,
+        is_keyed=task.is_keyed,
+        caller_id=task.caller_id,
+        parent_id=task.parent_id,
+        attempts_max=task.attempts_max,
+        pipeline=task.pipeline if task.HasField("pipeline") else None,
+        deadline_unix_ms=task.expires_unix_ms if task.has_deadline else 0,
     )
 
 
-def save_step(task: Task, step: dispatch_pb2.StepCheckpoint, now_ms: int) -> None:
-    """Store a checkpoint, and add it to the running attempt's timeline unless it was sent before."""
-    timeline = task.attempts[-1].steps
-    if step.name not in task.steps and len(timeline) < TIMELINE_STEPS_MAX:
-        timeline.add(name=step.name[:TIMELINE_NAME_CHARS_MAX], finished_unix_ms=now_ms)
-    task.steps[step.name] = step.value
+def begin_sealing(task: Task, state: task_pb2.TaskState.ValueType, error: str) -> None:
+    """Decide to end a task without success. The decision stands only if its journal has no other outcome."""
+    _move(task, SEALING)
+    task.closing_state, task.error = state, error[:ERROR_CHARS_MAX]
+
+
+def end_sealing(task: Task, head: JournalHead, now_ms: int) -> None:
+    """Give a task the outcome in its sealed journal."""
+    task.ClearField("closing_state")
+    task.outputs, task.run_unix_ms = head.outputs, max(task.run_unix_ms, head.run_unix_ms)
+    if head.state == SUCCEEDED:
+        task.submitted_unix_ms, task.error = head.submitted_unix_ms, ""
+        _succeed(task, head.result, now_ms)
+    else:
+        finish(task, head.state, now_ms, head.error)
+
+
+def _succeed(task: Task, result: str, now_ms: int) -> None:
+    task.result = result
+    if not task.HasField("pipeline") or task.pipeline.stage + 1 == len(task.pipeline.definition.stages):
+        finish(task, SUCCEEDED, now_ms)  # Even after a cancellation: its state changes are committed.
+    elif task.cancel_requested:
+        finish(task, CANCELLED, now_ms, CANCEL_REASON)
+    else:
+        _move(task, FORWARDING)
 
 
 def end_attempt(
@@ -94,24 +117,21 @@ def end_attempt(
     """Record the end of the running attempt, and finish, forward or requeue the task."""
     attempt = task.attempts[-1]
     attempt.finished_unix_ms, attempt.outcome, attempt.tokens = now_ms, result.outcome, result.tokens
-    attempt.error, attempt.log = result.error[:ERROR_CHARS_MAX], result.log[-LOG_CHARS_MAX:]
+    attempt.error, task.outputs = result.error[:ERROR_CHARS_MAX], max(task.outputs, result.outputs)
     if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
-        task.result = result.result
-        if not task.HasField("pipeline") or task.pipeline.stage + 1 == len(task.pipeline.definition.stages):
-            finish(task, SUCCEEDED, now_ms)  # Even after a cancellation: its state changes are committed.
-        elif task.cancel_requested:
-            finish(task, CANCELLED, now_ms, CANCEL_REASON)
-        else:
-            _move(task, FORWARDING)
+        # The next stage's id derives from this time, so a stage that is submitted again finds the same successor.
+        task.submitted_unix_ms = result.submitted_unix_ms or task.submitted_unix_ms
+        task.unused_steps.extend(result.unused_steps)
+        _succeed(task, result.result, now_ms)
         return
     is_failure = result.outcome != task_pb2.ATTEMPT_OUTCOME_RELEASED
     task.failures += is_failure
     if task.cancel_requested:
-        finish(task, CANCELLED, now_ms, CANCEL_REASON)
+        begin_sealing(task, CANCELLED, CANCEL_REASON)
     elif task.has_deadline and now_ms >= task.expires_unix_ms:
-        finish(task, EXPIRED, now_ms, "the deadline passed while it was running")
+        begin_sealing(task, EXPIRED, "the deadline passed while it was running")
     elif result.outcome == task_pb2.ATTEMPT_OUTCOME_REJECTED or task.failures >= task.attempts_max:
-        finish(task, FAILED, now_ms, attempt.error)
+        begin_sealing(task, FAILED, attempt.error)
     else:
         _move(task, WAITING)
         delay_s = backoff_s(task.failures, settings.backoff_s * rng.uniform(1, 1.25), settings.backoff_s_max)
@@ -130,6 +150,7 @@ def replay(task: Task, now_ms: int) -> None:
     task.failures = task.finished_unix_ms = 0
     task.has_deadline = task.cancel_requested = False
     task.error = ""
+    task.run_unix_ms = max(now_ms, task.run_unix_ms + 1)
     task.due_unix_ms, task.expires_unix_ms = now_ms, now_ms + round(CLASSES[task.priority].ttl_s * 1000)
 
 
@@ -148,6 +169,7 @@ def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
         idempotency_key=f"{task.id}/{task.submitted_unix_ms}",
         trace_context=task.trace_context,
         parent_id=task.id,
+        caller_id=task.caller_id,
         attempts_max=position.attempts_max,
         timeout_s=position.timeout_s,
         pipeline=position,

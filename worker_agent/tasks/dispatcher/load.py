@@ -19,6 +19,7 @@ _PHASE_METRICS = {
     Phase.READY: "queue_depth",
     Phase.RUNNING: "busy_slots",
     Phase.FORWARDING: "tasks_blocked",
+    Phase.SEALING: "tasks_blocked",
 }
 """Tasks in any other phase count as delayed."""
 _ZERO_WHEN_IDLE = (*_PHASE_METRICS.values(), "tasks_delayed", "request_rate", "tasks_completed", "oldest_wait_time")

@@ -5,6 +5,7 @@ Invariants:
 - A task is claimed only for a free slot, so no instance holds work that a more urgent task would have to wait behind.
 - An attempt is given up only when its instance no longer holds it, or has been silent for a lease plus a margin. A new
   dispatcher counts that from its own start.
+- A task that may have a journal ends without success only after the journal is sealed. An outcome found there wins.
 
 One turn is `begin`, any events, `advance` until it needs no more records, and `table.take_turn`. The caller commits the
 turn before it starts the next one. If a commit fails, it discards the machine and recovers a new one from storage.
@@ -21,6 +22,7 @@ from dataclasses import dataclass, field
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
+from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.errors import (
     BackendUnavailable,
@@ -49,7 +51,7 @@ DELIVERY_WAIT_MS = 500
 BACKGROUND_BURST_S = 0.1
 _ERROR_OUTCOMES = {*lifecycle.RETRIED_OUTCOMES, task_pb2.ATTEMPT_OUTCOME_REJECTED}
 
-Report = dispatch_pb2.AttemptRef | dispatch_pb2.StepCheckpoint | dispatch_pb2.EmittedOutput | dispatch_pb2.AttemptResult
+Report = dispatch_pb2.AttemptRef | dispatch_pb2.AttemptResult
 
 
 @dataclass(slots=True)
@@ -164,7 +166,8 @@ class DispatchMachine:
             raise self.not_found(task_id)
         task = entry.task
         if entry.phase in WAITING_PHASES:
-            self._finish(entry, lifecycle.CANCELLED, lifecycle.CANCEL_REASON)
+            task.cancel_requested = True
+            self._end_waiting(entry, lifecycle.CANCELLED, lifecycle.CANCEL_REASON)
         else:
             task.cancel_requested = True
             self.table.turn.changed[task_id] = task
@@ -190,6 +193,12 @@ class DispatchMachine:
             return BackendUnavailable(f"cannot look up task {task_id}: {next(iter(self.problems.values()))}")
         ttl_s = self._settings.result_ttl_s
         return TaskNotFound(f"task {task_id} not found; it may have been dropped, and results expire after {ttl_s:g} s")
+
+    def on_sealed(self, task_id: str, head: JournalHead) -> None:
+        """Record the outcome in a task's journal, which no attempt can change any more."""
+        entry = self.table.entries[task_id]
+        lifecycle.end_sealing(entry.task, head, self._now_ms)
+        self.table.update(entry, self._now_ms)
 
     # Pipelines
 
@@ -230,16 +239,13 @@ class DispatchMachine:
             self._balancer.update(instance_id, frame.status, self._now_s)
         if frame.heartbeat_s:
             turn.frames[instance_id].heartbeat_s = frame.heartbeat_s
-        for step in frame.steps:
-            if entry := self._check_attempt(instance, step):
-                lifecycle.save_step(entry.task, step, self._now_ms)
-                turn.changed[entry.id] = entry.task
-                turn.frames[instance_id].step_acks.add(task_id=entry.id, attempt=step.attempt, name=step.name)
-        for output in frame.output:
-            if entry := self._check_attempt(instance, output):
-                self._append_output(entry, output)
+        for ref in frame.emitted:
+            if entry := self._check_attempt(instance, ref):
+                self._note_output(entry)
         for result in frame.results:
             if entry := self._check_attempt(instance, result):
+                if result.outputs > entry.task.outputs:
+                    self._note_output(entry)
                 self._end_attempt(instance, entry, result)
                 turn.frames[instance_id].result_acks.add(task_id=entry.id, attempt=result.attempt)
             instance.unknown.discard(result.task_id)
@@ -282,20 +288,10 @@ class DispatchMachine:
         attempt = task.attempts[-1]
         self.table.turn.frames[attempt.instance_id].cancels.add(task_id=task.id, attempt=attempt.number)
 
-    def _append_output(self, entry: Entry, emitted: dispatch_pb2.EmittedOutput) -> None:
-        output, stage = entry.task.output, entry.task.pipeline.stage
-        if not output:
-            entry.output_bytes = 0
+    def _note_output(self, entry: Entry) -> None:
+        if not entry.has_output:
+            entry.has_output = True
             self._observe_latency("first_output_time", entry)
-        elif emitted.index <= output[-1].index:
-            return
-        added = output.add(stage=stage, attempt=emitted.attempt, index=emitted.index, value=emitted.value)
-        entry.output_bytes += added.ByteSize()
-        while entry.output_bytes > self._settings.payload_bytes_max and len(output) > 1:
-            entry.output_bytes -= output.pop(0).ByteSize()
-        if emitted.index % 256 == 0 and output[0].index > 1:
-            # A protobuf message frees memory only as a whole, so an endless stream needs a fresh copy now and then.
-            entry.record = self.table.turn.changed[entry.id] = Task.FromString(entry.task.SerializeToString())
         self.table.turn.emitted.add(entry.id)
 
     def _give_up(self, instance: Instance, entry: Entry, outcome: task_pb2.AttemptOutcome.ValueType, why: str) -> None:
@@ -342,6 +338,14 @@ class DispatchMachine:
         self._refusals[entry.stage].pop(entry.id, None)
         lifecycle.finish(entry.task, state, self._now_ms, error)
         self.table.update(entry, self._now_ms)
+
+    def _end_waiting(self, entry: Entry, state: task_pb2.TaskState.ValueType, error: str) -> None:
+        # Redis can rewind the record of a task that has run to one without attempts.
+        if entry.task.attempts or entry.task.is_keyed or self._settings.queues.backend(entry.queue) == "redis":
+            lifecycle.begin_sealing(entry.task, state, error)
+            self.table.update(entry, self._now_ms)
+        else:
+            self._finish(entry, state, error)
 
     def _observe(self, metric: str, entry: Entry, value: float) -> None:
         self.table.turn.observations.append((metric, entry, value))
@@ -393,7 +397,7 @@ class DispatchMachine:
             self._observe("sla_percent", entry, 0)
         limit = "deadline" if entry.task.has_deadline else "time to live"
         reason = self.waiting_reason(entry, self._now_s, self._now_ms)
-        self._finish(entry, lifecycle.EXPIRED, f"the {limit} passed while it was waiting: {reason}")
+        self._end_waiting(entry, lifecycle.EXPIRED, f"the {limit} passed while it was waiting: {reason}")
 
     def _fill_slots(self) -> list[Entry]:
         ready = self.table.ready
@@ -482,7 +486,7 @@ class DispatchMachine:
             self._pool_gate.admitted += 1
         if not instance.running:
             instance.heard_at_s = self._now_s
-        instance.running[entry.id] = entry
+        instance.running[entry.id], entry.has_output = entry, False
         assignment = lifecycle.start_attempt(entry.task, instance.id, instance.incarnation, self._now_ms)
         self.table.update(entry, self._now_ms)
         self.table.turn.frames[instance.id].assignments.append(assignment)
@@ -530,6 +534,8 @@ class DispatchMachine:
                 return "" if holder.is_connected else f"instance {holder.id} is disconnected; its lease has not ended"
             case Phase.FORWARDING:
                 return self._back_pressure(entry.stage)
+            case Phase.SEALING:
+                return "its journal is being sealed; if this lasts, check the user's shard with `clusterctl status`"
             case Phase.THROTTLED:
                 return "throttled with the user's other tasks of this kind; see `clusterctl quota show USER`"
             case Phase.DELAYED:
@@ -571,7 +577,7 @@ class DispatchMachine:
         for row in stats.classes:
             row.ready = self._count(row.priority, Phase.READY, Phase.PUBLISHED)
             row.delayed = self._count(row.priority, Phase.DELAYED)
-            row.blocked = self._count(row.priority, Phase.SERIAL, Phase.THROTTLED, Phase.FORWARDING)
+            row.blocked = self._count(row.priority, Phase.SERIAL, Phase.THROTTLED, Phase.FORWARDING, Phase.SEALING)
             row.running = self._count(row.priority, Phase.RUNNING)
             row.dead = dead[row.priority]
         for lane in self.table.ready.lanes.values():

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from bisect import bisect_right
 from collections.abc import AsyncGenerator, Iterable, Sequence
+from contextlib import suppress
 from itertools import islice
 from operator import attrgetter
 from typing import TypeVar
@@ -19,6 +19,10 @@ from worker_agent.tasks.dispatcher import lifecycle
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.queues import Entry
 from worker_agent.tasks.dispatcher.records import FINISHED_INDEX, FORWARDED_INDEX, PAGE_ROWS
+from worker_agent.tasks.journal.layout import LINES, STEPS, Address
+from worker_agent.tasks.journal.output import OutputReader
+
+OUTPUT_POLL_S = 5.0
 
 Item = TypeVar("Item", Entry, Task)
 
@@ -76,20 +80,47 @@ async def stream_task(
             final.append(task)
         changed.set()
 
-    def unsent(task: Task) -> list[TaskOutput]:
-        return task.output[bisect_right(task.output, _position(after), key=_position) :]
-
     with dispatcher.listen([task_id], on_progress):
-        on_progress(await get_task(dispatcher, task_id))
-        while not final:
+        on_progress(task := await get_task(dispatcher, task_id))
+        reader = OutputReader(dispatcher.journals, task, after)
+        while True:
             dispatcher.check_running()
             changed.clear()
-            entry = dispatcher.machine.table.entries.get(task_id)
-            if entry and entry.record and (output := unsent(entry.record)):
-                after = output[-1]
+            finished = final[0] if final else None  # Noted before the read, which then has all of its output.
+            if finished and finished.state == lifecycle.SUCCEEDED and reader.index >= finished.outputs:
+                break
+            if output := await reader.read():
                 yield task_pb2.StreamTaskResponse(output=output)
-            await changed.wait()
-    yield task_pb2.StreamTaskResponse(output=unsent(final[0]), task=final[0])
+            elif finished:
+                reader.check_complete(finished)
+                break
+            else:
+                # A notification is lost if the executor dies, or its stream breaks, just after a write.
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(changed.wait(), OUTPUT_POLL_S)
+    yield task_pb2.StreamTaskResponse(task=finished)
+
+
+async def read_journal(dispatcher: Dispatcher, request: task_pb2.ReadJournalRequest) -> list[task_pb2.JournalEntry]:
+    """Return a page of a task's steps or log lines. Raises TaskNotFound."""
+    if request.log not in (STEPS, LINES):
+        raise InvalidRequest(f"unknown journal log {request.log[:100]!r}; use {STEPS} or {LINES}")
+    task = await get_task(dispatcher, request.id)
+    address = Address.of(task.id, task.user)
+    head, _ = await dispatcher.journals.head(address)
+    return await dispatcher.journals.read(address, head, request.log, request.after)
+
+
+async def task_states(dispatcher: Dispatcher, task_ids: Sequence[str]) -> dict[str, task_pb2.TaskState.ValueType]:
+    """Return the states of the tasks that exist. Raises BackendUnavailable if one may be in an offline store."""
+    states = {}
+    for start in range(0, len(task_ids), PAGE_ROWS):
+        page = await _find(dispatcher, task_ids[start : start + PAGE_ROWS])
+        states |= {task.id: task.state for task in page.values()}
+        await asyncio.sleep(0)
+    if dispatcher.machine.table.is_partial and (missing := set(task_ids) - states.keys()):
+        raise dispatcher.machine.not_found(min(missing))
+    return states
 
 
 def dead_letter_ids(dispatcher: Dispatcher, queue: str) -> list[str]:
@@ -155,10 +186,6 @@ def _newest_first(items: Iterable[Item]) -> list[Item]:
     return sorted(items, key=attrgetter("sequence"), reverse=True)
 
 
-def _position(output: TaskOutput) -> tuple[int, int, int]:
-    return output.stage, output.attempt, output.index
-
-
 def _explain(dispatcher: Dispatcher, task: Task) -> Task:
     if entry := dispatcher.machine.table.entries.get(task.id):
         clock = dispatcher.clock
@@ -168,9 +195,8 @@ def _explain(dispatcher: Dispatcher, task: Task) -> Task:
 
 def _summary(task: Task) -> Task:
     """Remove everything that the reader role must not see."""
-    for name in ("arguments", "result", "error", "steps", "output", "trace_context"):
+    for name in ("arguments", "result", "error", "unused_steps", "trace_context"):
         task.ClearField(name)
     for attempt in task.attempts:
-        attempt.error = attempt.log = ""
-        attempt.ClearField("steps")
+        attempt.error = ""
     return Task.FromString(task.SerializeToString())  # Clearing a field does not free its memory.

@@ -39,6 +39,7 @@ class Phase(enum.IntEnum):
     READY = enum.auto()
     RUNNING = enum.auto()
     FORWARDING = enum.auto()
+    SEALING = enum.auto()
 
 
 WAITING_PHASES = (Phase.DELAYED, Phase.SERIAL, Phase.PUBLISHED, Phase.THROTTLED, Phase.READY)
@@ -48,8 +49,19 @@ class Entry:
     """The fields of an unfinished task that scheduling needs."""
 
     __slots__ = (
-        "due_ms", "expires_ms", "id", "is_serial", "name", "output_bytes", "phase", "priority", "queue", "record",
-        "sequence", "stage", "user",
+        "due_ms",
+        "expires_ms",
+        "has_output",
+        "id",
+        "is_serial",
+        "name",
+        "phase",
+        "priority",
+        "queue",
+        "record",
+        "sequence",
+        "stage",
+        "user",
     )  # fmt: skip
 
     def __init__(self, task: Task) -> None:
@@ -66,7 +78,7 @@ class Entry:
         """"PIPELINE/INDEX", or empty for a plain task."""
         if task.HasField("pipeline"):
             self.stage = sys.intern(f"{task.pipeline.definition.name}/{task.pipeline.stage}")
-        self.output_bytes = 0
+        self.has_output = False
         self.phase: Phase | None = None
         self.record: Task | None = task
         """None only while the task is waiting and its stored record is current."""

@@ -44,6 +44,20 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         dispatcher = await self._dispatchers.get(request.partition)
         return task_pb2.GetTaskResponse(task=await queries.get_task(dispatcher, request.id))
 
+    async def ReadJournal(self, request: task_pb2.ReadJournalRequest, context: Context) -> task_pb2.ReadJournalResponse:
+        if not request.partition:
+            entries = await self._router.read_journal(request.id, request.log, request.after)
+        else:
+            entries = await queries.read_journal(await self._dispatchers.get(request.partition), request)
+        return task_pb2.ReadJournalResponse(entries=entries)
+
+    async def GetTaskStates(
+        self, request: dispatch_pb2.GetTaskStatesRequest, context: Context
+    ) -> dispatch_pb2.GetTaskStatesResponse:
+        _check_count(request.ids)
+        states = await queries.task_states(await self._dispatchers.get(request.partition), request.ids)
+        return dispatch_pb2.GetTaskStatesResponse(states=states)
+
     async def CancelTask(self, request: task_pb2.CancelTaskRequest, context: Context) -> task_pb2.CancelTaskResponse:
         target = await self._dispatchers.get(request.partition) if request.partition else self._router
         return task_pb2.CancelTaskResponse(task=await target.cancel(request.id))

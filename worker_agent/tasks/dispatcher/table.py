@@ -1,6 +1,6 @@
 """The tasks of one partition: which exist, and which of them are ready to run. Pure.
 
-    submitted -> DELAYED -> SERIAL -> PUBLISHED -> THROTTLED -> READY -> RUNNING -> FORWARDING -> finished
+    submitted -> DELAYED -> SERIAL -> PUBLISHED -> THROTTLED -> READY -> RUNNING -> SEALING -> FORWARDING -> finished
 
 A task skips the phases that do not apply to it. A serial task joins its user's line when it is first due, and stays at
 the head through its retries. Finished tasks leave memory, except for the ids of dead letters.
@@ -46,6 +46,7 @@ class Turn:
     disconnects: list[str] = field(default_factory=list)
     """Instances whose lease has expired."""
     forwards: list[Task] = field(default_factory=list)
+    seals: list[Task] = field(default_factory=list)
     publishes: list[Entry] = field(default_factory=list)
     acks: list[tuple[str, str]] = field(default_factory=list)
     """The queue and task id of broker messages."""
@@ -90,8 +91,7 @@ class TaskTable:
         has_delay = task.due_unix_ms > task.submitted_unix_ms
         # Tasks that have started return to the head of their lines.
         heapq.heappush(self._recovered, (is_waiting, not task.failures, entry.sequence, entry.id, has_delay))
-        entry.output_bytes = sum(output.ByteSize() for output in task.output)
-        if not task.attempts:
+        if is_waiting and not task.attempts:
             entry.record = None
         return entry
 
@@ -102,7 +102,7 @@ class TaskTable:
             entry = self.entries[task_id]
             if not has_delay:  # The previous dispatcher's clock may have been ahead.
                 entry.due_ms = min(entry.due_ms, now_ms)
-            if entry.is_serial and entry.record is not None:
+            if entry.is_serial and entry.record is not None and entry.record.attempts:
                 self._join_line(entry)
             if is_waiting:
                 entry.record = None
@@ -223,6 +223,9 @@ class TaskTable:
     def _activate(self, entry: Entry) -> None:
         if entry.task.state == lifecycle.RUNNING:
             self._set_phase(entry, Phase.RUNNING)
+        elif entry.task.state == lifecycle.SEALING:
+            self._set_phase(entry, Phase.SEALING)
+            self.turn.seals.append(entry.task)
         else:
             self._set_phase(entry, Phase.FORWARDING)
             self.turn.forwards.append(entry.task)

@@ -1,15 +1,15 @@
-"""One attempt of a task: look for an earlier completion, run the handler, commit its state, and report the result."""
+"""One attempt of a task: open its journal, run the handler, commit its outcome, and report the result."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, Protocol, TypeAlias, assert_never
+from contextlib import suppress
+from typing import Any, NamedTuple, Protocol, TypeAlias, assert_never, cast
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
-from coordinator.api.v1.dispatch_pb2 import AttemptResult, EmittedOutput, StepCheckpoint, TaskAssignment
+from coordinator.api.v1.dispatch_pb2 import AttemptRef, AttemptResult, TaskAssignment
 from coordinator.api.v1.state_pb2 import Item
 from coordinator.common.model.errors import (
     CoordinatorError,
@@ -17,37 +17,46 @@ from coordinator.common.model.errors import (
     InvalidRequest,
     QuotaExceeded,
     QuotaTooSmall,
+    Refused,
     TaskCancelled,
     VersionConflict,
 )
 from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter, task_result
+from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.quotas.attempt import AttemptQuotas
 from worker_agent.quotas.instance import InstanceFull, InstanceQuotas
 from worker_agent.sdk.runtime import (
+    Append,
     CacheInvalidate,
     CacheVersion,
-    Emit,
     Invocation,
+    JournalEntry,
+    ReadJournal,
     ReadState,
     ReserveTokens,
     Response,
     Result,
     RuntimeRequest,
-    SaveStep,
     SettleTokens,
+    StartStep,
     Submit,
 )
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
-from worker_agent.tasks.executor.state import TaskState
 from worker_agent.tasks.executor.supervisor import Supervisor
+from worker_agent.tasks.journal.layout import OUTPUTS, STEPS
+from worker_agent.tasks.journal.lines import LineLimiter
+from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.journal.writer import AlreadyEnded, Fenced, JournalWriter
 
 Outcome: TypeAlias = task_pb2.AttemptOutcome.ValueType
-Report = StepCheckpoint | EmittedOutput | AttemptResult
+Report = AttemptRef | AttemptResult
 
 RELEASE_DELAY_S = 1.0
 """Delay before a task is tried again after this instance could not start it."""
+FLUSH_TIMEOUT_S = 2.0
+"""How long an unsuccessful attempt waits for its last entries to be written."""
 
 _log = logging.getLogger(__name__)
 
@@ -56,7 +65,6 @@ class Stream(Protocol):
     """The part of `DispatcherStream` that its attempts use."""
 
     pool: str
-    flushed: asyncio.Event
 
     def holds(self, attempt: Attempt) -> bool: ...
     def send(self, report: Report) -> None: ...
@@ -67,10 +75,10 @@ class Services(NamedTuple):
     """What all attempts of an instance share."""
 
     supervisor: Supervisor
-    state: TaskState
+    journals: Journals
     router: TaskRouter
     cache: CacheVersions
-    output_bytes_max: int
+    settings: TaskSettings
     quotas: InstanceQuotas
     pause_pool: Callable[[Stream, float], None]
     """Passes a pool's throttle from one partition to the others."""
@@ -83,92 +91,90 @@ class Attempt:
         self._assignment = assignment
         self._stream = stream
         self._services = services
-        self._marker = model.marker_key(assignment.task_id, assignment.submitted_unix_ms)
-        self._has_marker = False
+        self._journal = JournalWriter(
+            services.journals,
+            assignment,
+            services.settings.history_bytes_max,
+            may_be_rewound=services.settings.queues.backend(model.CLASSES[assignment.priority].queue) == "redis",
+            has_lease=lambda: stream.holds(self),
+            on_output=lambda: stream.send(AttemptRef(task_id=assignment.task_id, attempt=assignment.attempt)),
+            on_failure=lambda error: self._stop_with(_result_of(error)),
+        )
+        self._lines = LineLimiter(self._journal.add_line)
         self._stopped: AttemptResult | None = None
         self._is_interruptible = False
         self._result: AttemptResult | None = None
         self._reads: dict[str, Item] = {}
-        self._unacked_steps: dict[str, tuple[StepCheckpoint, asyncio.Event]] = {}
-        self._output: deque[EmittedOutput] = deque()
-        self._output_bytes = 0
         self._calls: set[asyncio.Task[Any]] = set()
         self._serial_children: set[str] = set()
         self.key = (assignment.task_id, assignment.attempt)
         self.quotas = AttemptQuotas(services.quotas, assignment)
         self.awaited_children = 0
-        self.log = ""
         self.task = asyncio.create_task(self._run())
 
     def stop(self, outcome: Outcome, reason: str) -> None:
         """Stop the handler and report this outcome. A commit in progress continues and decides the outcome itself."""
+        self._stop_with(AttemptResult(outcome=outcome, error=reason))
+
+    def _stop_with(self, result: AttemptResult) -> None:
         if self._stopped is None:
-            self._stopped = AttemptResult(outcome=outcome, error=reason)
+            self._stopped = result
             if self._is_interruptible:
                 self.task.cancel()
             self._cancel_calls()
 
     def unconfirmed(self) -> Iterator[Report]:
         """Yield what must be sent again on a new stream."""
-        yield from (step for step, _ in self._unacked_steps.values())
-        yield from self._output
         if self._result is not None:
             yield self._result
 
-    def on_step_ack(self, name: str) -> None:
-        """Let the handler continue after a step."""
-        if step := self._unacked_steps.pop(name, None):
-            step[1].set()
-
-    def on_result_ack(self) -> None:
-        """Schedule the deletion of the completion marker, if there is one."""
-        if self._has_marker:
-            self._services.state.release_marker(self._assignment.user, self._marker)
+    def write_log(self, unix_ms: int, text: str) -> None:
+        """Add a line to the task's log."""
+        self._lines.write(unix_ms, text)
 
     async def _run(self) -> None:
         try:
-            result = self._stopped or await self._execute()
-        except asyncio.CancelledError:
-            if self._stopped is None:
-                raise
-            result = self._stopped
-        except Expired as error:
-            result = AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_LOST, error=str(error))
-        except VersionConflict as error:
-            reason = f"another writer changed state key {error.key!r}"
-            result = AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED, error=reason)
-        except InvalidRequest as error:
-            result = AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_REJECTED, error=str(error))
-        except Exception as error:
-            if not isinstance(error, CoordinatorError):
-                _log.exception("task %s: internal error", self._assignment.task_id)
-            result = AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_FAILED, error=f"{type(error).__name__}: {error}")
+            result = await self._result_of_run()
+            self._is_interruptible = False
+            self._cancel_calls()
+            if result.outcome != task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
+                self._lines.close()
+                with suppress(CoordinatorError, TimeoutError):  # Losing these entries only repeats their work.
+                    await asyncio.wait_for(self._journal.flush(), FLUSH_TIMEOUT_S)
         finally:
-            self.quotas.close()
-        self._is_interruptible = False
-        self._cancel_calls()
+            self._journal.close()
         if result.throttle == dispatch_pb2.THROTTLE_SCOPE_POOL:
             self._services.pause_pool(self._stream, result.retry_after_s)
         result.task_id, result.attempt = self.key
-        result.log, result.tokens = self.log, self.quotas.tokens_charged
+        result.outputs, result.submitted_unix_ms = self._journal.head.outputs, self._journal.head.submitted_unix_ms
+        result.tokens = self.quotas.tokens_charged
         self._result = result
         self._stream.send(result)
 
+    async def _result_of_run(self) -> AttemptResult:
+        try:
+            return self._stopped or await self._execute()
+        except asyncio.CancelledError:
+            if self._stopped is None:
+                raise
+            return self._stopped
+        except Exception as error:
+            if not isinstance(error, CoordinatorError):
+                _log.exception("task %s: internal error", self._assignment.task_id)
+            return _result_of(error)
+        finally:
+            self.quotas.close()
+
     async def _execute(self) -> AttemptResult:
-        assignment, (supervisor, state, *_) = self._assignment, self._services
+        assignment, supervisor = self._assignment, self._services.supervisor
         self._is_interruptible = True
         try:
-            if assignment.attempt > 1 and assignment.user:
-                marker = await state.read(assignment.user, self._marker)
-                if marker.version:
-                    self._has_marker = True
-                    return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result=marker.value.decode())
             await self.quotas.allocate()
+            if assignment.attempt > 1 or assignment.is_keyed:
+                await self._journal.open()
             process = await (supervisor.pick_isolated() if assignment.isolate else supervisor.pick(self._stream.pool))
-        except QuotaTooSmall:
+        except (QuotaTooSmall, QuotaExceeded, AlreadyEnded):
             raise
-        except QuotaExceeded as error:
-            return _throttled(error)
         except CoordinatorError as error:
             outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
             return AttemptResult(outcome=outcome, error=str(error), retry_after_s=RELEASE_DELAY_S)
@@ -178,30 +184,27 @@ class Attempt:
         except ChannelClosed:
             self._is_interruptible = False
             await asyncio.wait([process.ended])
-            self.log = process.output
             return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_CRASHED, error=process.exit_reason)
         finally:
             timer.cancel()
         self._is_interruptible = False
         result = AttemptResult(**vars(handled))
-        self.log = result.log
-        if writes:
-            result.result = await state.commit(
-                assignment.user, self._marker, result.result, writes, self._reads, lambda: self._stream.holds(self)
-            )
-            self._has_marker = True
+        if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
+            self._cancel_calls()
+            self._lines.close()
+            versions = {key: item.version for key, item in self._reads.items()}
+            await self._journal.commit(result.result, writes, versions)
         return result
+
+    @property
+    def _idempotency_key(self) -> str:
+        return f"{self._assignment.task_id}.{self._journal.head.submitted_unix_ms}"
 
     def _invocation(self) -> Invocation:
         assignment = self._assignment
+        trace_context = dict(assignment.trace_context) if assignment.trace_context else {}
         return Invocation(
-            *self.key,
-            assignment.name,
-            assignment.user,
-            assignment.arguments,
-            f"{assignment.task_id}.{assignment.submitted_unix_ms}",
-            dict(assignment.steps) if assignment.steps else {},
-            dict(assignment.trace_context) if assignment.trace_context else {},
+            *self.key, assignment.name, assignment.user, assignment.arguments, self._idempotency_key, trace_context
         )
 
     def _time_out(self) -> None:
@@ -234,11 +237,13 @@ class Attempt:
                 return request.respond((await cache.read(key), cache.tuning))
             case CacheInvalidate(key):
                 return request.respond((await cache.invalidate(key), cache.tuning))
-            case SaveStep(name, value):
-                await self._save_step(name, value)
+            case ReadJournal(cursor):
+                return request.respond(await self._read_journal(cursor))
+            case Append(entries):
+                await self._journal.append([task_pb2.JournalEntry(**vars(entry)) for entry in entries])
                 return request.respond(None)
-            case Emit(value):
-                await self._emit(value)
+            case StartStep():
+                self._check_lease()
                 return request.respond(None)
             case ReserveTokens(tokens):
                 return request.respond(await self._reserve_tokens(tokens))
@@ -254,27 +259,32 @@ class Attempt:
 
     async def _read_state(self, key: str) -> str | None:
         if key not in self._reads:
-            # Concurrent reads must all return the version that the commit checks.
-            self._reads.setdefault(key, await self._services.state.read(self._assignment.user, key))
+            item = await self._services.journals.read_key(self._assignment.user, key)
+            # After the read: if it saw this task's own commit, the journal shows that, and the attempt ends here.
+            await self._journal.open()
+            self._reads.setdefault(key, item)  # Concurrent reads must all return the version that the commit checks.
         item = self._reads[key]
         return item.value.decode(errors="surrogateescape") if item.version else None
 
-    async def _save_step(self, name: str, value: str) -> None:
-        step = StepCheckpoint(task_id=self.key[0], attempt=self.key[1], name=name, value=value)
-        acked = asyncio.Event()
-        self._unacked_steps[name] = step, acked
-        self._stream.send(step)
-        await acked.wait()
+    async def _read_journal(self, cursor: str) -> tuple[list[JournalEntry], str]:
+        await self._journal.open()
+        log, _, after = (cursor or f"{STEPS}/0").partition("/")
+        found = await self._journal.read(log, int(after))
+        if not found and log == STEPS:
+            found = await self._journal.read(log := OUTPUTS, 0)
+        entries = [
+            JournalEntry(
+                cast(Any, each.kind), each.key, each.name, each.value, each.started_unix_ms, each.finished_unix_ms
+            )
+            for each in found
+        ]
+        return entries, f"{log}/{found[-1].index}" if found else ""
 
-    async def _emit(self, value: str) -> None:
-        index = self._output[-1].index + 1 if self._output else 1
-        output = EmittedOutput(task_id=self.key[0], attempt=self.key[1], index=index, value=value)
-        self._output.append(output)
-        self._output_bytes += output.ByteSize()
-        while self._output_bytes > self._services.output_bytes_max and len(self._output) > 1:
-            self._output_bytes -= self._output.popleft().ByteSize()
-        self._stream.send(output)
-        await self._stream.flushed.wait()
+    def _check_lease(self) -> None:
+        """Refuse new work once the lease has ended. After a freeze, this can come before the lease's own timer."""
+        if not self._stream.holds(self):
+            self.stop(task_pb2.ATTEMPT_OUTCOME_LOST, reason := "the lease expired")
+            raise TaskCancelled(reason)
 
     async def _reserve_tokens(self, tokens: float) -> tuple[str, float, str]:
         try:
@@ -284,6 +294,10 @@ class Attempt:
 
     async def _submit(self, submission: task_pb2.TaskSubmission) -> str:
         router = self._services.router
+        await self._journal.open()
+        self._check_lease()
+        submission.idempotency_key = f"{self._idempotency_key}/{submission.idempotency_key}"
+        submission.caller_id = self._assignment.task_id
         task_id = (await router.submit(submission)).id
         parent, child = (
             model.find_definition(router.catalog.current, name) for name in (self._assignment.name, submission.name)
@@ -300,14 +314,48 @@ class Attempt:
         self.awaited_children += 1
         self._stream.send_status()
         try:
-            return task_result(await self.quotas.wait_unallocated(self._services.router.wait(task_id)))
+            return task_result(await self.quotas.wait_unallocated(self._child_outcome(task_id)))
         finally:
             self.awaited_children -= 1
             self._stream.send_status()
 
+    async def _child_outcome(self, task_id: str) -> task_pb2.Task:
+        """Wait for a task. A child that failed before its parent was replayed is replayed too."""
+        router, assignment = self._services.router, self._assignment
+        task = await router.wait(task_id)
+        is_replayable = task.state in model.REPLAYABLE_STATES and task.caller_id == assignment.task_id
+        if (
+            is_replayable
+            and task.run_unix_ms < assignment.run_unix_ms
+            and task.finished_unix_ms <= assignment.run_unix_ms
+        ):
+            await router.resolve_dead_letters(task_pb2.ResolveDeadLettersRequest(ids=[task_id]))
+            return await router.wait(task_id)
+        return task
+
+
+def _result_of(error: Exception) -> AttemptResult:
+    """Return the result of an attempt that the executor or the journal ended."""
+    match error:
+        case AlreadyEnded(head=head) if head.state == task_pb2.TASK_STATE_SUCCEEDED:
+            return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result=head.result)
+        case AlreadyEnded() | InvalidRequest() | Refused():
+            return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_REJECTED, error=str(error))
+        case Expired():
+            return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_LOST, error=str(error))
+        case Fenced():
+            return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED, error=str(error))
+        case VersionConflict():
+            reason = f"another writer changed state key {error.key!r}"
+            return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED, error=reason)
+        case QuotaExceeded():
+            return _throttled(error)
+        case _:
+            return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_FAILED, error=f"{type(error).__name__}: {error}")
+
 
 def _throttled(error: QuotaExceeded) -> AttemptResult:
-    """Return the result of an attempt that did not get its allocation."""
+    """Return the result of an attempt that must wait for a quota."""
     result = AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED, error=f"Throttled: {error}")
     if isinstance(error, InstanceFull):
         result.throttle = dispatch_pb2.THROTTLE_SCOPE_INSTANCE

@@ -2,7 +2,7 @@
 
     dispatcher <--stream.py--> attempt.py <--process.py, channel.py--> handler_main.py --> the app
                                    |              supervisor.py          (child process)
-                                state.py --> the user's shard
+                              ../journal/ --> the user's shard
 
 Invariant: the worker never imports or runs application code, so a handler cannot delay replication or heartbeats.
 """
@@ -32,9 +32,9 @@ from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.commands import CheckDependencies, Ping
 from worker_agent.tasks.executor.process import CANCEL_GRACE_S
-from worker_agent.tasks.executor.state import TaskState
 from worker_agent.tasks.executor.stream import DispatcherStream
 from worker_agent.tasks.executor.supervisor import Supervisor
+from worker_agent.tasks.journal.store import Journals
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 POLL_S = 1.0
@@ -66,15 +66,14 @@ class Executor:
         sdk = SdkSettings.from_config(config, Path(config.data_directory) / settings.id)
         self.recorded = RecordedMetrics(clock.monotonic())
         self._supervisor = Supervisor(settings, sdk, self.recorded, self._send_status)
-        self._state = TaskState(cluster, config.tasks, clock)
         self.cache = CacheVersions(cluster)
         self._quotas = InstanceQuotas(cluster.quotas, settings.id, clock, self._lease_s, self._send_status)
         self._services = Services(
             self._supervisor,
-            self._state,
+            Journals(cluster.state.send, clock),
             cluster.task_router,
             self.cache,
-            sdk.payload_bytes_max,
+            config.tasks,
             self._quotas,
             self._pause_pool,
         )
@@ -263,4 +262,3 @@ class Executor:
             await next_tick(POLL_S)
             self._supervisor.trim()
             self._supervisor.confine(self._quotas.limits.get("cpu_cores"), self._quotas.limits.get("memory_gb"))
-            await self._state.delete_markers()

@@ -25,11 +25,7 @@ HEARTBEAT_S_MAX = 2.5
 SILENCE_S_MIN = 1.0
 """Reconnect when the dispatcher has been silent for two heartbeats, but not sooner than this."""
 RECONNECT_S_MAX = 5.0
-_FIELDS = {
-    dispatch_pb2.StepCheckpoint: "steps",
-    dispatch_pb2.EmittedOutput: "output",
-    dispatch_pb2.AttemptResult: "results",
-}
+_FIELDS = {dispatch_pb2.AttemptRef: "emitted", dispatch_pb2.AttemptResult: "results"}
 
 _log = logging.getLogger(__name__)
 
@@ -75,8 +71,6 @@ class DispatcherStream:
         """Why it was last detached."""
         self.idle = asyncio.Event()
         """Set while no attempt is held."""
-        self.flushed = asyncio.Event()
-        """Set while nothing waits to be sent. It slows a handler that emits faster than the dispatcher reads."""
         self.idle.set()
         self._background = [asyncio.create_task(self._stay_attached()), asyncio.create_task(self._keep_lease())]
 
@@ -100,7 +94,6 @@ class DispatcherStream:
         """Queue a report for the next frame."""
         if self._outbox is not None and (report.task_id, report.attempt) in self.held:
             self._outbox.append(report)
-            self.flushed.clear()
             self._wake.set()
 
     def send_status(self) -> None:
@@ -169,7 +162,6 @@ class DispatcherStream:
         finally:
             link.streams -= 1
             self._outbox = None
-            self.flushed.set()
             writer.cancel()
             reader.cancel()
             call.cancel()
@@ -198,8 +190,6 @@ class DispatcherStream:
                 report = outbox.popleft()
                 getattr(frame, _FIELDS[type(report)]).append(report)
                 size += report.ByteSize()
-            if not outbox:
-                self.flushed.set()
             await call.write(frame)
             if not outbox:
                 await self._wake.wait()
@@ -218,12 +208,8 @@ class DispatcherStream:
             self._backoff.reset()
         if frame.heartbeat_s:
             self._lease_until_s = max(self._lease_until_s, frame.heartbeat_s + self._lease_s)
-        for step in frame.step_acks:
-            if attempt := self.held.get((step.task_id, step.attempt)):
-                attempt.on_step_ack(step.name)
         for ref in frame.result_acks:
-            if attempt := self.held.pop((ref.task_id, ref.attempt), None):
-                attempt.on_result_ack()
+            self.held.pop((ref.task_id, ref.attempt), None)
         for ref in frame.revoked:
             if attempt := self.held.pop((ref.task_id, ref.attempt), None):
                 attempt.stop(task_pb2.ATTEMPT_OUTCOME_LOST, "the dispatcher revoked the attempt")

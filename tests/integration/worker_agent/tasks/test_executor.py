@@ -15,6 +15,7 @@ from typing import Any
 import psutil
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
+from worker_agent.tasks.executor.state import TaskState
 
 from coordinator.api.v1 import task_pb2
 from coordinator.client import AsyncClusterClient, ClusterClient
@@ -34,7 +35,6 @@ from tests.support.freezing import freeze
 from tests.support.waiting import WAIT_S, wait_until
 from tests.unit.worker_agent.sdk.test_sdk import guide_examples
 from worker_agent.process.finder import is_alive
-from worker_agent.tasks.executor.state import TaskState
 
 APP = "tests.support.sdk_app:app"
 MEMORY_BYTES_MAX = 200 << 20

@@ -1,0 +1,242 @@
+"""Collect the finished journals in this worker's primary shards, and requeue open ones whose record is lost.
+
+A journal goes once it is older than `result_ttl_s` and its record has expired. While a shard's journals exceed
+`history_bytes_max`, younger ones go too, from the users who have the most. If that is not enough, those users cannot
+start new journals. A journal always stays while its task, or the task that called it, can run again.
+
+The collector reads the local rows without a lease. Deleting a head is conditional, and other rows go only after it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import NamedTuple, Protocol
+
+from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.dispatch_pb2 import TaskAssignment
+from coordinator.api.v1.journal_pb2 import JournalHead
+from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, NotPrimary
+from coordinator.common.model.keys import JOURNAL_PREFIX
+from coordinator.common.rpc.masters import new_request_id
+from coordinator.features.tasks.model import FINAL_STATES, REPLAYABLE_STATES
+from coordinator.features.tasks.settings import TaskSettings
+from worker_agent.state.core import StateCore
+from worker_agent.state.interface import HostedShard
+from worker_agent.state.writes import MUTATIONS_MAX, state_size
+from worker_agent.storage.interface import Reader, StateItem
+from worker_agent.tasks.journal.layout import DONE, HEAD, OPEN, ROWS
+from worker_agent.tasks.journal.store import Journals
+
+State = task_pb2.TaskState.ValueType
+
+INTERVAL_S_MAX = 60.0
+PAGE_ROWS = 200
+BUDGET_SHARE = 0.9
+"""Collection under pressure stops at this share of the budget."""
+JOURNAL_OVERHEAD_BYTES = 200
+"""The keys of a journal's head and index row."""
+NO_RECORD = task_pb2.TASK_STATE_UNSPECIFIED
+SETTLED_STATES = {NO_RECORD} | (FINAL_STATES - REPLAYABLE_STATES)
+"""A task in one of these states does not run again."""
+
+_log = logging.getLogger(__name__)
+
+
+class Queues(Protocol):
+    """The part of the task router that the collector uses."""
+
+    async def states(self, task_ids: Iterable[str]) -> Mapping[str, State]: ...
+
+    async def requeue(self, submission: task_pb2.TaskSubmission) -> None: ...
+
+
+class _Finished(NamedTuple):
+    """A row of the collection index."""
+
+    key: str
+    task_id: str
+    finished_ms: int
+    token: str
+    size_bytes: int
+
+    @classmethod
+    def parse(cls, item: StateItem) -> _Finished:
+        finished_ms, task_id = item.key.removeprefix(DONE).split("/")
+        token, size_bytes = item.value.decode().split()
+        return cls(item.key, task_id, int(finished_ms), token, int(size_bytes) + JOURNAL_OVERHEAD_BYTES)
+
+
+class Collector:
+    """The journal collector of one worker."""
+
+    def __init__(
+        self,
+        shards: Callable[[], Iterable[HostedShard]],
+        core: StateCore,
+        journals: Journals,
+        queues: Queues,
+        settings: TaskSettings,
+    ) -> None:
+        self._shards = shards
+        self._core = core
+        self._journals = journals
+        self._queues = queues
+        self._settings = settings
+
+    async def run(self) -> None:
+        """Collect periodically until cancelled."""
+        while True:
+            await asyncio.sleep(min(INTERVAL_S_MAX, self._settings.result_ttl_s / 2))
+            try:
+                await self.collect()
+            except Exception:
+                _log.exception("internal error while collecting task journals")
+
+    async def collect(self) -> None:
+        """Make one pass over the shards. What fails is left for the next pass."""
+        over_budget: set[str] = set()
+        for shard in self._shards():
+            with suppress(CoordinatorError):
+                over_budget |= await self._collect_shard(shard)
+        self._core.over_journal_budget = over_budget
+
+    async def _collect_shard(self, shard: HostedShard) -> set[str]:
+        """Collect one shard, and return the users who must not start new journals."""
+        usage: dict[str, int] = {}
+        after = ""
+        while owners := _reader(shard).users(after, PAGE_ROWS):
+            for owner in owners:
+                if _reader(shard).keys(owner, 1, JOURNAL_PREFIX):
+                    await self._reconcile(shard, owner)
+                    await self._collect_owner(shard, owner, 0)
+                    usage[owner] = _journal_bytes(shard, owner)
+                    await asyncio.sleep(0)
+            after = owners[-1]
+            await asyncio.sleep(0)
+        budget_bytes = self._settings.history_bytes_max
+        if sum(usage.values()) <= budget_bytes:
+            return set()
+        share_bytes = fair_share(usage.values(), round(BUDGET_SHARE * budget_bytes))
+        heavy = {owner for owner, used_bytes in usage.items() if used_bytes > share_bytes}
+        for owner in heavy:
+            await self._collect_owner(shard, owner, usage[owner] - share_bytes)
+            usage[owner] = _journal_bytes(shard, owner)
+        if sum(usage.values()) <= budget_bytes:
+            return set()
+        _log.warning("shard %d: journals that are still needed exceed tasks.history_bytes_max", shard.shard_id)
+        return {owner for owner in heavy if usage[owner] > share_bytes}
+
+    async def _collect_owner(self, shard: HostedShard, owner: str, excess_bytes: int) -> None:
+        """Delete a user's expired journals, and younger ones, oldest first, until `excess_bytes` are gone."""
+        expired_ms = self._journals.clock.wall_ms() - round(1000 * self._settings.result_ttl_s)
+        after = ""
+        # Looking at one key first keeps a pass cheap for the many users who have nothing to collect.
+        oldest = _reader(shard).scan(owner, "", DONE, 1)
+        if not oldest or (excess_bytes <= 0 and _Finished.parse(oldest[0]).finished_ms > expired_ms):
+            return
+        while items := _reader(shard).scan(owner, after + "\0", DONE, PAGE_ROWS):
+            page, after = list(map(_Finished.parse, items)), items[-1].key
+            if not (due := [each for each in page if excess_bytes > 0 or each.finished_ms <= expired_ms]):
+                return
+            heads = {each: head async for each, head in _heads(shard, owner, due)}
+            states = await self._queues.states(
+                [*(each.task_id for each in due), *(caller_id for caller_id, _ in heads.values() if caller_id)]
+            )
+            deletions: list[Mutation] = []
+            for each in due:
+                if each in heads:
+                    caller_id, fence = heads[each]
+                    state, caller = states.get(each.task_id), states.get(caller_id) if caller_id else NO_RECORD
+                    is_due = excess_bytes > 0 or (each.finished_ms <= expired_ms and state == NO_RECORD)
+                    if not is_due or state not in SETTLED_STATES or caller not in SETTLED_STATES:
+                        continue
+                    deletions.append(Mutation(key=HEAD + each.task_id, delete=True, expected_version=fence))
+                keys = [*_reader(shard).keys(owner, 1 << 31, f"{ROWS}{each.token}/"), each.key]
+                deletions += [Mutation(key=key, delete=True) for key in keys]
+                excess_bytes -= each.size_bytes
+            for start in range(0, len(deletions), MUTATIONS_MAX):
+                mutations = deletions[start : start + MUTATIONS_MAX]
+                await self._journals.send(
+                    WriteRequest(user=owner, mutations=mutations, request_id=new_request_id(), include_hidden=True)
+                )
+
+    async def _reconcile(self, shard: HostedShard, owner: str) -> None:
+        """Bring a user's open journals and their records together again after a restore or a broker's data loss."""
+        task_ids = [key.removeprefix(OPEN) for key in _reader(shard).keys(owner, 1 << 31, OPEN)]
+        for task_id, state in (await self._queues.states(task_ids)).items() if task_ids else ():
+            if state != NO_RECORD and state not in FINAL_STATES:
+                continue
+            # Read it only now: a task that finished in the ordinary way has closed its journal by this time.
+            if not (item := await self._journals.read_key(owner, OPEN + task_id)).version:
+                continue
+            assignment = TaskAssignment.FromString(item.value)
+            error = "its queue record ended without it"
+            if state == NO_RECORD:
+                _log.warning("task %s has an open journal but no queue record; submitting it again", task_id)
+                try:
+                    await self._queues.requeue(_submission(assignment, self._journals.clock.wall_ms()))
+                    continue
+                except InvalidRequest as refusal:
+                    error = f"its queue record was lost, and it cannot be submitted again: {refusal}"
+                except CoordinatorError:
+                    continue
+            elif state in REPLAYABLE_STATES:  # It may have been replayed just now. It is checked again once it expires.
+                continue
+            closing = task_pb2.Task(id=task_id, user=assignment.user, run_unix_ms=assignment.run_unix_ms, error=error)
+            closing.closing_state = task_pb2.TASK_STATE_CANCELLED
+            await self._journals.seal(closing)
+
+
+def fair_share(amounts: Iterable[int], total: int) -> int:
+    """Return the highest limit under which the amounts add up to at most `total` (max-min fairness)."""
+    ordered = sorted(amounts)
+    for index, amount in enumerate(ordered):
+        if amount > (share := total // (len(ordered) - index)):
+            return share
+        total -= amount
+    return ordered[-1]
+
+
+def _reader(shard: HostedShard) -> Reader:
+    if not shard.is_serving or shard.restoring_from or shard.reader is None:
+        raise NotPrimary(f"shard {shard.shard_id} is not served here")
+    return shard.reader
+
+
+def _journal_bytes(shard: HostedShard, owner: str) -> int:
+    return _reader(shard).size(owner).bytes - state_size(_reader(shard), owner).bytes
+
+
+async def _heads(
+    shard: HostedShard, owner: str, page: Iterable[_Finished]
+) -> AsyncIterator[tuple[_Finished, tuple[str, int]]]:
+    """Yield the caller and fence of each journal that still has its head. An interrupted pass may have deleted it."""
+    for each in page:
+        for item in _reader(shard).get(owner, [HEAD + each.task_id]):
+            if (head := JournalHead.FromString(item.value)).token == each.token:
+                # If it was reopened since the index was read, no version can match.
+                is_unchanged = head.state and head.finished_unix_ms == each.finished_ms
+                yield each, (head.caller_id, item.version if is_unchanged else 0)
+        await asyncio.sleep(0)  # A head holds a result, which can be large.
+
+
+def _submission(assignment: TaskAssignment, now_ms: int) -> task_pb2.TaskSubmission:
+    return task_pb2.TaskSubmission(
+        id=assignment.task_id,
+        name=assignment.name,
+        arguments=assignment.arguments,
+        user=assignment.user,
+        priority=assignment.priority,
+        deadline_s=max(1, assignment.deadline_unix_ms - now_ms) / 1000 if assignment.deadline_unix_ms else 0,
+        timeout_s=assignment.timeout_s,
+        idempotency_key=assignment.task_id,  # Makes the first attempt look for the journal.
+        attempts_max=assignment.attempts_max,
+        trace_context=assignment.trace_context,
+        parent_id=assignment.parent_id,
+        caller_id=assignment.caller_id,
+        pipeline=assignment.pipeline if assignment.HasField("pipeline") else None,
+    )

@@ -1,0 +1,41 @@
+"""Limit the log of one attempt. Pure."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+HEAD_CHARS = 1 << 20
+TAIL_CHARS = 64 << 10
+LINE_OVERHEAD_CHARS = 32
+
+
+class LineLimiter:
+    """Passes on the start of a log at once, and its end, which has any traceback, on `close`. The gap is marked."""
+
+    def __init__(self, store: Callable[[int, str], None]) -> None:
+        self._store = store
+        self._room_chars = HEAD_CHARS
+        self._tail: deque[tuple[int, str]] = deque()
+        self._tail_chars = self._omitted = 0
+
+    def write(self, unix_ms: int, text: str) -> None:
+        """Add a line."""
+        if self._room_chars > 0:
+            self._room_chars -= len(text) + LINE_OVERHEAD_CHARS
+            self._store(unix_ms, text)
+            if self._room_chars <= 0:
+                self._store(unix_ms, "[log truncated: its last lines follow when the attempt ends]")
+            return
+        self._tail.append((unix_ms, text))
+        self._tail_chars += len(text) + LINE_OVERHEAD_CHARS
+        while self._tail_chars > TAIL_CHARS and len(self._tail) > 1:
+            self._tail_chars -= len(self._tail.popleft()[1]) + LINE_OVERHEAD_CHARS
+            self._omitted += 1
+
+    def close(self) -> None:
+        """Pass on the last lines. Idempotent."""
+        if self._tail:
+            self._store(self._tail[0][0], f"[{self._omitted} lines omitted]")
+        while self._tail:
+            self._store(*self._tail.popleft())
