@@ -15,10 +15,10 @@ from tests.support import brokers
 from tests.support.brokers import RABBITMQ, RabbitServer, RedisCluster, RedisServer
 from tests.support.cluster import Cluster
 from tests.support.kubernetes_api import KubernetesApi, run_kubernetes_api
-from tests.support.postgres import POSTGRES, PostgresServer, running_postgres
+from tests.support.postgres import PostgresServer, running_postgres
 from tests.support.programs import require_chromium, require_program
 from tools.benchmarks.state.redis_cluster import REDIS
-from tools.dev.debian_package import CONSUL
+from tools.dev.debian_package import CONSUL, POSTGRES
 
 
 @pytest.fixture(scope="session")

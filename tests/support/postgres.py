@@ -16,18 +16,7 @@ import psycopg
 from coordinator.dev.ports import free_ports
 from tests.support.brokers import ENCODED_PASSWORD, PASSWORD, START_TIMEOUT_S
 from tests.support.waiting import wait_until
-from tools.dev.debian_package import Package
-
-POSTGRES = Package(
-    "PostgreSQL",
-    "postgresql-15",
-    "15",
-    "bookworm",
-    program="postgres",
-    version_argument="--version",
-    libraries=("libpq5", "libicu72", "libxml2", "libldap-2.5-0", "libsasl2-2"),
-    program_directory="usr/lib/postgresql/15/bin",
-)
+from tools.dev.debian_package import POSTGRES
 
 
 class PostgresServer:

@@ -35,6 +35,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--json", action="store_true", help="one JSON object per line, as results come")
     parser.add_argument("--quick", action="store_true", help="a short version, where NAME has one: to see that it runs")
     parser.add_argument("--trace", type=Path, metavar="PATH", help="a CSV trace to replay (tasks, quota, scaling)")
+    parser.add_argument("--systems", metavar="A,B", help="measure only these systems (turn)")
     options = parser.parse_args(arguments)
     if options.name is None:
         print("\n".join(modules))
@@ -54,12 +55,19 @@ def main(arguments: list[str]) -> int:
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     begun_s = time.perf_counter()
     module = importlib.import_module(modules[options.name])
+    selection = {}
+    if options.systems:
+        selection["systems"] = options.systems.split(",")
+        if not hasattr(module, "SYSTEMS"):
+            parser.error(f"the {options.name} benchmark does not take --systems")
+        if not set(selection["systems"]) <= set(module.SYSTEMS):
+            parser.error(f"--systems takes some of: {','.join(module.SYSTEMS)}")
     if options.trace:
         if not hasattr(module, "run_trace"):
             parser.error(f"the {options.name} benchmark does not take --trace")
         module.run_trace(emit, options.trace)
     else:
-        (getattr(module, "run_quick", module.run) if options.quick else module.run)(emit)
+        (getattr(module, "run_quick", module.run) if options.quick else module.run)(emit, **selection)
     if not options.json:
         print("\n".join(table(results)))
         print(f"\n{options.name}: {len(results)} results in {time.perf_counter() - begun_s:.0f} s")

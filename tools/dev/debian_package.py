@@ -81,6 +81,16 @@ class Package:
 
 CONSUL = Package("Consul", "consul", "1.8.7", "bullseye", program="consul", version_argument="version")
 """Bullseye is the last Debian release that includes Consul."""
+POSTGRES = Package(
+    "PostgreSQL",
+    "postgresql-15",
+    "15",
+    "bookworm",
+    program="postgres",
+    version_argument="--version",
+    libraries=("libpq5", "libicu72", "libxml2", "libldap-2.5-0", "libsasl2-2"),
+    program_directory="usr/lib/postgresql/15/bin",
+)
 
 
 def find(package: Package) -> Path | None:

@@ -27,7 +27,7 @@ from tools.benchmarks.state.redis_cluster import REDIS, RedisProcess
 from tools.benchmarks.tasks import peers
 from tools.benchmarks.tasks.sink import SLOTS_VARIABLE, TIMEOUT_S, Sink
 from tools.dev import debian_package
-from tools.dev.debian_package import PackageError
+from tools.dev.debian_package import POSTGRES, PackageError
 from tools.dev.environment import ROOT
 
 
@@ -53,7 +53,9 @@ class System:
         return used_s
 
 
-class _Command(Daemon):
+class Command(Daemon):
+    """A daemon with any command line."""
+
     def __init__(self, log: Path, *arguments: str) -> None:
         super().__init__(log.stem, log.stem, log, log)
         self.arguments = arguments
@@ -66,9 +68,10 @@ class _Command(Daemon):
 class Testbed(AsyncExitStack):
     """A temporary directory, and the processes that are stopped before it is removed."""
 
-    def __init__(self) -> None:
+    def __init__(self, directory: Path | None = None) -> None:
+        """Use `directory` if given, and leave it in place."""
         super().__init__()
-        self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="coordinator-bench-")))
+        self.directory = directory or Path(self.enter_context(tempfile.TemporaryDirectory(prefix="coordinator-bench-")))
         self.sink = Sink(self.directory / "sink")
         self.processes: dict[str, psutil.Process] = {}
         os.environ["PYTHONPATH"] = str(ROOT)
@@ -86,9 +89,12 @@ class Testbed(AsyncExitStack):
         return f"redis://127.0.0.1:{port}"
 
     def start_postgres(self) -> str:
-        if not (initdb := shutil.which("initdb")):
-            raise PackageError("initdb not found; install PostgreSQL and add its bin directory to PATH")
-        programs, data, (port,) = Path(initdb).resolve().parent, self.directory / "postgres", free_ports(1)
+        binary, environment = debian_package.install(POSTGRES), dict(os.environ)
+        programs, data, (port,) = binary.resolve().parent, self.directory / "postgres", free_ports(1)
+        if binary == POSTGRES.cached:  # Run a copy, because the cache may be in root's private home directory.
+            copy = shutil.copytree(POSTGRES.directory, self.directory / "package", symlinks=True)
+            programs = copy / POSTGRES.program_directory
+            environment["LD_LIBRARY_PATH"] = ":".join(map(str, copy.glob("usr/lib/*-linux-*")))
         data.mkdir()
         user = "nobody" if os.geteuid() == 0 else None  # PostgreSQL refuses to run as root.
         if user:
@@ -97,11 +103,11 @@ class Testbed(AsyncExitStack):
 
         def run(program: str, *arguments: str) -> None:
             command = [str(programs / program), "-D", str(data), *arguments]
-            subprocess.run(command, user=user, cwd=data, check=True, stdout=subprocess.DEVNULL)
+            subprocess.run(command, user=user, cwd=data, env=environment, check=True, stdout=subprocess.DEVNULL)
 
         run("initdb", "--username=bench", "--auth=trust", "--encoding=UTF8", "--no-sync")
         run("pg_ctl", "start", "-l", "log", "-o", f"-h 127.0.0.1 -p {port} -k ''")
-        self.callback(run, "pg_ctl", "stop", "-m", "immediate")
+        self.callback(run, "pg_ctl", "stop", "-m", "fast")
         self.processes["broker"] = psutil.Process(int((data / "postmaster.pid").read_text().split()[0]))
         return f"postgresql://bench@127.0.0.1:{port}/postgres"
 
@@ -117,7 +123,7 @@ async def peer_system(name: str, slots: int) -> AsyncIterator[System]:
         await testbed.enter_async_context(peer.connected())
         command = (sys.executable, "-m", peers.__name__, name, peer.url, str(slots))
         for number in range(1, peer.workers + 1):
-            testbed.start(f"worker {number}", _Command(testbed.directory / f"w{number}.log", *command))
+            testbed.start(f"worker {number}", Command(testbed.directory / f"w{number}.log", *command))
         yield System(name, testbed.sink, peer.submit, peer.results, testbed.processes)
 
 

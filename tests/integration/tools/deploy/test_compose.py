@@ -18,13 +18,12 @@ import pytest
 from tests.integration.tools.deploy.hosts import BOOT_S, SYSTEM_PATH, Host, Network, Volume
 from tests.integration.tools.deploy.image import DEPLOY, apply_image
 from tests.support.brokers import RABBITMQ
-from tests.support.postgres import POSTGRES
 from tests.support.programs import PROMETHEUS, require_program
 from tests.support.proxies import NGINX
 from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.state.redis_cluster import REDIS
 from tools.dev.conda_package import CondaPackage
-from tools.dev.debian_package import CONSUL, Package
+from tools.dev.debian_package import CONSUL, POSTGRES, Package
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(10 * WAIT_S)]
 

@@ -1,0 +1,1 @@
+"""`tools/bench turn`: the turns of an agent on our cluster, Restate and DBOS."""

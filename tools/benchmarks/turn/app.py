@@ -1,0 +1,22 @@
+"""The app that our workers run in `tools/bench turn`."""
+
+from tools.benchmarks.turn.work import CLIENTS, call_tool
+from worker_agent import App, Context
+
+app = App()
+app.pool("default", slots=CLIENTS)
+
+
+@app.task(serial=True)
+async def turn(ctx: Context, steps: int) -> int:
+    """Run the steps, and count the user's turns."""
+    turns: int = await ctx.state.get("turns", 0)
+    for index in range(steps):
+        await ctx.step("tool", call_tool, index)
+    await ctx.state.put("turns", turns + 1)
+    return turns + 1
+
+
+@app.task
+async def bare() -> None:
+    """Use neither steps nor state."""

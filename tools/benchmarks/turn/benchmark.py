@@ -1,0 +1,191 @@
+"""Measure an agent's turn over HTTP: it reads the user's state, runs steps with 2 KB results, and writes the state.
+
+- `turn_ms`, `turns_per_s`: short turns from one client and from many. The systems run side by side and alternate.
+- `step_ms`, `written_kib_per_step`: the same number of steps, divided into short or long turns. Each case has a new
+  system to itself, and its bytes are counted until a clean stop, which flushes whatever the system has deferred.
+- `failed`: a case that has no result. The reason goes to standard error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import sys
+import tempfile
+import time
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import median
+from subprocess import CalledProcessError
+
+import aiohttp
+
+from coordinator.dev.local_cluster import WaitTimeout
+from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
+from tools.benchmarks.tasks.systems import Testbed
+from tools.benchmarks.turn.systems import START_TIMEOUT_S, SYSTEMS, Turn, TurnError
+from tools.benchmarks.turn.work import CLIENTS
+from tools.dev.environment import InstallError
+
+__all__ = ["SYSTEMS", "run", "run_quick"]
+
+SHORT_STEPS = 3
+SECTOR_BYTES = 512
+
+
+@dataclass(frozen=True, slots=True)
+class Sizes:
+    """How much to measure."""
+
+    rounds: int
+    round_s: float
+    """How long the many clients start turns in each round. One client gets half of it."""
+    lengths: tuple[int, ...]
+    """Steps per turn."""
+    steps_total: int
+    """Steps at each length; a multiple of all lengths."""
+    timeout_s: float
+    """The limit for one case."""
+
+
+FULL = Sizes(rounds=3, round_s=2.0, lengths=(20, 2_000), steps_total=4_000, timeout_s=90)
+QUICK = Sizes(rounds=1, round_s=0.5, lengths=(20,), steps_total=100, timeout_s=20)
+
+
+@dataclass(slots=True)
+class Caller:
+    """Runs turns on each node in rotation, and checks the state that they return."""
+
+    turn: Turn
+    turns: Counter[str] = field(default_factory=Counter)
+    nodes: Iterator[int] = field(default_factory=itertools.count)
+
+    async def time_ms(self, user: str, steps: int | None) -> float:
+        """Run one turn and return its duration. Raises TurnError."""
+        begun_s = time.perf_counter()
+        counted = await self.turn(next(self.nodes), user, steps)
+        if steps is not None:
+            self.turns[user] += 1
+            if counted != self.turns[user]:
+                raise TurnError(f"turn {self.turns[user]} of {user} returned {counted!r}")
+        return (time.perf_counter() - begun_s) * 1_000
+
+    async def load(self, clients: int, steps: int | None, duration_s: float) -> tuple[list[float], float]:
+        """Start turns for `duration_s` and let them finish. Return their times in ms, and the turns per second."""
+        begun_s, times_ms = time.perf_counter(), []
+
+        async def client(number: int) -> None:
+            # Each client has its own users. A lone client has many, so that it reaches every shard.
+            users = itertools.cycle(range(number, CLIENTS, clients))
+            while time.perf_counter() < begun_s + duration_s:
+                times_ms.append(await self.time_ms(f"user{next(users)}", steps))
+
+        for outcome in await asyncio.gather(*map(client, range(clients)), return_exceptions=True):
+            if outcome is not None:
+                raise outcome
+        return times_ms, len(times_ms) / (time.perf_counter() - begun_s)
+
+
+def run(emit: Emit, systems: Sequence[str] = tuple(SYSTEMS), sizes: Sizes = FULL) -> None:
+    """Run all measurements. The first run installs the peers."""
+    installed = asyncio.run(short_turns(emit, systems, sizes))
+    for name, steps in itertools.product(installed, sizes.lengths):
+        with reporting_failure(emit, name, {"steps": steps}):
+            asyncio.run(long_turns(emit, name, steps, sizes))
+
+
+def run_quick(emit: Emit, systems: Sequence[str] = tuple(SYSTEMS)) -> None:
+    """Run every measurement briefly, at one length. The bytes of the stop weigh heavily on so few steps."""
+    run(emit, systems, QUICK)
+
+
+async def short_turns(emit: Emit, systems: Sequence[str], sizes: Sizes) -> list[str]:
+    """Measure `turn_ms` and `turns_per_s`, and return the systems that started."""
+    async with AsyncExitStack() as stack:
+        callers: dict[str, Caller] = {}
+        for name in systems:
+            with reporting_failure(emit, name, {"stage": "start"}):
+                callers[name] = await stack.enter_async_context(running(name, stack.enter_context(scratch())))
+        cases: list[tuple[str, int | None]] = [(name, SHORT_STEPS) for name in callers]
+        cases += [(OURS, None)] if OURS in callers else []
+        times_ms, rates = defaultdict[object, list[float]](list), defaultdict[object, list[float]](list)
+        for _ in range(sizes.rounds):
+            for case in list(cases):
+                name, steps = case
+                cases.remove(case)  # It stays out of the later rounds if it fails.
+                with reporting_failure(emit, name, _short_params(steps)):
+                    async with asyncio.timeout(sizes.timeout_s):
+                        times_ms[case] += (await callers[name].load(1, steps, sizes.round_s / 2))[0]
+                        rates[case].append((await callers[name].load(CLIENTS, steps, sizes.round_s))[1])
+                    cases.append(case)
+        for case in cases:
+            name, params = case[0], _short_params(case[1])
+            emit_quantiles(emit, name, "turn_ms", "ms", params, times_ms[case])
+            emit(name, "turns_per_s", median(rates[case]), "1/s", {**params, "clients": CLIENTS}, rates[case])
+        return list(callers)
+
+
+def _short_params(steps: int | None) -> Params:
+    return {"turn": "no steps or state"} if steps is None else {"steps": steps}
+
+
+async def long_turns(emit: Emit, name: str, steps: int, sizes: Sizes) -> None:
+    """Measure `step_ms` and `written_kib_per_step` at one length. Both include the turn's own cost."""
+    total = sizes.steps_total
+    with scratch() as directory:
+        async with running(name, directory) as caller:
+            before = written_bytes(directory)
+            async with asyncio.timeout(sizes.timeout_s):
+                # One user, so that both lengths use one shard.
+                times_ms = [await caller.time_ms("user0", steps) / steps for _ in range(total // steps)]
+        after = written_bytes(directory)
+    emit(name, "step_ms", sum(times_ms) / len(times_ms), "ms", {"steps": steps}, times_ms)
+    if before is None or after is None:
+        print("skipping written_kib_per_step: set TMPDIR to a directory on a Linux block device", file=sys.stderr)
+    else:
+        emit(name, "written_kib_per_step", (after - before) / 1_024 / total, "KiB", {"steps": steps})
+
+
+def written_bytes(directory: Path) -> int | None:
+    """Sync, and return the bytes ever written to the directory's device, or None if it has no such counter.
+
+    The counters of processes are of no use: Linux charges a whole folio, up to megabytes, for each small overwrite.
+    """
+    device = directory.stat().st_dev
+    counters = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
+    os.sync()
+    return int(counters.read_text().split()[6]) * SECTOR_BYTES if counters.exists() else None
+
+
+@contextmanager
+def scratch() -> Iterator[Path]:
+    """Yield a temporary directory."""
+    with tempfile.TemporaryDirectory(prefix="coordinator-bench-") as directory:
+        yield Path(directory)
+
+
+@asynccontextmanager
+async def running(name: str, directory: Path) -> AsyncIterator[Caller]:
+    """Start a system, warm it up, and stop it cleanly at the end."""
+    async with Testbed(directory) as testbed, aiohttp.ClientSession() as http:
+        caller = Caller(await SYSTEMS[name](testbed, http))
+        # These turns have no steps, so that they leave no results to flush during a measurement.
+        async with asyncio.timeout(START_TIMEOUT_S):
+            await asyncio.gather(*(caller.time_ms(f"user{number}", 0) for number in range(CLIENTS)))
+        yield caller
+
+
+@contextmanager
+def reporting_failure(emit: Emit, name: str, params: Params) -> Iterator[None]:
+    """Report a system that cannot be installed or a case that fails, and continue with the others."""
+    try:
+        yield
+    except InstallError as error:
+        print(f"skipping {name}: {error}", file=sys.stderr)
+    except (TurnError, TimeoutError, WaitTimeout, CalledProcessError) as error:
+        print(f"FAILED: {name} with {dict(params)}: {str(error) or 'timed out'}", file=sys.stderr)
+        emit(name, "failed", 1, "cases", params)

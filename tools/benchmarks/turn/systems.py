@@ -1,0 +1,197 @@
+"""Install, start and call the systems of `tools/bench turn`. Leaving a testbed stops its system cleanly."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import platform
+import shutil
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.dev.daemons import Daemon
+from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.ports import free_ports
+from tools.benchmarks.result import OURS
+from tools.benchmarks.tasks.systems import Command, Testbed
+from tools.benchmarks.turn.work import CLIENTS
+from tools.dev.environment import InstallError, cache_directory, create_once, run
+from tools.dev.models import environment_with
+
+RESTATE_VERSION = "1.8.1"
+RESTATE_SDK = "restate-sdk==1.5.5"
+DBOS = "dbos==3.9.0"
+GRANIAN = "granian==2.8.10"
+NODES = 3
+COPIES = 2
+SHARDS = 6
+START_TIMEOUT_S = 60
+
+Turn = Callable[[int, str, int | None], Awaitable[Any]]
+"""Run a turn, given the node to call (any integer), the user and the steps, and return the user's count of turns.
+
+With None for the steps, our system runs a task without steps or state.
+"""
+
+
+class TurnError(Exception):
+    """A system did not start, or a turn failed."""
+
+
+async def start_ours(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
+    """Start one master, and workers that each have a gateway and a handler process."""
+
+    def configure(config: ClusterConfig) -> ClusterConfig:
+        return replace(
+            config,
+            placement=replace(config.placement, shards=SHARDS, replicas=COPIES),
+            workers=tuple(replace(each, app=f"{__package__}.app:app") for each in config.workers),
+        )
+
+    cluster = testbed.enter_context(LocalCluster(testbed.directory, masters=1, workers=NODES, change=configure))
+    testbed.callback(cluster.stop)
+    cluster.start()
+    cluster.wait_ready()
+    client = cluster.client()
+    headers = {"Authorization": f"Bearer {client.tokens.create('bench')}"}
+    wait_until(lambda: {pool.slots for pool in client.pools.list()} == {NODES * CLIENTS}, START_TIMEOUT_S, "slots")
+    urls = [f"http://{each.gateway_address}/v1/tasks" for each in client.tasks.catalog().instances.values()]
+    for url in urls:
+        await _when_ready(http.get, url, headers=headers)
+
+    async def turn(node: int, user: str, steps: int | None) -> Any:
+        url = urls[node % NODES]
+        name, arguments = ("bare", {}) if steps is None else ("turn", {"steps": steps})
+        task = await _call(
+            http.post, f"{url}/{name}?user={user}&attempts_max=1&wait_s=45", json=arguments, headers=headers
+        )
+        while task.get("state") not in ("succeeded", "failed", "cancelled", "expired"):
+            task = await _call(http.get, f"{url}/{task['id']}?wait_s=45", headers=headers)
+        if task["state"] != "succeeded":
+            raise TurnError(f"task {task['state']}: {task.get('error')}")
+        return task.get("result")
+
+    return turn
+
+
+async def start_restate(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
+    """Start the nodes and one app process."""
+    server, granian = str(_install_restate()), _install_granian(RESTATE_SDK)
+    app, app_url = _serve(testbed, granian, "restate_app", "--interface=asgi", "--http=2")
+    fabric, admin, ingress = (free_ports(NODES) for _ in range(3))
+    nodes = []
+    for number in range(NODES):
+        config = testbed.directory / f"n{number}.toml"
+        config.write_text(f"""
+            node-name = "n{number}"
+            base-dir = "{testbed.directory}"
+            listen-mode = "tcp"
+            bind-address = "127.0.0.1:{fabric[number]}"
+            advertised-address = "http://127.0.0.1:{fabric[number]}"
+            auto-provision = {json.dumps(number == 0)}
+            default-num-partitions = {SHARDS}
+            default-replication = {COPIES}
+            disable-telemetry = true
+            log-filter = "warn"
+            metadata-client.addresses = {json.dumps([f"http://127.0.0.1:{port}" for port in fabric])}
+            admin.bind-address = "127.0.0.1:{admin[number]}"
+            ingress.bind-address = "127.0.0.1:{ingress[number]}"
+        """)
+        nodes.append(Command(config.with_suffix(".log"), server, f"--config-file={config}"))
+        testbed.start(f"node {number}", nodes[-1])
+    for node in nodes:  # Stop them together, so that no node takes over the partitions of another.
+        testbed.callback(node.request_stop)
+    await _when_ready(http.post, f"http://127.0.0.1:{admin[0]}/deployments", app, *nodes, json={"uri": app_url})
+    for port in ingress:
+        await _when_ready(http.post, f"http://127.0.0.1:{port}/agent/ready/turn", app, *nodes, json={"steps": 0})
+
+    async def turn(node: int, user: str, steps: int | None) -> Any:
+        return await _call(
+            http.post, f"http://127.0.0.1:{ingress[node % NODES]}/agent/{user}/turn", json={"steps": steps}
+        )
+
+    return turn
+
+
+async def start_dbos(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
+    """Start one PostgreSQL server, which syncs its only copy, and one app process."""
+    granian = _install_granian(DBOS)
+    os.environ["TURN_BENCH_DATABASE"] = testbed.start_postgres().replace("postgresql:", "postgresql+psycopg:")
+    app, url = _serve(testbed, granian, "dbos_app", "--interface=asginl")
+    await _when_ready(http.post, f"{url}/ready", app, json={"steps": 0})
+
+    async def turn(node: int, user: str, steps: int | None) -> Any:
+        return await _call(http.post, f"{url}/{user}", json={"steps": steps})
+
+    return turn
+
+
+SYSTEMS = {OURS: start_ours, "restate": start_restate, "dbos": start_dbos}
+"""Each function raises InstallError if its system cannot be installed."""
+
+
+def _install_restate() -> Path:
+    """Return the server, from its makers' npm package."""
+    if shutil.which("npm") is None:
+        raise InstallError("npm not found; install it to download the Restate server")
+    machine = {"x86_64": "x64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
+    package = f"@restatedev/restate-server-{sys.platform}-{machine}"
+    directory = cache_directory() / f"restate-server-{RESTATE_VERSION}"
+    command = [
+        "npm",
+        "install",
+        "--ignore-scripts",
+        "--no-audit",
+        f"--prefix={directory}",
+        f"{package}@{RESTATE_VERSION}",
+    ]
+    create_once(directory, lambda: run(command, "installing Restate"))
+    return directory / "node_modules" / package / "bin" / "restate-server"
+
+
+def _install_granian(library: str) -> Path:
+    """Return the HTTP server of an environment that has a peer's library."""
+    return environment_with(f"{library}-{GRANIAN}".replace("==", "-"), library, GRANIAN).with_name("granian")
+
+
+def _serve(testbed: Testbed, granian: Path, module: str, *options: str) -> tuple[Daemon, str]:
+    """Start a peer's app, and return its process and URL."""
+    (port,) = free_ports(1)
+    arguments = (*options, f"--port={port}", "--workers-kill-timeout=1", f"{__package__}.{module}:app")
+    testbed.start("app", app := Command(testbed.directory / "app.log", str(granian), *arguments))
+    return app, f"http://127.0.0.1:{port}"
+
+
+async def _call(method: Callable[..., Any], url: str, **options: Any) -> Any:
+    """Send a request and return the JSON response. Raises TurnError."""
+    try:
+        async with method(url, **options) as response:
+            body = await response.text()
+    except aiohttp.ClientError as error:
+        raise TurnError(f"{url}: {error}") from None
+    if not response.ok:
+        raise TurnError(f"{url}: status {response.status}: {body[:300]}")
+    return json.loads(body)
+
+
+async def _when_ready(method: Callable[..., Any], url: str, *daemons: Daemon, **options: Any) -> None:
+    """Repeat a request until it succeeds. Raises TurnError if one of the daemons exits, or after START_TIMEOUT_S."""
+    deadline_s = time.monotonic() + START_TIMEOUT_S
+    while True:
+        try:
+            await _call(method, url, **options)
+            return
+        except TurnError:
+            if exited := next((each for each in daemons if each.process_id is None), None):
+                raise TurnError(f"{exited.id} exited: {exited.log.read_text()[-1000:]}") from None
+            if time.monotonic() > deadline_s:
+                raise
+        await asyncio.sleep(0.1)

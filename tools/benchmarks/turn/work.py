@@ -1,0 +1,17 @@
+"""The step that every system runs. The peers import this module, so it uses only the standard library."""
+
+import base64
+import os
+
+CLIENTS = 64
+RESULT_BYTES = 2_048
+
+
+def tool_result(index: int) -> str:
+    """Return random text of RESULT_BYTES. It is base64, so compression saves at most a quarter."""
+    return base64.b64encode(os.urandom(RESULT_BYTES * 3 // 4)).decode()
+
+
+async def call_tool(index: int) -> str:
+    """Return `tool_result` to an async handler, which would run a plain function in a thread."""
+    return tool_result(index)
