@@ -1,0 +1,162 @@
+"""An app whose handlers retry, for the journal's tests. Each side effect adds a line to a file."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import os
+import random
+import time
+from pathlib import Path
+from typing import Any
+
+from pydantic import BaseModel
+
+from worker_agent import App, BlockingContext, Context, PermanentError, Throttled
+
+app = App()
+
+
+class Picture(BaseModel):
+    data: bytes
+
+
+def effect(path: str, what: str) -> int:
+    """Record a side effect, and return how often it has happened."""
+    with open(path, "a") as file:
+        file.write(f"{what}\n")
+    return Path(path).read_text().split().count(what)
+
+
+def pause(path: str) -> None:
+    """Wait until the file `path`.go exists."""
+    effect(path, "paused")
+    while not os.path.exists(f"{path}.go"):
+        time.sleep(0.01)
+
+
+async def fetch(who: str, delay_s: float) -> str:
+    await asyncio.sleep(delay_s)
+    return f"page of {who}"
+
+
+@app.task
+async def branches(ctx: Context) -> list[str]:
+    async def branch(who: str, delay_s: float) -> str:
+        return await ctx.step("summarize", str.upper, await ctx.step("fetch", fetch, who, delay_s))
+
+    summaries = await asyncio.gather(branch("ann", 0.1), branch("bob", 0))
+    if ctx.attempt == 1:
+        raise ConnectionError
+    return list(summaries)
+
+
+def charge(path: str, who: str) -> None:
+    if who == "A" and effect(path, "try") == 1:
+        raise ConnectionError("503")
+    effect(path, who)
+
+
+@app.task
+def charges(ctx: BlockingContext, path: str) -> None:
+    for who in "ABC":
+        try:
+            ctx.step("charge", charge, path, who)
+        except ConnectionError:
+            ctx.step("charge", charge, path, who)
+        if who == "A" and ctx.attempt == 1:
+            raise ConnectionError
+
+
+@app.task
+def remember(ctx: BlockingContext, path: str) -> Any:
+    reply = ctx.step("ask", repr, ctx.state.get("history", []))
+    ctx.emit(reply)
+    pause(path)
+    ctx.state.put("history", [reply])
+    return reply
+
+
+def tool(path: str) -> str:
+    if effect(path, "tool") == 1:
+        raise Throttled(0.01)
+    return "used"
+
+
+@app.task(attempts_max=1)
+def swallow(ctx: BlockingContext, path: str) -> Any:
+    try:
+        outcome = ctx.step("tool", tool, path)
+    except BaseException:
+        outcome = "skipped"
+    ctx.state.put("outcomes", [*ctx.state.get("outcomes", []), outcome])
+    return outcome
+
+
+def draw(data: bytes) -> Picture:
+    return Picture(data=data)
+
+
+@app.task
+async def picture(ctx: Context, data: bytes) -> bytes:
+    drawn = await ctx.step("draw", draw, data)
+    if ctx.attempt == 1:
+        raise ConnectionError
+    return drawn.data
+
+
+@app.task
+def count(ctx: BlockingContext, path: str) -> Any:
+    ctx.step("first", effect, path, "first")
+    ctx.log.info("before the pause")
+    pause(path)
+    ctx.step("second", effect, path, "second")
+    ctx.state.put("count", total := ctx.state.get("count", 0) + 1)
+    return total
+
+
+@app.task
+def pay(path: str, fails_first: bool) -> int:
+    if fails_first and effect(path, "declined") == 1:
+        raise PermanentError("declined")
+    return effect(path, "paid")
+
+
+@app.task(attempts_max=1)
+def order(ctx: BlockingContext, path: str, child_fails: bool = False, waits: bool = True) -> Any:
+    child = ctx.submit("pay", {"path": path, "fails_first": child_fails})
+    receipt = ctx.result(child) if waits or ctx.attempt > 1 else None
+    if ctx.attempt == 1:
+        raise ConnectionError(child)
+    return receipt
+
+
+@app.task
+async def speak(ctx: Context, path: str) -> None:
+    async def say(word: str) -> None:
+        await ctx.emit(word)
+        if word == "two" and ctx.attempt == 1:
+            await asyncio.to_thread(pause, path)
+            raise ConnectionError
+
+    await ctx.emit("start")
+    for word in ("one", "two"):
+        await ctx.step("say", say, word)
+    for number in range(30):
+        await ctx.emit(f"{number:02}" * 15_000)
+
+
+async def noise(number: int, size_bytes: int) -> str:
+    return base64.b64encode(random.Random(number).randbytes(size_bytes * 3 // 4)).decode()
+
+
+@app.task
+async def long(ctx: Context, steps: int, size_bytes: int) -> int:
+    total = 0
+    for start in range(0, steps, 20):
+        numbers = range(start, min(steps, start + 20))
+        total += sum(map(len, await asyncio.gather(*(ctx.step("tool", noise, n, size_bytes) for n in numbers))))
+    if ctx.attempt == 1:
+        raise ConnectionError
+    await ctx.state.put("total", total)
+    return total
