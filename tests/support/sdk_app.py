@@ -1,12 +1,17 @@
 """An app with well-behaved and misbehaving handlers, for the executor's tests."""
 
+# ruff: noqa: T201
+
 from __future__ import annotations
 
 import asyncio
 import ctypes
+import math
 import os
+import signal
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -87,7 +92,131 @@ async def segfault() -> None:
         import resource
 
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    print("last words")
     ctypes.string_at(0)
+
+
+@app.task(attempts_max=1)
+async def die(how: str) -> None:
+    print("last words")
+    if how == "exit":
+        os._exit(3)
+    os.kill(os.getpid(), getattr(signal, "SIGKILL", signal.SIGTERM))
+
+
+@app.task
+async def chatter(ctx: Context, flood: int) -> None:
+    for number in range(flood):
+        print(number)
+    ctx.log.info("async")
+    await asyncio.get_running_loop().run_in_executor(None, print, "pool")
+    thread = threading.Thread(target=print, args=["thread \ud800"])
+    thread.start()
+    thread.join()
+    sys.stdout.buffer.write(b"bytes\n")
+    print("unfinished", end="")
+
+
+@app.task(serial=True)
+async def serial_call(ctx: Context, names: list[str]) -> Any:
+    return await plain_call(ctx, names)
+
+
+@app.task(pool="single")
+async def plain_call(ctx: Context, names: list[str]) -> Any:
+    """Call the first of these tasks with the rest."""
+    return await ctx.call(names[0], {"names": names[1:]}) if names else None
+
+
+@app.task
+async def no_names(names: list[str]) -> list[str]:
+    return names
+
+
+app.pipeline("to_serial", no_names, serial_call)
+
+
+@app.task
+async def await_named(ctx: Context, path: str, give_up_s: float | None = None) -> Any:
+    """Wait for the task whose id appears in a file. After giving up, wait until the file is gone."""
+    file = Path(path)
+    while not await asyncio.to_thread(file.exists):  # noqa: ASYNC110
+        await asyncio.sleep(0.02)
+    try:
+        return await asyncio.wait_for(ctx.result(await asyncio.to_thread(file.read_text)), give_up_s)
+    except TimeoutError:
+        await ctx.emit("gave up")
+    while await asyncio.to_thread(file.exists):  # noqa: ASYNC110
+        await asyncio.sleep(0.02)
+    return "alone"
+
+
+class Unprintable(Exception):
+    def __str__(self) -> str:
+        raise SystemExit
+
+
+def throw(error: BaseException) -> None:
+    raise error
+
+
+@app.task(attempts_max=1)
+async def raise_in(ctx: Context, kind: str, place: str) -> None:
+    error = {"interrupt": KeyboardInterrupt(), "exit": SystemExit(1), "generator": GeneratorExit()}[kind]
+
+    async def fail() -> None:
+        raise error
+
+    match place:
+        case "handler":
+            raise error
+        case "step":
+            await ctx.step("fail", fail)
+        case "thread":
+            await ctx.step("fail", throw, error)
+        case "task":
+            await asyncio.create_task(fail())
+        case "callback":
+            asyncio.get_running_loop().call_soon(throw, error)
+            await asyncio.sleep(0.001)
+
+
+@app.task(attempts_max=1)
+async def misbehave(ctx: Context, how: str) -> None:
+    bad: Any = object()
+    match how:
+        case "stop":
+            asyncio.get_running_loop().stop()
+        case "cancel all":
+            own = asyncio.create_task(asyncio.sleep(100))
+            for task in asyncio.all_tasks():
+                task.cancel()
+            await asyncio.wait([own])
+        case "close":
+            sys.stdout.close()
+            sys.stderr.close()
+            sys.stdout.buffer.close()
+        case "cancel call":
+            call = asyncio.create_task(ctx.emit(1))
+            await asyncio.sleep(0)
+            call.cancel()
+        case "unprintable":
+            raise Unprintable
+        case "huge":
+            raise ValueError("\ud800" * (2 << 20))
+        case "nan delay" | "huge delay" | "text delay":
+            error = RetryAfter(1)
+            error.delay_s = {"nan delay": math.nan, "huge delay": 10**400, "text delay": bad}[how]
+            raise error
+        case "surrogate":
+            await ctx.submit("process_id", user="\ud800")
+        case "type":
+            await ctx.submit("process_id", user=[1])  # type: ignore[arg-type]
+        case "nan":
+            await ctx.submit("process_id", delay_s=math.nan)
+        case "nan tokens":
+            await ctx.quota.reserve(math.nan)
+    await asyncio.sleep(0.001)
 
 
 @app.task(attempts_max=1)
@@ -96,6 +225,7 @@ async def block(ctx: Context, in_thread: bool = False) -> None:
     command = [sys.executable, "-S", "-c", "import time; time.sleep(100)"]
     child = await asyncio.to_thread(subprocess.Popen, command, start_new_session=True)
     await ctx.emit([os.getpid(), child.pid])
+    print("about to block")
     if in_thread:
         await ctx.step("sleep", time.sleep, 100)
     time.sleep(100)  # noqa: ASYNC251

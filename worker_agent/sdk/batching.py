@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextvars import copy_context
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -39,7 +40,9 @@ class Batcher:
         """Add a task to the open batch and return its result. Cancelling all tasks of a batch cancels the call."""
         if (batch := self._open) is None:
             batch = self._open = _Batch()
-            batch.call = asyncio.create_task(self._call(batch))
+            context = copy_context()
+            context.run(current_logs.set, ())  # The call does not belong to the task that happens to come first.
+            batch.call = asyncio.create_task(self._call(batch), context=context)
         batch.items.append(item := _Item(arguments, current_logs.get()))
         if len(batch.items) == self._size:
             self._close(batch)

@@ -194,7 +194,7 @@ class Context(_TaskInfo):
         return await self._runtime.call(Submit(submission))
 
     async def result(self, task_id: str) -> Any:
-        """Wait for a task's result without occupying a slot. Raises TaskFailed, TaskCancelled or TaskExpired."""
+        """Wait for a task's result without occupying a slot. Raises a TaskError, or WaitCycle."""
         return await self._runtime.call(Result(str(task_id)))
 
     async def call(self, /, name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> Any:

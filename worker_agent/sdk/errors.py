@@ -2,6 +2,8 @@
 
 import math
 
+from coordinator.common.model.errors import WaitCycle as WaitCycle
+
 
 class PermanentError(Exception):
     """Fail the task without another attempt."""

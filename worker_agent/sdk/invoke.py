@@ -40,5 +40,5 @@ async def invoke(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> 
 def _call_plain(function: Callable[[], Any]) -> Any:
     try:
         return function()
-    except StopIteration as error:  # A future cannot hold this exception, and would never finish.
-        raise RuntimeError("the function raised StopIteration") from error
+    except (StopIteration, GeneratorExit) as error:  # A future cannot pass these on to the code that awaits it.
+        raise RuntimeError(f"the function raised {type(error).__name__}") from error

@@ -2,22 +2,44 @@
 
 from __future__ import annotations
 
+import io
 import logging
 import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, TextIO
 
-from coordinator.features.tasks.model import LOG_CHARS_MAX
+LINE_CHARS_MAX = 8_192
+CUT_MARK = " [line cut]"
 
 
 class AttemptLog:
-    """The tail of one attempt's log."""
+    """Splits one attempt's output into lines of valid Unicode, and passes each on at once. Thread-safe."""
 
-    text = ""
+    def __init__(self, send: Callable[[str], None]) -> None:
+        self._send = send
+        self._unfinished: dict[int, str] = {}
+        """By thread, because `print` writes a line in several parts."""
+        self.is_used = False
 
     def write(self, text: str) -> None:
-        """Append text, dropping the oldest beyond the limit."""
-        self.text = (self.text + text)[-LOG_CHARS_MAX:]
+        """Send the lines that this text completes."""
+        self.is_used, thread = True, threading.get_ident()
+        *lines, rest = (self._unfinished.pop(thread, "") + text).split("\n")
+        if rest:
+            self._unfinished[thread] = rest[: LINE_CHARS_MAX + 1]
+        for line in lines:
+            cut = line[:LINE_CHARS_MAX] + CUT_MARK if len(line) > LINE_CHARS_MAX else line.removesuffix("\r")
+            self._send(cut.encode(errors="replace").decode())
+
+    def flush(self) -> None:
+        """Send the lines that have no newline yet."""
+        unfinished, self._unfinished = self._unfinished, {}
+        for line in list(unfinished.values()):
+            self.write(line + "\n")
 
 
 current_logs: ContextVar[tuple[AttemptLog, ...]] = ContextVar("logs", default=())
@@ -27,17 +49,63 @@ current_logs: ContextVar[tuple[AttemptLog, ...]] = ContextVar("logs", default=()
 class _RoutedStream:
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
+        self.buffer = _RoutedBytes(self)
 
     def write(self, text: str) -> int:
         for destination in current_logs.get() or (self._stream,):
             destination.write(text)
         return len(text)
 
+    def writelines(self, lines: list[str]) -> None:
+        self.write("".join(lines))
+
+    def close(self) -> None:
+        """Stay open, because all tasks share the stream."""
+
+    def detach(self) -> _RoutedBytes:
+        return self.buffer
+
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
+
+
+class _RoutedBytes(io.RawIOBase):
+    def __init__(self, text: _RoutedStream) -> None:
+        self._text = text
+
+    def write(self, data: Any) -> int:
+        self._text.write(bytes(data).decode(errors="backslashreplace"))
+        return len(data)
+
+    def writable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        return int(self._text.fileno())
+
+    def close(self) -> None:
+        """Stay open, because all tasks share the stream."""
 
 
 def capture_output() -> None:
     """Route this process's logging, standard output and standard error to `current_logs`."""
     sys.stdout, sys.stderr = _RoutedStream(sys.stdout), _RoutedStream(sys.stderr)
     logging.basicConfig(level=logging.INFO, format="%(levelname)s %(name)s: %(message)s")
+    # Threads do not inherit context variables. A pool's threads serve many attempts, so each call carries its own logs.
+    start, submit = threading.Thread.start, ThreadPoolExecutor.submit
+
+    def start_with_logs(self: threading.Thread) -> None:
+        if logs := current_logs.get():
+            self.run = partial(_call_with_logs, logs, self.run)  # type: ignore[method-assign]
+        start(self)
+
+    def submit_with_logs(self: ThreadPoolExecutor, function: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
+        return submit(self, _call_with_logs, current_logs.get(), partial(function, *args, **kwargs))
+
+    threading.Thread.start = start_with_logs  # type: ignore[method-assign]
+    ThreadPoolExecutor.submit = submit_with_logs  # type: ignore[method-assign]
+
+
+def _call_with_logs(logs: tuple[AttemptLog, ...], function: Callable[[], Any]) -> Any:
+    current_logs.set(logs)
+    return function()

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager, nullcontext
 
+from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk.app import App
 from worker_agent.sdk.batching import Batcher
 from worker_agent.sdk.browser.pool import BrowserPool
@@ -19,7 +20,11 @@ from worker_agent.sdk.runtime import Invocation, Runtime
 
 def describe_error(error: BaseException) -> str:
     """Return an exception's type and message on one line."""
-    return " ".join(f"{type(error).__name__}: {error}".split()).removesuffix(":")
+    try:
+        message = str(error)[: 8 * ERROR_CHARS_MAX]
+    except BaseException:
+        message = "<its __str__ failed>"
+    return " ".join(f"{type(error).__name__}: {message}".split()).removesuffix(":")
 
 
 class Runner:

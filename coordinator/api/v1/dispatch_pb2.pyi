@@ -303,6 +303,30 @@ class AttemptResult(_message.Message):
 Global___AttemptResult: _TypeAlias = AttemptResult  # noqa: Y015
 
 @_typing.final
+class WaitReport(_message.Message):
+    """The results that an executor's attempts await. Each report replaces the previous one."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def attempts(self) -> _containers.RepeatedCompositeFieldContainer[_task_pb2.TaskWaits]:
+        """Only `id`, `attempt` and `waits_for` are set."""
+
+    def __init__(
+        self,
+        *,
+        attempts: _abc.Iterable[_task_pb2.TaskWaits] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WaitReport: _TypeAlias = WaitReport  # noqa: Y015
+
+@_typing.final
 class ExecutorFrame(_message.Message):
     """Everything that an executor has to send in one event-loop turn. Applied in field order."""
 
@@ -315,6 +339,7 @@ class ExecutorFrame(_message.Message):
     OUTPUT_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
     POOL_PAUSE_S_FIELD_NUMBER: _builtins.int
+    WAITS_FIELD_NUMBER: _builtins.int
     heartbeat_s: _builtins.float
     """The executor's monotonic clock, to be echoed; 0 for no heartbeat."""
     pool_pause_s: _builtins.float
@@ -339,6 +364,10 @@ class ExecutorFrame(_message.Message):
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptResult]:
         """Finished attempts."""
 
+    @_builtins.property
+    def waits(self) -> Global___WaitReport:
+        """Set in the first frame and after a change."""
+
     def __init__(
         self,
         *,
@@ -349,10 +378,11 @@ class ExecutorFrame(_message.Message):
         output: _abc.Iterable[Global___EmittedOutput] | None = ...,
         results: _abc.Iterable[Global___AttemptResult] | None = ...,
         pool_pause_s: _builtins.float = ...,
+        waits: Global___WaitReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "status", b"status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "status", b"status", "waits", b"waits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat_s", b"heartbeat_s", "hello", b"hello", "output", b"output", "pool_pause_s", b"pool_pause_s", "results", b"results", "status", b"status", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat_s", b"heartbeat_s", "hello", b"hello", "output", b"output", "pool_pause_s", b"pool_pause_s", "results", b"results", "status", b"status", "steps", b"steps", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1015,6 +1015,102 @@ class ResolveDeadLettersResponse(_message.Message):
 Global___ResolveDeadLettersResponse: _TypeAlias = ResolveDeadLettersResponse  # noqa: Y015
 
 @_typing.final
+class GetTaskWaitsRequest(_message.Message):
+    """Requests what tasks wait for."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IDS_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    partition: _builtins.str
+    """See TaskService."""
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """At most 1,000."""
+
+    def __init__(
+        self,
+        *,
+        ids: _abc.Iterable[_builtins.str] | None = ...,
+        partition: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids", "partition", b"partition"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetTaskWaitsRequest: _TypeAlias = GetTaskWaitsRequest  # noqa: Y015
+
+@_typing.final
+class TaskWaits(_message.Message):
+    """The tasks that one task waits for."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_FIELD_NUMBER: _builtins.int
+    IS_IN_LINE_FIELD_NUMBER: _builtins.int
+    PARENT_ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The waiting task."""
+    name: _builtins.str
+    """Its handler."""
+    attempt: _builtins.int
+    """The attempt that awaits results; 0 if it is not running."""
+    is_in_line: _builtins.bool
+    """It is a serial task that waits for the head of its user's line."""
+    parent_id: _builtins.str
+    """See Task. Empty for a running task."""
+    @_builtins.property
+    def waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The tasks whose results it awaits, the head of its user's line, or its next pipeline stage."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        attempt: _builtins.int = ...,
+        waits_for: _abc.Iterable[_builtins.str] | None = ...,
+        is_in_line: _builtins.bool = ...,
+        parent_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "id", b"id", "is_in_line", b"is_in_line", "name", b"name", "parent_id", b"parent_id", "waits_for", b"waits_for"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskWaits: _TypeAlias = TaskWaits  # noqa: Y015
+
+@_typing.final
+class GetTaskWaitsResponse(_message.Message):
+    """What tasks wait for."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskWaits]:
+        """Only those that wait for another task."""
+
+    def __init__(
+        self,
+        *,
+        tasks: _abc.Iterable[Global___TaskWaits] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tasks", b"tasks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetTaskWaitsResponse: _TypeAlias = GetTaskWaitsResponse  # noqa: Y015
+
+@_typing.final
 class GetPoolStatsRequest(_message.Message):
     """Requests statistics."""
 

@@ -77,6 +77,11 @@ class TaskServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsResponse.FromString,
                 _registered_method=True)
+        self.GetTaskWaits = channel.unary_unary(
+                '/coordinator.api.v1.TaskService/GetTaskWaits',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsResponse.FromString,
+                _registered_method=True)
 
 
 class TaskServiceServicer:
@@ -141,6 +146,13 @@ class TaskServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetTaskWaits(self, request, context):
+        """Returns what tasks wait for. Executors use it to find cycles.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_TaskServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -183,6 +195,11 @@ def add_TaskServiceServicer_to_server(servicer, server):
                     servicer.GetPoolStats,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsResponse.SerializeToString,
+            ),
+            'GetTaskWaits': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetTaskWaits,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -404,6 +421,33 @@ class TaskService:
             '/coordinator.api.v1.TaskService/GetPoolStats',
             coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetTaskWaits(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.TaskService/GetTaskWaits',
+            coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsResponse.FromString,
             options,
             channel_credentials,
             insecure,

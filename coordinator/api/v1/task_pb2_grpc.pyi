@@ -52,6 +52,8 @@ class TaskServiceStub:
     """Replays or drops failed tasks."""
     GetPoolStats: _grpc.UnaryUnaryMultiCallable[_task_pb2.GetPoolStatsRequest, _task_pb2.GetPoolStatsResponse]
     """Returns queue and instance statistics."""
+    GetTaskWaits: _grpc.UnaryUnaryMultiCallable[_task_pb2.GetTaskWaitsRequest, _task_pb2.GetTaskWaitsResponse]
+    """Returns what tasks wait for. Executors use it to find cycles."""
 
 @_typing.type_check_only
 class TaskServiceAsyncStub(TaskServiceStub):
@@ -77,6 +79,8 @@ class TaskServiceAsyncStub(TaskServiceStub):
     """Replays or drops failed tasks."""
     GetPoolStats: _aio.UnaryUnaryMultiCallable[_task_pb2.GetPoolStatsRequest, _task_pb2.GetPoolStatsResponse]  # type: ignore[assignment]
     """Returns queue and instance statistics."""
+    GetTaskWaits: _aio.UnaryUnaryMultiCallable[_task_pb2.GetTaskWaitsRequest, _task_pb2.GetTaskWaitsResponse]  # type: ignore[assignment]
+    """Returns what tasks wait for. Executors use it to find cycles."""
 
 class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by every worker. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
@@ -147,5 +151,13 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_task_pb2.GetPoolStatsResponse, _abc.Awaitable[_task_pb2.GetPoolStatsResponse]]:
         """Returns queue and instance statistics."""
+
+    @_abc_1.abstractmethod
+    def GetTaskWaits(
+        self,
+        request: _task_pb2.GetTaskWaitsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_task_pb2.GetTaskWaitsResponse, _abc.Awaitable[_task_pb2.GetTaskWaitsResponse]]:
+        """Returns what tasks wait for. Executors use it to find cycles."""
 
 def add_TaskServiceServicer_to_server(servicer: TaskServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

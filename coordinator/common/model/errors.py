@@ -7,6 +7,7 @@
     │   │   ├── UnknownTask       no application defines the task name
     │   │   ├── InvalidArguments  the arguments do not match the handler
     │   │   ├── QuotaTooSmall     the amount exceeds what a quota can ever allow
+    │   │   ├── WaitCycle         tasks wait for each other
     │   │   └── PayloadTooLarge   a task payload exceeds the limit
     │   ├── TaskNotFound          no such task id, or its record has expired
     │   ├── QueueFull             a task queue or pipeline buffer is full
@@ -108,6 +109,10 @@ class InvalidArguments(InvalidRequest):
 
 class PayloadTooLarge(InvalidRequest):
     """A task payload exceeds `tasks.payload_bytes_max`."""
+
+
+class WaitCycle(InvalidRequest):
+    """Tasks wait for each other, so none of them can finish. The message names them."""
 
 
 class QuotaTooSmall(InvalidRequest):

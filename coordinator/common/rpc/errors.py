@@ -38,6 +38,7 @@ _BY_NAME: dict[str, type[CoordinatorError]] = {
         errors.TaskNotFound,
         errors.QueueFull,
         errors.QuotaTooSmall,
+        errors.WaitCycle,
         errors.QuotaExceeded,
         errors.BackendUnavailable,
         errors.TaskError,

@@ -19,6 +19,7 @@ ROLES = {
     _TASKS + "ListTasks": READERS,
     _TASKS + "ResolveDeadLetters": OPERATORS | {Role.WORKER},
     _TASKS + "GetPoolStats": READERS,
+    _TASKS + "GetTaskWaits": READERS,
     "/coordinator.api.v1.DispatchService/Attach": frozenset({Role.WORKER}),
     _CATALOG + "GetCatalog": READERS,
     _CATALOG + "RegisterApp": frozenset({Role.WORKER, Role.MASTER}),

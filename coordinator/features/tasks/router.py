@@ -36,6 +36,7 @@ Waiter = asyncio.Future[Task | CoordinatorError]
 RECONNECT_S = 0.2
 STREAM_CHECK_S = 2.0
 STATS_TIMEOUT_S = 3.0
+WAITS_TIMEOUT_S = 2.0
 
 
 def task_result(task: Task) -> Any:
@@ -292,6 +293,22 @@ class TaskRouter:
             return response.partitions[0]
 
         return await asyncio.gather(*map(fetch, await self._partitions(pool)))
+
+    async def waits(self, task_ids: Iterable[str]) -> dict[str, task_pb2.TaskWaits]:
+        """Return, by id, the tasks that wait for other tasks. Those whose dispatcher does not answer are left out."""
+
+        async def fetch(partition: str, ids: list[str]) -> Iterable[task_pb2.TaskWaits]:
+            with suppress(CoordinatorError):
+                request = task_pb2.GetTaskWaitsRequest(ids=ids)
+                return list((await self._call(partition, "GetTaskWaits", request, WAITS_TIMEOUT_S)).tasks)
+            return []
+
+        by_partition: dict[str, list[str]] = {}
+        for task_id in task_ids:
+            with suppress(errors.TaskNotFound):
+                by_partition.setdefault(model.task_partition(task_id), []).append(task_id)
+        calls = (fetch(name, batch) for name, ids in by_partition.items() for batch in model.batches(ids, len))
+        return {task.id: task for page in await asyncio.gather(*calls) for task in page}
 
     async def _partitions(self, pool: str) -> list[str]:
         counts = (await self.catalog.get(lambda catalog: pool in catalog.partitions)).partitions

@@ -64,6 +64,8 @@ class Instance:
     running: dict[str, Entry] = field(default_factory=dict)
     unknown: set[str] = field(default_factory=set)
     """Tasks that it runs and whose records may be in an offline store."""
+    waits: dict[tuple[str, int], task_pb2.TaskWaits] = field(default_factory=dict)
+    """The results that its attempts await, by task id and attempt."""
     heard_at_s: float = math.inf
     """When its lease was last renewed. Infinite until a recovered machine's first turn."""
 
@@ -228,6 +230,8 @@ class DispatchMachine:
         if frame.HasField("status"):
             instance.status = frame.status
             self._balancer.update(instance_id, frame.status, self._now_s)
+        if frame.HasField("waits"):
+            instance.waits = {(each.id, each.attempt): each for each in frame.waits.attempts}
         if frame.heartbeat_s:
             turn.frames[instance_id].heartbeat_s = frame.heartbeat_s
         for step in frame.steps:
@@ -522,9 +526,25 @@ class DispatchMachine:
             return "disconnected"
         return "draining" if instance.status.is_draining else self._balancer.excluded_reason(instance.id, now_s)
 
+    def waits(self, entry: Entry) -> task_pb2.TaskWaits | None:
+        """Return the tasks that a task waits for, or None if it is not known to wait for any."""
+        if entry.phase is Phase.SERIAL and (head := self.table.line_head(entry)) is not entry:
+            return task_pb2.TaskWaits(id=entry.id, name=entry.name, waits_for=[head.id], is_in_line=True)
+        if entry.phase is Phase.RUNNING and not entry.task.cancel_requested:
+            attempt = entry.task.attempts[-1]
+            holder = self.instances[attempt.instance_id]
+            if holder.is_connected and (reported := holder.waits.get((entry.id, attempt.number))):
+                return task_pb2.TaskWaits(
+                    id=entry.id, name=entry.name, attempt=attempt.number, waits_for=reported.waits_for
+                )
+        return None
+
     def waiting_reason(self, entry: Entry, now_s: float, now_ms: int) -> str:
         """Explain why a task is not making progress, or return "" if it is."""
         match entry.phase:
+            case Phase.RUNNING if waits := self.waits(entry):
+                others = len(waits.waits_for) - 1
+                return f"it awaits the result of task {waits.waits_for[0]}" + (f" and {others} more" if others else "")
             case Phase.RUNNING:
                 holder = self.instances[entry.task.attempts[-1].instance_id]
                 return "" if holder.is_connected else f"instance {holder.id} is disconnected; its lease has not ended"

@@ -92,6 +92,21 @@ async def stream_task(
     yield task_pb2.StreamTaskResponse(output=unsent(final[0]), task=final[0])
 
 
+async def task_waits(dispatcher: Dispatcher, ids: Sequence[str]) -> list[task_pb2.TaskWaits]:
+    """Return those of the tasks that wait for other tasks. Running tasks are answered from memory."""
+    dispatcher.check_running()
+    machine, entries = dispatcher.machine, dispatcher.machine.table.entries
+    waits = {each: found for each in ids if each in entries and (found := machine.waits(entries[each]))}
+    stored = [each for each in ids if each not in entries or (each in waits and waits[each].is_in_line)]
+    for start in range(0, len(stored), PAGE_ROWS):
+        for task in (await _find(dispatcher, stored[start : start + PAGE_ROWS])).values():
+            if task.next_task_id:
+                waits[task.id] = task_pb2.TaskWaits(id=task.id, name=task.name, waits_for=[task.next_task_id])
+            if task.id in waits:
+                waits[task.id].parent_id = task.parent_id
+    return list(waits.values())
+
+
 def dead_letter_ids(dispatcher: Dispatcher, queue: str) -> list[str]:
     """Return the dead letters of one queue, or of all if it is empty, oldest first."""
     if queue and queue not in model.QUEUES:

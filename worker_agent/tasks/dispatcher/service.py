@@ -110,6 +110,15 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         stats.dispatcher_id = self._dispatchers.worker_id
         return task_pb2.GetPoolStatsResponse(partitions=[stats])
 
+    async def GetTaskWaits(
+        self, request: task_pb2.GetTaskWaitsRequest, context: Context
+    ) -> task_pb2.GetTaskWaitsResponse:
+        _check_count(request.ids)
+        if not request.partition:
+            return task_pb2.GetTaskWaitsResponse(tasks=(await self._router.waits(request.ids)).values())
+        dispatcher = await self._dispatchers.get(request.partition)
+        return task_pb2.GetTaskWaitsResponse(tasks=await queries.task_waits(dispatcher, request.ids))
+
     async def Attach(  # type: ignore[override]  # The generated types do not allow `context.write` handlers.
         self, request_iterator: AsyncIterator[dispatch_pb2.ExecutorFrame], context: Context
     ) -> None:

@@ -40,6 +40,7 @@ from worker_agent.sdk.runtime import (
 )
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
+from worker_agent.tasks.executor.cycles import Waits
 from worker_agent.tasks.executor.state import TaskState
 from worker_agent.tasks.executor.supervisor import Supervisor
 
@@ -57,6 +58,7 @@ class Stream(Protocol):
 
     pool: str
     flushed: asyncio.Event
+    waits: Waits
 
     def holds(self, attempt: Attempt) -> bool: ...
     def send(self, report: Report) -> None: ...
@@ -93,7 +95,6 @@ class Attempt:
         self._output: deque[EmittedOutput] = deque()
         self._output_bytes = 0
         self._calls: set[asyncio.Task[Any]] = set()
-        self._serial_children: set[str] = set()
         self.key = (assignment.task_id, assignment.attempt)
         self.quotas = AttemptQuotas(services.quotas, assignment)
         self.awaited_children = 0
@@ -114,6 +115,10 @@ class Attempt:
         yield from self._output
         if self._result is not None:
             yield self._result
+
+    def write_log(self, unix_ms: int, text: str) -> None:
+        """See `RunningAttempt.write_log`."""
+        self.log = f"{self.log}{text}\n"[-model.LOG_CHARS_MAX :]
 
     def on_step_ack(self, name: str) -> None:
         """Let the handler continue after a step."""
@@ -176,15 +181,11 @@ class Attempt:
         try:
             handled, writes = await process.run(self, self._invocation())
         except ChannelClosed:
-            self._is_interruptible = False
-            await asyncio.wait([process.ended])
-            self.log = process.output
             return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_CRASHED, error=process.exit_reason)
         finally:
             timer.cancel()
         self._is_interruptible = False
         result = AttemptResult(**vars(handled))
-        self.log = result.log
         if writes:
             result.result = await state.commit(
                 assignment.user, self._marker, result.result, writes, self._reads, lambda: self._stream.holds(self)
@@ -283,24 +284,13 @@ class Attempt:
             return "", error.retry_after_s, str(error)
 
     async def _submit(self, submission: task_pb2.TaskSubmission) -> str:
-        router = self._services.router
-        task_id = (await router.submit(submission)).id
-        parent, child = (
-            model.find_definition(router.catalog.current, name) for name in (self._assignment.name, submission.name)
-        )
-        if parent.serial and child.serial and parent.pool == child.pool and submission.user == self._assignment.user:
-            self._serial_children.add(task_id)
-        return task_id
+        return (await self._services.router.submit(submission)).id
 
     async def _wait_for_child(self, task_id: str) -> Any:
-        if task_id in self._serial_children:
-            raise InvalidRequest(
-                f"serial task {task_id} cannot start until this one ends; do not wait for it, or use another pool"
-            )
         self.awaited_children += 1
         self._stream.send_status()
         try:
-            return task_result(await self.quotas.wait_unallocated(self._services.router.wait(task_id)))
+            return task_result(await self.quotas.wait_unallocated(self._stream.waits.wait(*self.key, task_id)))
         finally:
             self.awaited_children -= 1
             self._stream.send_status()

@@ -2,6 +2,7 @@
 
 A frame is a 4-byte length and a JSON array of the messages from one event-loop turn. A message is
 [number, method, arguments] for a call, [number, "return", value] or [number, "raise", [type, message]] for its reply.
+[number, "cancel", null] interrupts a call, which still gets a reply.
 
 A call is a `Request`. Its method is the class name in snake case, and its arguments are the fields in order. Both ends
 validate what they receive against the declared types, so a message can only create a request from the receiver's list.
@@ -23,7 +24,7 @@ from pydantic import TypeAdapter
 from pydantic_core import ArgsKwargs
 
 from coordinator.common.model import errors
-from coordinator.features.tasks.model import BATCH_BYTES
+from coordinator.features.tasks.model import BATCH_BYTES, ERROR_CHARS_MAX
 from worker_agent.sdk.runtime import R, Request, Response
 
 ENDPOINT_VARIABLE = "TASK_EXECUTOR_ENDPOINT"
@@ -97,8 +98,16 @@ class Channel:
         self._unsent: list[str] = []
         self._unsent_bytes = 0
 
-    def call(self, request: Request[R], *prefix: int) -> asyncio.Future[R]:
-        """Call the other end. `prefix` precedes the arguments. The future raises CoordinatorError or ChannelClosed."""
+    def call(self, request: Request[R], *prefix: int, is_interruptible: bool = False) -> asyncio.Future[R]:
+        """Call the other end. `prefix` precedes the arguments. The future raises CoordinatorError or ChannelClosed.
+
+        Cancelling the future stops the work at the other end only if the call `is_interruptible`.
+
+        Raises:
+            InvalidRequest: The arguments have no JSON form, or the caller runs on another event loop.
+        """
+        if asyncio.get_running_loop() is not self._loop:
+            raise errors.InvalidRequest("ctx was used on another event loop; use it on the handler's own")
         reply: asyncio.Future[R] = self._loop.create_future()
         if self._writer.is_closing():
             reply.set_exception(ChannelClosed())
@@ -106,6 +115,8 @@ class Channel:
             kind: type = type(request)
             self._send(number := next(self._numbers), _method(kind), (*prefix, *vars(request).values()))
             self._replies[number] = kind, reply
+            if is_interruptible:
+                reply.add_done_callback(lambda _: self._send(number, "cancel", None) if reply.cancelled() else None)
         return reply
 
     async def run(self) -> None:
@@ -125,6 +136,10 @@ class Channel:
                     reply.exception()  # The caller may have stopped waiting; do not log it as unhandled.
 
     def _receive(self, number: int, method: str, value: Any) -> None:
+        if method == "cancel":
+            if task := self._serving.get(number):
+                self._loop.call_soon(task.cancel)  # A task that is cancelled before it starts would not reply.
+            return
         if method not in ("return", "raise"):
             self._serving[number] = self._loop.create_task(self._answer(number, method, value))
             return
@@ -142,13 +157,16 @@ class Channel:
             self._send(number, "return", await self._serve(method, arguments))
         except asyncio.CancelledError:
             self._send(number, "raise", ("TaskCancelled", "the attempt has ended"))
-        except Exception as error:
-            self._send(number, "raise", (type(error).__name__, str(error)))
+        except BaseException as error:  # A GeneratorExit from an awaited future skips the inner coroutines.
+            self._send(number, "raise", (type(error).__name__, _message(error)))
         finally:
             del self._serving[number]
 
     def _send(self, *message: Any) -> None:
-        text = _encode(message)
+        try:
+            text = _encode(message)
+        except (TypeError, ValueError, RecursionError) as error:
+            raise errors.InvalidRequest(f"cannot encode an argument as JSON: {error}") from None
         if len(text) > FRAME_BYTES_MAX // 2:
             raise errors.PayloadTooLarge(f"the task's changes have {len(text)} bytes; write less in one task")
         if not self._unsent:
@@ -164,6 +182,12 @@ class Channel:
             self._writer.write(len(frame).to_bytes(4) + frame)
         self._unsent.clear()
         self._unsent_bytes = 0
+
+
+def _message(error: BaseException) -> str:
+    with contextlib.suppress(Exception):
+        return (str(error) or type(error).__name__)[: 8 * ERROR_CHARS_MAX].encode(errors="replace").decode()
+    return type(error).__name__
 
 
 def _rebuild_error(name: str, message: str) -> errors.CoordinatorError:

@@ -15,7 +15,6 @@ class HandlerResult:
     """The fields of an AttemptResult that a handler process decides."""
 
     outcome: task_pb2.AttemptOutcome.ValueType
-    log: str
     result: str = ""
     error: str = ""
     retry_after_s: float = 0
@@ -39,16 +38,16 @@ class Start(Request[None]):
 
 
 @dataclass(frozen=True)
-class Run(Request[RunResult]):
-    """Run an attempt. `number` identifies it in `Cancel` and in the requests of its handler."""
+class Run(Request[tuple[RunResult, bool]]):
+    """Run an attempt, and also return whether it has logged. `number` identifies it in other requests and its log."""
 
     number: int
     invocation: Invocation
 
 
 @dataclass(frozen=True)
-class Cancel(Request[str]):
-    """Cancel an attempt and return its log so far."""
+class Cancel(Request[None]):
+    """Cancel an attempt. If it has ended, mark the end of its log."""
 
     number: int
 

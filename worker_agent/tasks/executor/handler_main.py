@@ -14,6 +14,7 @@ import math
 import os
 import sys
 import traceback
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, assert_never
 
@@ -27,7 +28,7 @@ from worker_agent.sdk.loader import load_app, locate_error
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
-from worker_agent.sdk.runtime import Invocation, R, Request, Response
+from worker_agent.sdk.runtime import Invocation, R, Request, Response, Result
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, RequestDecoder
 from worker_agent.tasks.executor.commands import (
     Cancel,
@@ -42,6 +43,11 @@ from worker_agent.tasks.executor.commands import (
     RunResult,
     Start,
 )
+from worker_agent.tasks.executor.log_pipe import LogWriter
+from worker_agent.tasks.executor.shared_loop import new_shared_loop, run_to_end
+
+DELAY_S_MAX = 1e9
+"""Beyond every time to live, and small enough for any arithmetic."""
 
 _COMMANDS = RequestDecoder[Command](Command)
 
@@ -53,15 +59,19 @@ class _RemoteRuntime(NamedTuple):
     number: int
 
     def call(self, request: Request[R]) -> asyncio.Future[R]:
-        return self.channel.call(request, self.number)
+        # A wait that the handler has given up must not count as part of a cycle. Effects always run to their end.
+        return self.channel.call(request, self.number, is_interruptible=isinstance(request, Result))
 
 
 class _Service:
     """Serves the executor's commands. See commands.py for their meaning."""
 
-    def __init__(self, app: App | ConfigError, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(
+        self, app: App | ConfigError, logs: LogWriter, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         self.channel = Channel(reader, writer, self._dispatch)
         self._app = app
+        self._logs = logs
         self._collections = metrics.CollectionCounter()
         self._running: dict[int, tuple[asyncio.Task[Any], AttemptLog]] = {}
 
@@ -74,9 +84,10 @@ class _Service:
                 await self._start()
                 return command.respond(None)
             case Run(number, invocation):
-                return command.respond(await self._run(number, invocation))
+                return command.respond(await self._run_logged(number, invocation))
             case Cancel(number):
-                return command.respond(self._cancel(number))
+                self._cancel(number)
+                return command.respond(None)
             case CollectMetrics():
                 metrics.record("gc_frequency", self._collections.take())
                 return command.respond((metrics.drain(), metrics.gauges()))
@@ -110,11 +121,20 @@ class _Service:
             reason = locate_error(error).removesuffix(describe_error(error)) + type(error).__name__
             raise ConfigError([f"a startup hook failed: {reason}; see the worker's log"]) from None
 
-    async def _run(self, number: int, invocation: Invocation) -> RunResult:
-        task, log = asyncio.current_task(), AttemptLog()
+    async def _run_logged(self, number: int, invocation: Invocation) -> tuple[RunResult, bool]:
+        task, log = asyncio.current_task(), AttemptLog(partial(self._logs.write, number))
         assert task is not None
         self._running[number] = task, log
         current_logs.set((log,))
+        try:
+            return await self._run(number, invocation, log), log.is_used
+        finally:
+            del self._running[number]
+            if log.is_used:
+                log.flush()
+                self._logs.write(number, None)
+
+    async def _run(self, number: int, invocation: Invocation, log: AttemptLog) -> RunResult:
         metrics.current_pool.set(self._pools.get(invocation.name, ""))
         try:
             result, writes = await self._runner.run(invocation, _RemoteRuntime(self.channel, number))
@@ -124,6 +144,7 @@ class _Service:
                 outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
                 throttle = dispatch_pb2.THROTTLE_SCOPE_POOL if error.pool else dispatch_pb2.THROTTLE_SCOPE_USER
             else:
+                log.flush()
                 log.write(traceback.format_exc())
                 is_permanent = isinstance(error, PermanentError | InvalidRequest)
                 outcome = task_pb2.ATTEMPT_OUTCOME_REJECTED if is_permanent else task_pb2.ATTEMPT_OUTCOME_FAILED
@@ -131,20 +152,18 @@ class _Service:
             return HandlerResult(
                 outcome,
                 error=_valid_unicode(describe_error(error)[:ERROR_CHARS_MAX]),
-                log=_valid_unicode(log.text),
-                retry_after_s=error.delay_s if isinstance(error, RetryAfter) else 0,
+                retry_after_s=_retry_after_s(error),
                 throttle=throttle,
             ), {}
-        finally:
-            del self._running[number]
-        return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, _valid_unicode(log.text), result), writes
+        return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result), writes
 
-    def _cancel(self, number: int) -> str:
-        if number not in self._running:
-            return ""
-        task, log = self._running[number]
-        task.cancel()
-        return _valid_unicode(log.text)
+    def _cancel(self, number: int) -> None:
+        if number in self._running:
+            task, log = self._running[number]
+            task.cancel()
+            log.flush()  # The handler may never stop.
+        else:
+            self._logs.write(number, None)
 
     async def _close(self) -> None:
         try:
@@ -161,15 +180,23 @@ def _unwrap_quota_error(error: BaseException) -> BaseException:
     return max(members, key=lambda each: (each.pool, each.delay_s) if isinstance(each, Throttled) else (True, math.inf))
 
 
+def _retry_after_s(error: BaseException) -> float:
+    """Return the delay that an error asks for, or 0. A subclass or an assignment can bypass the constructor's check."""
+    with contextlib.suppress(Exception):
+        if isinstance(error, RetryAfter) and error.delay_s > 0:
+            return float(min(error.delay_s, DELAY_S_MAX))
+    return 0
+
+
 def _valid_unicode(text: str) -> str:
     return text.encode(errors="replace").decode()
 
 
-async def _serve(app: App | ConfigError, endpoint: str) -> None:
+async def _serve(app: App | ConfigError, logs: LogWriter, endpoint: str) -> None:
     port, token = endpoint.split(":")
     reader, writer = await asyncio.open_connection("127.0.0.1", int(port))
     writer.write(token.encode())
-    await _Service(app, reader, writer).channel.run()
+    await _Service(app, logs, reader, writer).channel.run()
 
 
 def main(target: str) -> None:
@@ -178,7 +205,9 @@ def main(target: str) -> None:
     faulthandler.enable(all_threads=False)
     with contextlib.suppress(OSError):  # Under memory pressure, Linux should kill this process before the worker.
         Path("/proc/self/oom_score_adj").write_text("1000")
+    logs = LogWriter(os.dup(sys.stdout.fileno()))  # The app may close or redirect the original.
     capture_output()
+    loop = new_shared_loop()
     sys.path.insert(0, os.getcwd())
     app: App | ConfigError
     try:
@@ -186,12 +215,7 @@ def main(target: str) -> None:
     except ConfigError as error:
         app = error
     gc.freeze()
-    try:
-        from uvloop import run
-    except ImportError:
-        asyncio.run(_serve(app, endpoint))
-    else:
-        run(_serve(app, endpoint))
+    run_to_end(loop, _serve(app, logs, endpoint))
 
 
 if __name__ == "__main__":

@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import json
 import logging
 import secrets
 import sys
+import time
 from collections.abc import Callable
 from typing import Any, Protocol
 
@@ -19,9 +21,8 @@ import psutil
 
 from coordinator.api.v1 import catalog_pb2
 from coordinator.common.config.settings import WorkerSettings
-from coordinator.common.model.errors import ConfigError, TaskCancelled
+from coordinator.common.model.errors import ConfigError, InvalidRequest, TaskCancelled
 from coordinator.common.runtime.ticks import next_tick
-from coordinator.features.tasks.model import LOG_CHARS_MAX
 from worker_agent.process.child import RunProcess, describe_exit
 from worker_agent.process.environment import without_secrets
 from worker_agent.process.watchdog import Watchdog
@@ -30,6 +31,7 @@ from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runtime import Invocation, R, Request, Response, RuntimeRequest
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed, RequestDecoder
 from worker_agent.tasks.executor.commands import Cancel, Close, CollectMetrics, Load, Ping, Run, RunResult, Start
+from worker_agent.tasks.executor.log_pipe import LogReader
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 IMPORT_TIMEOUT_S = 120.0
@@ -43,20 +45,29 @@ EXIT_GRACE_S = 1.0
 """Time for `atexit` functions, such as a trace exporter's flush."""
 RETIRE_MEMORY_SHARE = 0.75
 """Retire a process once it has used this share of the room between its initial size and the limit."""
+OUTPUT_BYTES_PER_S = 1 << 20
+"""The process's output is read no faster than this, so that a flood cannot occupy the worker's event loop."""
 OUTPUT_PAUSE_S = 0.02
-"""Pause after each read of the process's output, so that a flood cannot occupy the worker's event loop."""
+"""The shortest pause after output that goes to the worker's log."""
+OUTPUT_CHARS_MAX = 8_192
+"""How much of the output that belongs to no attempt is logged per read, and kept to explain a crash."""
+LOG_END_S_MAX = 5.0
+"""How long to wait for the end of an attempt's log, which is missing only if the app has damaged the pipe."""
 
 _REQUESTS = RequestDecoder[RuntimeRequest](RuntimeRequest)
+_encode_strictly = json.JSONEncoder(ensure_ascii=False, allow_nan=False, check_circular=False).encode
 _log = logging.getLogger(__name__)
 
 
 class RunningAttempt(Protocol):
     """The part of `Attempt` that its process and the supervisor use."""
 
-    log: str
     awaited_children: int
 
     async def serve(self, request: RuntimeRequest) -> Response: ...
+
+    def write_log(self, unix_ms: int, text: str) -> None:
+        """Take one line of the handler's log: valid Unicode of limited length, without the newline."""
 
 
 class HandlerProcess:
@@ -87,13 +98,16 @@ class HandlerProcess:
         self._background: list[asyncio.Task[Any]] = []
         self._confinement: tuple[float | None, float | None] = (None, None)
         self._is_started = False
+        self._log_reader = LogReader()
+        self._log_ends: dict[int, asyncio.Future[None]] = {}
+        self._output = ""
+        """The tail of what it wrote outside any attempt, such as the stack trace of a crash."""
+        self._output_chars = 0
         self.attempts: dict[int, RunningAttempt] = {}
         self.retired = asyncio.Event()
         self.has_worked = False
         """Whether it has been given any attempt."""
         self.exit_reason = ""
-        self.output = ""
-        """The tail of what it wrote outside any attempt, such as the stack trace of a crash."""
         self.ended = asyncio.create_task(self._live())
 
     async def load(self) -> tuple[catalog_pb2.RegisterAppRequest, dict[str, tuple[int, int]]]:
@@ -132,36 +146,54 @@ class HandlerProcess:
     async def run(self, attempt: RunningAttempt, invocation: Invocation) -> RunResult:
         """Return an attempt's result and its state changes. Cancellation stops the handler.
 
+        However this ends, the attempt has been given all of its log.
+
         Raises:
             ChannelClosed: The process died. See `exit_reason`.
         """
-        number = next(self._numbers)
+        number, output_start = next(self._numbers), self._output_chars
         reply = self.call(Run(number, invocation))
-        self.attempts[number] = attempt
+        self.attempts[number], self._log_ends[number] = attempt, self._loop.create_future()
         self.has_worked = True
         try:
-            return await asyncio.shield(reply)
+            await asyncio.wait([reply])
+            await self._finish_log(number, reply, output_start)
+            return reply.result()[0]
         except asyncio.CancelledError:
-            attempt.log = await self._cancel(number, reply, invocation.name)
+            await self._cancel(number, reply, invocation.name)
+            await self._finish_log(number, reply, output_start)
             raise
         finally:
-            del self.attempts[number]
+            del self.attempts[number], self._log_ends[number]
             if not self.attempts and self.retired.is_set():
                 self._ending.set()
 
-    async def _cancel(self, number: int, reply: asyncio.Future[RunResult], name: str) -> str:
-        """Stop a handler and return its log."""
+    async def _cancel(self, number: int, reply: asyncio.Future[Any], name: str) -> None:
         ack = self.call(Cancel(number))
-        calls: list[asyncio.Future[Any]] = [reply, ack]
-        await asyncio.wait(calls, timeout=CANCEL_GRACE_S)
-        log = ack.result() if ack.done() and not ack.exception() else ""
+        await asyncio.wait([reply, ack], timeout=CANCEL_GRACE_S)
+        is_acked = ack.done() and not ack.exception()
         if reply.done():
-            return log if reply.exception() else reply.result()[0].log
-        if ack.done():
+            return
+        if is_acked:
             self.retire(f"task {name} did not stop within {CANCEL_GRACE_S:g} s")
         else:
             self.kill("its event loop is blocked; use a plain function for blocking code")
-        return log
+
+    async def _finish_log(self, number: int, reply: asyncio.Future[tuple[RunResult, bool]], output_start: int) -> None:
+        """Wait for the lines that are still in the pipe. If the process has died, add its output during the attempt."""
+        if isinstance(reply.exception(), ChannelClosed) if reply.done() else self._ending.is_set():
+            await asyncio.wait([self.ended])
+            chars = self._output_chars - output_start
+            lines = self._output[-chars:].splitlines() if chars else []
+            if chars > len(self._output):
+                lines.insert(0, f"[{chars - len(self._output)} characters of the process's output dropped]")
+            for line in lines:
+                self.attempts[number].write_log(time.time_ns() // 1_000_000, line)
+        elif reply.done() and (reply.exception() or reply.result()[1]) and not self._log_ends[number].done():
+            if reply.exception():  # It may not have logged, and then it has not marked the end.
+                self.call(Cancel(number)).cancel()
+            ends: list[asyncio.Future[None]] = [self._log_ends[number], self.ended]
+            await asyncio.wait(ends, timeout=LOG_END_S_MAX, return_when=asyncio.FIRST_COMPLETED)
 
     def retire(self, reason: str = "") -> None:
         """Take no more attempts, and exit gracefully after the current ones."""
@@ -189,14 +221,25 @@ class HandlerProcess:
         self._ending.set()
 
     def feed(self, data: bytes) -> None:
-        """Copy the process's output to the worker's log."""
-        text = data[-LOG_CHARS_MAX:].decode(errors="replace")
-        self.output = (self.output + text)[-LOG_CHARS_MAX:]
-        if text.strip():
-            _log.info("app: %s", text.strip())
+        """Pass log lines to their attempts, and copy the process's other output to the worker's log."""
+        records, other = self._log_reader.feed(data)
+        late = []
+        for number, unix_ms, line in records:
+            if line is None:
+                if (end := self._log_ends.get(number)) and not end.done():
+                    end.set_result(None)
+            elif attempt := self.attempts.get(number):
+                attempt.write_log(unix_ms, line)
+            else:
+                late.append(line)
+        text = other.decode(errors="replace")
+        self._output, self._output_chars = (self._output + text)[-OUTPUT_CHARS_MAX:], self._output_chars + len(text)
+        if unowned := "\n".join([*late, text])[-OUTPUT_CHARS_MAX:].strip():
+            _log.info("app: %s", unowned)
         if self._child is not None:
             self._child.set_reading(False)
-            self._loop.call_later(OUTPUT_PAUSE_S, self._child.set_reading, True)
+            pause_s = max(len(data) / OUTPUT_BYTES_PER_S, OUTPUT_PAUSE_S if late or text else 0)
+            self._loop.call_later(pause_s, self._child.set_reading, True)
 
     async def _live(self) -> None:
         run_id = f"handler-{secrets.token_hex(8)}"
@@ -253,7 +296,12 @@ class HandlerProcess:
         number, *fields = arguments
         if number not in self.attempts:
             raise TaskCancelled("the attempt has ended")
-        return await self.attempts[number].serve(_REQUESTS.decode(method, fields))
+        try:
+            _encode_strictly(fields).encode()  # NaN and lone surrogates must not reach what other tasks share.
+            request = _REQUESTS.decode(method, fields)
+        except ValueError as error:
+            raise InvalidRequest(f"invalid argument in a ctx call ({method}): {error}") from None
+        return await self.attempts[number].serve(request)
 
     async def _poll_metrics(self) -> None:
         try:

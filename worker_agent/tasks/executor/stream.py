@@ -20,6 +20,7 @@ from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.ticks import until_tick_s
 from coordinator.features.tasks import model
 from worker_agent.tasks.executor.attempt import Attempt, Outcome, Report, Services
+from worker_agent.tasks.executor.cycles import Waits
 
 HEARTBEAT_S_MAX = 2.5
 SILENCE_S_MIN = 1.0
@@ -69,6 +70,7 @@ class DispatcherStream:
         self._revoked = BackgroundTasks()
         self.pool = model.split_partition(hello.partition)[0]
         self.held: dict[tuple[str, int], Attempt] = {}
+        self.waits = Waits(services.router, self._wake.set)
         self.detached_since_s: float | None = -math.inf
         """None while attached."""
         self.problem = f"not attached to the dispatcher of {hello.partition} yet"
@@ -83,6 +85,7 @@ class DispatcherStream:
     async def close(self) -> None:
         """Disconnect and abandon the attempts."""
         tasks = [*self._background, *self._revoked, *(attempt.task for attempt in self.held.values())]
+        tasks += self.waits.background
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
@@ -192,6 +195,7 @@ class DispatcherStream:
                     frame.status.slots = min(frame.status.slots, allocated + spare)
                 # A parent gives up its slot while it waits, or parents could fill the pool and deadlock.
                 frame.status.slots += sum(bool(attempt.awaited_children) for attempt in self.held.values())
+            self.waits.report(frame)
             frame.pool_pause_s, self._pool_pause_s = self._pool_pause_s, 0
             size = 0
             while outbox and size < model.BATCH_BYTES:

@@ -111,12 +111,7 @@ class Supervisor:
                 attempts = (attempt for process in self._isolated for attempt in process.attempts.values())
                 if sum(not attempt.awaited_children for attempt in attempts) < ISOLATED_MAX:
                     break
-            process = self._spawn()
-            try:
-                await process.start()
-            except asyncio.CancelledError:
-                process.retire()
-                raise
+            process = await self._start_process()
             self._isolated.append(process)
             return process
 
@@ -147,6 +142,20 @@ class Supervisor:
         process.ended.add_done_callback(lambda _: self._processes.discard(process))
         return process
 
+    async def _start_process(self) -> HandlerProcess:
+        """Return a started process. Raises ConfigError for any failure, and leaves no process behind."""
+        process, self._first = self._first, None
+        try:
+            process = process or self._spawn()
+            await process.start()
+        except BaseException as error:
+            if process is not None:
+                process.retire()
+            if isinstance(error, ConfigError) or not isinstance(error, Exception):
+                raise
+            raise ConfigError([f"cannot start a handler process: {type(error).__name__}: {error}"]) from error
+        return process
+
     def _notify(self) -> None:
         self._changed.set()
         self._changed.clear()
@@ -157,9 +166,8 @@ class Supervisor:
         while True:
             while sum(each.retired.is_set() and bool(each.attempts) for each in self._processes) > RETIRED_MAX:
                 await self._changed.wait()
-            process, self._first = self._first or self._spawn(), None
             try:
-                await process.start()
+                process = await self._start_process()
             except ConfigError as error:
                 _log.error("%s", error)
                 self._problems[group] = str(error)

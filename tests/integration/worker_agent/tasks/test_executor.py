@@ -138,12 +138,89 @@ def test_permanent_errors_are_not_retried(client: ClusterClient) -> None:
         "object": "cannot encode the result as JSON",
         "permanent": "PermanentError: no such city",
         "missing": "UnknownTask",
-        "reject": "cannot start until this one ends",
+        "reject": "WaitCycle: reject (",
     }.items():
         handle = client.tasks.submit("reject", {"how": how}, user="rejected")
         assert outcomes(handle) == ["rejected"]
         assert error in handle.get().error
     assert client.state.get("rejected", "count") is None
+
+
+@pytest.mark.parametrize("names", [["plain_call", "serial_call"], ["plain_call", "to_serial"]])
+def test_a_cycle_among_ancestors_fails_at_once(client: ClusterClient, names: list[str]) -> None:
+    """No member is retried, the child that cannot start is withdrawn, and the user's next task runs."""
+    user = names[-1]
+    handle = client.tasks.submit("serial_call", {"names": names}, user=user)
+    assert outcomes(handle) == ["rejected"]
+    task = handle.get()
+    assert task.finished_unix_ms - task.attempts[0].started_unix_ms < 3_000
+    assert re.match(rf"WaitCycle: plain_call .* is in line behind serial_call \({handle.id}\) waits for", task.error)
+    (*_, withdrawn) = re.findall(r"\((\S+)\) is in line", task.error)
+    assert client.tasks.handle(withdrawn).get().state == task_pb2.TASK_STATE_CANCELLED
+    assert outcomes(client.tasks.submit("serial_call", {"names": ["plain_call"]}, user=user)) == ["succeeded"]
+
+
+def name_task(path: Path, handle: TaskHandle) -> None:
+    path.with_suffix(".new").write_text(handle.id)
+    path.with_suffix(".new").rename(path)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_cycle_of_unrelated_tasks_fails(client: ClusterClient, tmp_path: Path, size: int) -> None:
+    """Each member's error names all of them. A task may also wait for itself."""
+    paths = [tmp_path / str(index) for index in range(size)]
+    handles = [client.tasks.submit("await_named", {"path": str(path)}, user=path.name) for path in paths]
+    for index, path in enumerate(paths):
+        name_task(path, handles[index - 1])
+    for handle in handles:
+        assert outcomes(handle) == ["rejected"]
+        assert all(each.id in handle.get().error for each in handles)
+
+
+def test_a_wait_that_was_given_up_is_not_part_of_a_cycle(client: ClusterClient, tmp_path: Path) -> None:
+    """Two tasks wait for each other, but not at the same time."""
+    first = client.tasks.submit("await_named", {"path": str(tmp_path / "a"), "give_up_s": 0.1})
+    second = client.tasks.submit("await_named", {"path": str(tmp_path / "b")})
+    name_task(tmp_path / "a", second)
+    first_output(first)
+    name_task(tmp_path / "b", first)
+    wait_until(lambda: first.id in second.get().waiting_reason, "the second task waits")
+    assert not first.get().waiting_reason
+    (tmp_path / "a").unlink()
+    assert second.result(WAIT_S) == "alone"
+
+
+def test_every_line_arrives_before_the_result(client: ClusterClient) -> None:
+    """This holds after a flood, and for threads that the handler starts itself."""
+    log = client.tasks.submit("chatter", {"flood": 5_000}).wait(WAIT_S).attempts[0].log
+    assert log.endswith("4998\n4999\nINFO task: async\npool\nthread ?\nbytes\nunfinished\n")
+
+
+@pytest.mark.parametrize("how", ["exit", "kill"])
+def test_the_last_line_survives_the_process(client: ClusterClient, how: str) -> None:
+    """The process gets no chance to flush anything."""
+    handle = client.tasks.submit("die", {"how": how})
+    assert outcomes(handle) == ["crashed"]
+    assert handle.get().attempts[0].log == "last words\n"
+
+
+def test_nothing_that_a_handler_raises_or_calls_ends_another_task(client: ClusterClient, tmp_path: Path) -> None:
+    """A task in the same process finishes in its first attempt."""
+    other = client.tasks.submit("wait_for", {"path": str(tmp_path / "go")})
+    first_output(other)
+    for kind in ("interrupt", "exit", "generator"):
+        for place in ("handler", "step", "thread", "task", "callback"):
+            handle = client.tasks.submit("raise_in", {"kind": kind, "place": place})
+            assert outcomes(handle) == ["succeeded" if place == "callback" else "failed"], (kind, place)
+    for outcome, cases in {
+        "succeeded": ["stop", "cancel all", "close", "cancel call"],
+        "failed": ["unprintable", "huge", "nan delay", "huge delay", "text delay"],
+        "rejected": ["surrogate", "type", "nan", "nan tokens"],
+    }.items():
+        for how in cases:
+            assert outcomes(client.tasks.submit("misbehave", {"how": how})) == [outcome], how
+    (tmp_path / "go").touch()
+    assert outcomes(other) == ["succeeded"]
 
 
 def test_children_pipelines_and_batches_work_together(client: ClusterClient) -> None:
@@ -177,6 +254,7 @@ def test_a_task_that_always_crashes_is_dead_lettered_and_others_finish(client: C
     assert outcomes(poison) == ["crashed"] * 3
     assert poison.get().state == task_pb2.TASK_STATE_FAILED
     assert all("SIGSEGV" in each.error and "in segfault" in each.log for each in poison.get().attempts)
+    assert all(each.log.startswith("last words\n") for each in poison.get().attempts)
     (tmp_path / "go").touch()
     assert outcomes(other) == ["crashed", "succeeded"]
     assert other.result() == 1
@@ -192,6 +270,7 @@ def test_a_blocked_handler_is_removed_with_its_children(client: ClusterClient, t
     client.state.put("served", "key", b"value")
     blocked.cancel()
     assert outcomes(blocked) == ["cancelled"]
+    assert blocked.get().attempts[0].log.startswith("about to block\n")
     (tmp_path / "go").touch()
     assert outcomes(other) == (["succeeded"] if in_thread else ["crashed", "succeeded"])
     wait_gone(*processes)

@@ -1,0 +1,28 @@
+"""Log lines between a handler process and the executor."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from worker_agent.sdk.logs import CUT_MARK, LINE_CHARS_MAX, AttemptLog
+from worker_agent.tasks.executor.log_pipe import LogReader, LogWriter
+
+
+@pytest.mark.parametrize("read_bytes", [1, 3, 1000, 1 << 20])
+def test_lines_and_other_output_are_separated_however_they_are_read(tmp_path: Path, read_bytes: int) -> None:
+    """Lines are whole, valid Unicode and visibly cut, even if they look like records."""
+    with (tmp_path / "pipe").open("wb", buffering=0) as pipe:
+        log = AttemptLog(partial(LogWriter(pipe.fileno()).write, 7))
+        pipe.write(b"no newline\0")
+        for text in ("a", "é\r\n\n\0log\ud800\n", "x" * LINE_CHARS_MAX, "y" * 100, "\nrest"):
+            log.write(text)
+        pipe.write(b"\0logdamaged\n")
+        log.flush()
+    data, reader = (tmp_path / "pipe").read_bytes(), LogReader()
+    reads = [reader.feed(data[start : start + read_bytes]) for start in range(0, len(data), read_bytes)]
+    lines = [record.text for records, _ in reads for record in records]
+    assert lines == ["aé", "", "\0log?", "x" * LINE_CHARS_MAX + CUT_MARK, "rest"]
+    assert b"".join(other for _, other in reads) == b"no newline\0damaged\n"
