@@ -103,7 +103,7 @@ def capture_output() -> None:
         return submit(self, _call_with_logs, current_logs.get(), partial(function, *args, **kwargs))
 
     threading.Thread.start = start_with_logs  # type: ignore[method-assign]
-    ThreadPoolExecutor.submit = submit_with_logs  # type: ignore[method-assign]
+    ThreadPoolExecutor.submit = submit_with_logs  # type: ignore[method-assign, assignment]
 
 
 def _call_with_logs(logs: tuple[AttemptLog, ...], function: Callable[[], Any]) -> Any:

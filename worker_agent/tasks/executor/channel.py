@@ -2,7 +2,7 @@
 
 A frame is a 4-byte length and a JSON array of the messages from one event-loop turn. A message is
 [number, method, arguments] for a call, [number, "return", value] or [number, "raise", [type, message]] for its reply.
-[number, "cancel", null] interrupts a call, which still gets a reply.
+[number, "interrupt", null] cancels a call, which still gets a reply.
 
 A call is a `Request`. Its method is the class name in snake case, and its arguments are the fields in order. Both ends
 validate what they receive against the declared types, so a message can only create a request from the receiver's list.
@@ -116,7 +116,7 @@ class Channel:
             self._send(number := next(self._numbers), _method(kind), (*prefix, *vars(request).values()))
             self._replies[number] = kind, reply
             if is_interruptible:
-                reply.add_done_callback(lambda _: self._send(number, "cancel", None) if reply.cancelled() else None)
+                reply.add_done_callback(lambda _: self._send(number, "interrupt", None) if reply.cancelled() else None)
         return reply
 
     async def run(self) -> None:
@@ -136,7 +136,7 @@ class Channel:
                     reply.exception()  # The caller may have stopped waiting; do not log it as unhandled.
 
     def _receive(self, number: int, method: str, value: Any) -> None:
-        if method == "cancel":
+        if method == "interrupt":
             if task := self._serving.get(number):
                 self._loop.call_soon(task.cancel)  # A task that is cancelled before it starts would not reply.
             return

@@ -146,18 +146,17 @@ def test_permanent_errors_are_not_retried(client: ClusterClient) -> None:
     assert client.state.get("rejected", "count") is None
 
 
-@pytest.mark.parametrize("names", [["plain_call", "serial_call"], ["plain_call", "to_serial"]])
-def test_a_cycle_among_ancestors_fails_at_once(client: ClusterClient, names: list[str]) -> None:
+@pytest.mark.parametrize("name", ["serial_call", "to_serial"])
+def test_a_cycle_among_ancestors_fails_at_once(client: ClusterClient, name: str) -> None:
     """No member is retried, the child that cannot start is withdrawn, and the user's next task runs."""
-    user = names[-1]
-    handle = client.tasks.submit("serial_call", {"names": names}, user=user)
+    handle = client.tasks.submit(name, {"names": ["plain_call", name]}, user=name)
     assert outcomes(handle) == ["rejected"]
     task = handle.get()
     assert task.finished_unix_ms - task.attempts[0].started_unix_ms < 3_000
-    assert re.match(rf"WaitCycle: plain_call .* is in line behind serial_call \({handle.id}\) waits for", task.error)
+    assert re.match(r"WaitCycle: plain_call .* is in line behind serial_call \S+ waits for plain_call", task.error)
     (*_, withdrawn) = re.findall(r"\((\S+)\) is in line", task.error)
     assert client.tasks.handle(withdrawn).get().state == task_pb2.TASK_STATE_CANCELLED
-    assert outcomes(client.tasks.submit("serial_call", {"names": ["plain_call"]}, user=user)) == ["succeeded"]
+    assert outcomes(client.tasks.submit(name, {"names": ["plain_call"]}, user=name)) == ["succeeded"]
 
 
 def name_task(path: Path, handle: TaskHandle) -> None:
