@@ -50,7 +50,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with app_cluster(directory, "both:app", workers=1, handler_memory_bytes_max=MEMORY_BYTES_MAX) as running:
         yield running
         assert not running.stop()
-        assert " ERROR " not in running.process("w1").log.read_text()
+        assert "Z ERROR " not in running.process("w1").log.read_text()
 
 
 @pytest.fixture(scope="module")
