@@ -20,6 +20,7 @@ ROLES = {
     _TASKS + "ListTasks": READERS,
     _TASKS + "ResolveDeadLetters": OPERATORS | {Role.WORKER},
     _TASKS + "GetPoolStats": READERS,
+    _TASKS + "GetTaskWaits": READERS,
     "/coordinator.api.v1.DispatchService/Attach": frozenset({Role.WORKER}),
     "/coordinator.api.v1.DispatchService/GetTaskStates": frozenset({Role.WORKER}),
     _CATALOG + "GetCatalog": READERS,

@@ -44,6 +44,7 @@ from worker_agent.sdk.runtime import (
 )
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
+from worker_agent.tasks.executor.cycles import Waits
 from worker_agent.tasks.executor.supervisor import Supervisor
 from worker_agent.tasks.journal.layout import OUTPUTS, STEPS
 from worker_agent.tasks.journal.lines import LineLimiter
@@ -65,6 +66,7 @@ class Stream(Protocol):
     """The part of `DispatcherStream` that its attempts use."""
 
     pool: str
+    waits: Waits
 
     def holds(self, attempt: Attempt) -> bool: ...
     def send(self, report: Report) -> None: ...
@@ -106,7 +108,6 @@ class Attempt:
         self._result: AttemptResult | None = None
         self._reads: dict[str, Item] = {}
         self._calls: set[asyncio.Task[Any]] = set()
-        self._serial_children: set[str] = set()
         self.key = (assignment.task_id, assignment.attempt)
         self.quotas = AttemptQuotas(services.quotas, assignment)
         self.awaited_children = 0
@@ -182,8 +183,6 @@ class Attempt:
         try:
             handled, writes = await process.run(self, self._invocation())
         except ChannelClosed:
-            self._is_interruptible = False
-            await asyncio.wait([process.ended])
             return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_CRASHED, error=process.exit_reason)
         finally:
             timer.cancel()
@@ -293,24 +292,13 @@ class Attempt:
             return "", error.retry_after_s, str(error)
 
     async def _submit(self, submission: task_pb2.TaskSubmission) -> str:
-        router = self._services.router
         await self._journal.open()
         self._check_lease()
         submission.idempotency_key = f"{self._idempotency_key}/{submission.idempotency_key}"
         submission.caller_id = self._assignment.task_id
-        task_id = (await router.submit(submission)).id
-        parent, child = (
-            model.find_definition(router.catalog.current, name) for name in (self._assignment.name, submission.name)
-        )
-        if parent.serial and child.serial and parent.pool == child.pool and submission.user == self._assignment.user:
-            self._serial_children.add(task_id)
-        return task_id
+        return (await self._services.router.submit(submission)).id
 
     async def _wait_for_child(self, task_id: str) -> Any:
-        if task_id in self._serial_children:
-            raise InvalidRequest(
-                f"serial task {task_id} cannot start until this one ends; do not wait for it, or use another pool"
-            )
         self.awaited_children += 1
         self._stream.send_status()
         try:
@@ -322,7 +310,7 @@ class Attempt:
     async def _child_outcome(self, task_id: str) -> task_pb2.Task:
         """Wait for a task. A child that failed before its parent was replayed is replayed too."""
         router, assignment = self._services.router, self._assignment
-        task = await router.wait(task_id)
+        task = await self._stream.waits.wait(*self.key, task_id)
         is_replayable = task.state in model.REPLAYABLE_STATES and task.caller_id == assignment.task_id
         if (
             is_replayable
@@ -330,7 +318,7 @@ class Attempt:
             and task.finished_unix_ms <= assignment.run_unix_ms
         ):
             await router.resolve_dead_letters(task_pb2.ResolveDeadLettersRequest(ids=[task_id]))
-            return await router.wait(task_id)
+            return await self._stream.waits.wait(*self.key, task_id)
         return task
 
 
