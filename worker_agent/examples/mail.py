@@ -8,7 +8,6 @@ Choose a model endpoint as in chat.py. To answer real mail, have your mail serve
     python -m worker_agent.examples.mail ann < message.eml
 """
 
-import base64
 import codecs
 import hashlib
 import os
@@ -101,7 +100,7 @@ def main(user: str) -> None:
     from coordinator.client import connect
 
     raw = sys.stdin.buffer.read()
-    arguments, key = {"raw": base64.urlsafe_b64encode(raw).decode()}, hashlib.sha256(raw).hexdigest()
+    arguments, key = {"raw": raw}, hashlib.sha256(raw).hexdigest()
     with connect() as cluster:
         click.echo(cluster.tasks.submit("email", arguments, user=user, idempotency_key=key).id)
 

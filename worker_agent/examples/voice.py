@@ -87,8 +87,8 @@ def main(user: str, source: BinaryIO, target: BinaryIO) -> None:
     from coordinator.client import connect
 
     with connect() as cluster:
-        task = cluster.tasks.submit("voice", {"audio": base64.urlsafe_b64encode(source.read()).decode()}, user=user)
-        audio = base64.urlsafe_b64decode(task.result())
+        task = cluster.tasks.submit("voice", {"audio": source.read()}, user=user)
+        audio = base64.b64decode(task.result())
     target.write(audio)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from worker_agent.sdk.errors import PermanentError
+from worker_agent.sdk.errors import PermanentError, Throttled, current_throttles
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.logs import AttemptLog, current_logs
 
@@ -52,7 +52,11 @@ class Batcher:
                 batch.call.cancel()
                 await asyncio.wait([batch.call])
             raise
-        if isinstance(result, Exception):
+        except Throttled as error:
+            result = error
+        if isinstance(result, Throttled):
+            result.remember()
+        if isinstance(result, Exception | Throttled):
             raise result
         return result
 
@@ -67,6 +71,7 @@ class Batcher:
         timer.cancel()
         items = list(batch.items)
         current_logs.set(tuple(log for item in items for log in item.logs))
+        current_throttles.set(())  # Inherited from the first task, but a throttle may be meant for another one.
         columns = {name: [item.arguments[name] for item in items] for name in items[0].arguments}
         results = await invoke(self._function, **columns)
         if not isinstance(results, list | tuple) or len(results) != len(items):

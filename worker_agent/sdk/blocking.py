@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
+from worker_agent.sdk.invoke import act_for, current_caller
+
 P = ParamSpec("P")
 T = TypeVar("T")
 Target = TypeVar("Target")
@@ -20,7 +22,12 @@ class BlockingView(Generic[Target]):
 
     def _wait(self, call: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the event loop, with this thread's context variables, and return its result."""
-        return asyncio.run_coroutine_threadsafe(call, self._loop).result()
+        return asyncio.run_coroutine_threadsafe(_run_for(current_caller(), call), self._loop).result()
+
+
+async def _run_for(caller: object, call: Coroutine[Any, Any, T]) -> T:
+    act_for(caller)
+    return await call
 
 
 def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:

@@ -3,39 +3,39 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import json
 import logging
 import sys
 from collections.abc import Awaitable, Callable, Mapping
-from contextvars import ContextVar
-from functools import cached_property
+from datetime import UTC, datetime
+from functools import cached_property, partial
 from typing import Any, NamedTuple, ParamSpec, TypeVar, overload
+from uuid import UUID, uuid4
 
-from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
-from coordinator.features.tasks.model import STEPS_BYTES_MAX, parse_priority
+from coordinator.features.tasks.model import parse_priority
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.browser.api import BlockingBrowser, Browser
 from worker_agent.sdk.browser.pool import BrowserPool
 from worker_agent.sdk.cache.api import Cache
 from worker_agent.sdk.cache.tiered import TieredCache
 from worker_agent.sdk.cache.tuning import CacheTuning
+from worker_agent.sdk.identity import Identity, digest, identify
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.client import Llm
 from worker_agent.sdk.llm.endpoint import Endpoint
-from worker_agent.sdk.payloads import encode
+from worker_agent.sdk.payloads import ResultType, decoder, encode
 from worker_agent.sdk.quota import BlockingQuota, Quota
+from worker_agent.sdk.replay import STEP_BYTES_MAX, Replay
 from worker_agent.sdk.resources import Resources
 from worker_agent.sdk.runtime import (
     CacheInvalidate,
     CacheVersion,
-    Emit,
     Invocation,
     ReadState,
     Result,
     Runtime,
-    SaveStep,
     Submission,
     Submit,
 )
@@ -43,7 +43,9 @@ from worker_agent.sdk.runtime import (
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_current_step: ContextVar[str] = ContextVar("step", default="")
+WRITE_KEYS_MAX = 900
+WRITE_BYTES_MAX = 6 << 20
+"""A task's state changes must fit one atomic write."""
 
 
 class _CacheVersions(NamedTuple):
@@ -61,7 +63,9 @@ class _CacheVersions(NamedTuple):
 class State:
     """The user's replicated state, as JSON values. Changes commit together, exactly once, if the task succeeds."""
 
-    def __init__(self, user: str, runtime: Runtime, value_bytes_max: int) -> None:
+    def __init__(self, user: str, runtime: Runtime, replay: Replay, value_bytes_max: int) -> None:
+        self._replay = replay
+        self._write_bytes = 0
         self._user = user
         self._runtime = runtime
         self._value_bytes_max = value_bytes_max
@@ -71,7 +75,11 @@ class State:
     async def get(self, key: str, default: Any = None) -> Any:
         """Return a copy of a value, including this task's own changes, or `default` if the key does not exist."""
         self._check(key)
-        text = self.writes[key] if key in self.writes else await self._runtime.call(ReadState(key))
+        if key in self.writes:
+            text = self.writes[key]
+        else:
+            text = await self._runtime.call(ReadState(key))
+            self._replay.note_read(key, text)
         try:
             return default if text is None else json.loads(text)
         except ValueError as error:
@@ -87,9 +95,15 @@ class State:
 
     def _write(self, key: str, text: str | None) -> None:
         self._check(key)
-        if step := _current_step.get():
+        if step := self._replay.step_name:
             raise InvalidRequest(f"step {step!r} changes ctx.state, but a retry would skip it; write after the step")
-        self.writes[key] = text
+        size = self._write_bytes + _size(key, text) - (_size(key, self.writes[key]) if key in self.writes else 0)
+        if size > WRITE_BYTES_MAX or len(self.writes) + (key not in self.writes) > WRITE_KEYS_MAX:
+            raise PayloadTooLarge(
+                f"with state key {key!r}, the task changes more than {WRITE_KEYS_MAX} keys or {WRITE_BYTES_MAX} bytes; "
+                "divide the work among several tasks"
+            )
+        self.writes[key], self._write_bytes = text, size
 
     def _check(self, key: str) -> None:
         if not self._user:
@@ -97,6 +111,10 @@ class State:
         check_key(key)
         if key.startswith(SYSTEM_PREFIX):
             raise InvalidRequest(f"state key {key!r} is reserved; use one that does not start with {SYSTEM_PREFIX!r}")
+
+
+def _size(key: str, text: str | None) -> int:
+    return len(key.encode()) + len((text or "").encode())
 
 
 class _TaskInfo:
@@ -117,20 +135,19 @@ class _TaskInfo:
 class Context(_TaskInfo):
     """The first argument of an async handler."""
 
-    def __init__(self, invocation: Invocation, runtime: Runtime, resources: Resources) -> None:
+    def __init__(self, invocation: Invocation, runtime: Runtime, replay: Replay, resources: Resources) -> None:
         super().__init__(invocation)
-        self.quota = Quota(runtime)
-        self.state = State(invocation.user, runtime, resources.settings.value_bytes_max)
+        self.quota = Quota(runtime, replay)
+        self.state = State(invocation.user, runtime, replay, resources.settings.value_bytes_max)
         self._runtime = runtime
         self._payload_bytes_max = resources.settings.payload_bytes_max
         self._resources = resources
-        self._occurrences: dict[str, int] = {}
-        self._steps_bytes = sum(len((name + value).encode()) for name, value in invocation.steps.items())
+        self._replay = replay
 
     @cached_property
     def llm(self) -> Llm:
         """The language model."""
-        return Llm(self, self._resources.get(Endpoint))
+        return Llm(self, self._replay, self._resources.get(Endpoint))
 
     @overload
     async def step(self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
@@ -139,22 +156,38 @@ class Context(_TaskInfo):
     async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call an async or plain function and store its result. Later attempts get the result without the call.
 
-        The result is decoded from JSON in every attempt, so a model comes back as a dict. Steps that share a name are
-        matched in call order.
+        The result comes back as the function's annotated return type, or else as plain JSON, in every attempt.
+
+        Raises:
+            InvalidRequest: The result cannot be stored, or concurrent calls cannot be told apart.
+            NonDeterministic: An earlier attempt made this call with other arguments.
         """
-        check_key(name, "step name")
-        name = self._unique(name)
-        if (text := self._invocation.steps.get(name)) is None:
-            value = await _invoke_as_step(name, function, *args, **kwargs)
-            self._steps_bytes += len(name.encode())
-            text = encode(value, f"the result of step {name!r}", max(0, STEPS_BYTES_MAX - self._steps_bytes))
-            self._steps_bytes += len(text.encode())
-            await self._runtime.call(SaveStep(name, text))
-        return json.loads(text)
+        _check_name(name)
+        if not callable(function):
+            raise InvalidRequest(f"step {name!r} got a {type(function).__name__}; pass a function, then its arguments")
+        identity = identify(name, function, args, kwargs)
+        return await self._replay.step(identity, partial(invoke, function, *args, **kwargs), ResultType.of(function))
+
+    async def now(self, name: str = "ctx.now") -> datetime:
+        """Return the time in UTC, and the same time in a replay. Concurrent branches must pass distinct names."""
+        return await self._draw(name, datetime, partial(datetime.now, UTC))
+
+    async def uuid(self, name: str = "ctx.uuid") -> UUID:
+        """Return a random UUID, and the same one in a replay. Concurrent branches must pass distinct names."""
+        return await self._draw(name, UUID, uuid4)
+
+    async def _draw(self, name: str, kind: type[T], function: Callable[[], T]) -> T:
+        async def draw() -> T:
+            return function()
+
+        _check_name(name)
+        identity = Identity(name, digest([name, kind.__name__]), is_opaque=True)
+        value: T = await self._replay.step(identity, draw, ResultType(decoder(kind)))
+        return value
 
     async def emit(self, value: Any) -> None:
-        """Stream a value to the caller. A new attempt starts its output again."""
-        await self._runtime.call(Emit(encode(value, "the emitted value", self._payload_bytes_max)))
+        """Stream a value to the caller. A replay does not repeat it."""
+        await self._replay.emit(encode(value, "the emitted value", self._payload_bytes_max))
 
     async def submit(
         self,
@@ -173,7 +206,9 @@ class Context(_TaskInfo):
         """
         user = self.user if user is None else user
         text = encode(dict(arguments or {}), f"the arguments of {name!r}", self._payload_bytes_max)
-        identity = self._unique(_digest(json.dumps([name, user, json.loads(text)], sort_keys=True)))
+        check_key(name, "task name")
+        if user:
+            check_key(user, "user")
         trace_context = dict(self._invocation.trace_context)
         if "opentelemetry.trace" in sys.modules:
             from opentelemetry import propagate
@@ -187,7 +222,7 @@ class Context(_TaskInfo):
             delay_s=float(delay_s),
             deadline_s=float(deadline_s),
             timeout_s=float(timeout_s),
-            idempotency_key=_digest(f"{self.idempotency_key}/{identity}"),
+            idempotency_key=await self._replay.child_key(digest(["ctx.submit", name, user, json.loads(text)])),
             parent_id=self.task_id,
             trace_context=trace_context,
         )
@@ -195,7 +230,10 @@ class Context(_TaskInfo):
 
     async def result(self, task_id: str) -> Any:
         """Wait for a task's result without occupying a slot. Raises TaskFailed, TaskCancelled or TaskExpired."""
-        return await self._runtime.call(Result(str(task_id)))
+        check_key(task_id, "task id")
+        identity = Identity("ctx.result", digest(["ctx.result", task_id]))
+        wait = partial(self._runtime.call, Result(task_id))
+        return await self._replay.step(identity, wait, ResultType(), max(STEP_BYTES_MAX, self._payload_bytes_max))
 
     async def call(self, /, name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> Any:
         """Submit a child task and wait for its result. Takes the options of `submit`."""
@@ -204,6 +242,7 @@ class Context(_TaskInfo):
     @property
     def cache(self) -> Cache:
         """The tiered cache."""
+        self._replay.note_unrecorded_input()
         tiers = self._resources.get(TieredCache)
         return Cache(tiers, _CacheVersions(self._runtime), self._resources.settings, self.user, self._run_loader)
 
@@ -213,27 +252,13 @@ class Context(_TaskInfo):
         return Browser(self._resources.get(BrowserPool), self.user, self.task_id)
 
     async def _run_loader(self, name: str, loader: Callable[[], Any]) -> Any:
-        # A retry may hit the cache and skip the loader, which must not renumber the steps that follow it.
-        return await _invoke_as_step(self._unique(name), loader)
-
-    def _unique(self, name: str) -> str:
-        """Number the uses of a name within the current step, so that skipping a step does not renumber the rest."""
-        name = name.replace("#", "##")
-        path = f"{step}/{name}" if (step := _current_step.get()) else name
-        count = self._occurrences[path] = self._occurrences.get(path, 0) + 1
-        return f"{path}#{count}"
+        return await self._replay.run_loader(name, partial(invoke, loader))
 
 
-async def _invoke_as_step(name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    token = _current_step.set(name)
-    try:
-        return await invoke(function, *args, **kwargs)
-    finally:
-        _current_step.reset(token)
-
-
-def _digest(text: str) -> str:
-    return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
+def _check_name(name: str) -> None:
+    check_key(name, "step name")
+    if not name.isprintable():
+        raise InvalidRequest(f"step name {name!r} has control characters; use printable text")
 
 
 class BlockingState(BlockingView[State]):
@@ -290,6 +315,8 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
         return BlockingLlm(self._target.llm, self._loop)
 
     step: Callable[..., Any] = blocking(Context.step)
+    now = blocking(Context.now)
+    uuid = blocking(Context.uuid)
     emit = blocking(Context.emit)
     submit = blocking(Context.submit)
     result = blocking(Context.result)

@@ -1,29 +1,52 @@
 """Exceptions that a handler raises to control retries. Other exceptions are retried with exponential backoff."""
 
+from __future__ import annotations
+
 import math
+from contextvars import ContextVar
+
+current_throttles: ContextVar[tuple[list[Throttled], ...]] = ContextVar("throttles", default=())
+"""Where the running attempt and its running steps remember each `Throttled`, in case it is swallowed."""
 
 
 class PermanentError(Exception):
     """Fail the task without another attempt."""
 
 
+class NonDeterministic(PermanentError):
+    """A replay of the handler made other calls than its journal holds."""
+
+
 class RetryAfter(Exception):
     """Fail this attempt, and wait `delay_s` before the next one instead of the usual backoff."""
 
     def __init__(self, delay_s: float, reason: str = "") -> None:
-        if not 0 < delay_s < math.inf:
-            raise ValueError(f"delay_s must be a positive number, got {delay_s!r}")
-        super().__init__(reason or f"retry in {delay_s:g} s")
+        super().__init__(_delay_message(delay_s, reason))
         self.delay_s = delay_s
 
 
-class Throttled(RetryAfter):
+class Throttled(BaseException):
     """Put the task back to wait for `delay_s`, without holding a slot or using up an attempt.
 
     The user's other tasks with the same name and class wait too. With `pool=True`, meant for a provider's rate limit,
     the whole pool pauses and then resumes gradually.
+
+    It is not an `Exception`, and catching it does not help: the attempt commits nothing and runs again later.
     """
 
     def __init__(self, delay_s: float, reason: str = "", *, pool: bool = False) -> None:
-        super().__init__(delay_s, reason)
+        super().__init__(_delay_message(delay_s, reason))
+        self.delay_s = delay_s
         self.pool = pool
+        self.remember()
+
+    def remember(self) -> None:
+        """Tell the current attempt about this throttle. It counts once it has been raised."""
+        for throttles in current_throttles.get():
+            throttles.append(self)
+
+
+def _delay_message(delay_s: float, reason: str) -> str:
+    if not 0 < delay_s < math.inf:
+        raise ValueError(f"delay_s must be a positive number, got {delay_s!r}")
+    return reason or f"retry in {delay_s:g} s"

@@ -10,12 +10,19 @@ from typing import Any, get_args, get_origin, get_type_hints
 
 import pydantic
 from pydantic.fields import FieldInfo
+from pydantic.json_schema import GenerateJsonSchema
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.common.model.errors import InvalidArguments
 from worker_agent.sdk.context import BlockingContext, Context
+from worker_agent.sdk.payloads import decoder
 
 _CONFIG = pydantic.ConfigDict(extra="forbid", val_json_bytes="base64", ser_json_bytes="base64")
+
+
+class _Schemas(GenerateJsonSchema):
+    def bytes_schema(self, schema: Any) -> dict[str, Any]:
+        return super().bytes_schema(schema) | {"format": "base64"}
 
 
 class Handler:
@@ -59,20 +66,21 @@ class Handler:
             # The alias allows names that pydantic reserves, such as "schema" and "json".
             fields[f"argument_{name}"] = (hints.get(name, Any), pydantic.Field(default, alias=name))
         try:
-            self._model = pydantic.create_model(definition.name, __config__=_CONFIG, **fields)
-            definition.arguments_schema = json.dumps(self._model.model_json_schema())
+            model = pydantic.create_model(definition.name, __config__=_CONFIG, **fields)
+            definition.arguments_schema = json.dumps(model.model_json_schema(schema_generator=_Schemas))
+            self._decode = decoder(model)
         except pydantic.PydanticUserError as error:
             reason = error.message.partition(". ")[0]
             raise TypeError(f"task {definition.name!r} has a parameter with no JSON form: {reason}") from None
         with contextlib.suppress(pydantic.PydanticUserError):  # The result's schema is only documentation.
             result = pydantic.TypeAdapter(hints.get("return", Any))
-            definition.result_schema = json.dumps(result.json_schema(mode="serialization"))
+            definition.result_schema = json.dumps(result.json_schema(mode="serialization", schema_generator=_Schemas))
         definition.description = inspect.getdoc(function) or ""
 
     def bind(self, context: Context, arguments: str) -> dict[str, Any]:
         """Convert a task's JSON arguments to keyword arguments. Raises InvalidArguments."""
         try:
-            values = self._model.model_validate_json(arguments or "{}")
+            values = self._decode(arguments or "{}")
         except pydantic.ValidationError as error:
             problems = (f"{'.'.join(map(str, each['loc'])) or 'arguments'}: {each['msg']}" for each in error.errors())
             raise InvalidArguments(f"invalid arguments for {self.definition.name}: {'; '.join(problems)}") from None

@@ -1,30 +1,111 @@
-"""Encode task payloads as JSON."""
+"""Encode values as JSON, and decode them as their annotated types."""
 
+from __future__ import annotations
+
+import contextlib
+import inspect
 import json
-from functools import partial
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import lru_cache, partial
+from types import SimpleNamespace
+from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
-from pydantic_core import to_jsonable_python
+import pydantic
+from pydantic_core import CoreConfig, SchemaValidator
 
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
-
-_ENCODER = json.JSONEncoder(
-    ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=partial(to_jsonable_python, bytes_mode="base64")
-)
+from coordinator.features.tasks.payloads import to_json
 
 
-def encode(value: object, what: str, bytes_max: int) -> str:
-    """Return a value as JSON. Models, dataclasses and dates follow pydantic's rules, and bytes become base64.
+def encode(value: object, what: str, bytes_max: int, *, converts_keys: bool = False) -> str:
+    """Return a value as JSON; see `to_plain` for the rules.
 
     Raises:
         InvalidRequest: The value has no JSON form, or exceeds `bytes_max`. The message refers to it as `what`.
     """
     try:
-        text = _ENCODER.encode(value)
-        size = len(text.encode())
-    except (TypeError, ValueError, RecursionError) as error:
+        text = to_json(value, converts_keys=converts_keys)
+    except ValueError as error:
         raise InvalidRequest(f"cannot encode {what} as JSON: {error}") from None
-    if size > bytes_max:
+    if (size := len(text.encode())) > bytes_max:
         raise PayloadTooLarge(
             f"{what} has {size} bytes, over the limit of {bytes_max}; store it elsewhere and pass a reference"
         )
     return text
+
+
+@lru_cache(1024)
+def decoder(hint: Any) -> Callable[[str], Any]:
+    """Return a function that validates JSON as a type, and reads bytes as base64 at any depth."""
+    adapter = pydantic.TypeAdapter(hint)
+    adapter.rebuild()
+    # A model's own validator would take the base64 text itself for the bytes.
+    schema, config = _with_base64(adapter.core_schema), CoreConfig(val_json_bytes="base64")
+    return SchemaValidator(schema, config, _use_prebuilt=False).validate_json
+
+
+def _with_base64(schema: Any) -> Any:
+    if type(schema) in (list, tuple):
+        return type(schema)(map(_with_base64, schema))
+    if type(schema) is not dict:
+        return schema
+    is_default = schema.get("type") == "default"
+    copy = {key: each if is_default and key == "default" else _with_base64(each) for key, each in schema.items()}
+    if copy.get("type") in ("model", "dataclass", "typed-dict"):
+        copy["config"] = copy.get("config", {}) | {"val_json_bytes": "base64"}
+    return copy
+
+
+class ResultType(NamedTuple):
+    """How a step's result is stored and restored."""
+
+    decode: Callable[[str], Any] = json.loads
+    is_annotated: bool = False
+
+    @classmethod
+    def of(cls, function: Callable[..., Any]) -> ResultType:
+        """Return the annotated return type of a function, or plain JSON if it has none."""
+        try:
+            hint = _return_hint(function)
+            return cls() if hint is Any else cls(decoder(hint), is_annotated=True)
+        except (NameError, AttributeError, TypeError, SyntaxError, pydantic.PydanticUserError):
+            return cls(is_annotated=True)  # The type is unusable, so only a value that is plain JSON passes `store`.
+
+    def store(self, value: object, what: str, bytes_max: int) -> tuple[str, Any]:
+        """Return a value's JSON, and the value as a replay will see it. Raises InvalidRequest if it would be spoilt."""
+        text = encode(value, what, bytes_max, converts_keys=self.is_annotated)
+        try:
+            restored = self.decode(text)
+            if not self.is_annotated or restored == value:
+                return text, restored
+            # A tuple that is annotated as a list, for example, changes its type but loses nothing.
+            if self.decode is not json.loads and json.loads(to_json(restored)) == json.loads(to_json(value)):
+                return text, restored
+            problem = "it comes back as another value"
+        except pydantic.ValidationError as error:
+            problem = error.errors()[0]["msg"]
+        except ValueError as error:
+            problem = str(error)
+        raise InvalidRequest(f"{what} cannot be restored as the function's return type: {problem}; fix the annotation")
+
+
+def _return_hint(function: Any) -> Any:
+    while isinstance(function, partial):
+        function = function.func
+    if isinstance(function, type):
+        return function
+    function = inspect.unwrap(function if inspect.isroutine(function) else function.__call__)
+    hint = getattr(function, "__annotations__", {}).get("return", Any)
+    # The parameters' hints are left alone, because they may name types that only a type checker imports.
+    holder = SimpleNamespace(__annotations__={"return": hint})
+    names = getattr(function, "__globals__", {})
+    hint = get_type_hints(holder, names, _closure(function), include_extras=True)["return"]
+    return get_args(hint)[-1] if get_origin(hint) in (Awaitable, Coroutine) else hint
+
+
+def _closure(function: Any) -> dict[str, Any]:
+    names = {}
+    for index, cell in enumerate(getattr(function, "__closure__", None) or ()):
+        with contextlib.suppress(ValueError):  # The variable is not assigned yet.
+            names[function.__code__.co_freevars[index]] = cell.cell_contents
+    return names

@@ -6,6 +6,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.quotas.model import check_amount
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.errors import Throttled
+from worker_agent.sdk.replay import Replay
 from worker_agent.sdk.runtime import ReserveTokens, Runtime, SettleTokens
 
 
@@ -29,20 +30,22 @@ class Reservation:
 class Quota:
     """Reserves tokens for the task's user."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, replay: Replay) -> None:
         self._runtime = runtime
+        self._replay = replay
 
     async def reserve(self, tokens: float) -> Reservation:
         """Reserve an estimate of tokens, one request and one concurrent call.
 
         Raises:
-            Throttled: A limit is reached. Let it propagate, and the task runs again later.
+            Throttled: A limit is reached. The task runs again later.
             QuotaTooSmall: The estimate exceeds what a limit can ever allow.
         """
         check_amount("tokens", tokens)
         reservation_id, delay_s, reason = await self._runtime.call(ReserveTokens(tokens))
         if not reservation_id:
-            raise Throttled(delay_s, reason)
+            self._replay.note_throttle(error := Throttled(delay_s, reason))
+            raise error
         return Reservation(self._runtime, reservation_id)
 
 

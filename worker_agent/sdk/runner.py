@@ -7,12 +7,15 @@ import sys
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager, nullcontext
 
+from coordinator.common.model.errors import QuotaTooSmall
 from worker_agent.sdk.app import App
 from worker_agent.sdk.batching import Batcher
 from worker_agent.sdk.browser.pool import BrowserPool
 from worker_agent.sdk.context import Context
+from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import encode
+from worker_agent.sdk.replay import Replay
 from worker_agent.sdk.resources import Resources, SdkSettings
 from worker_agent.sdk.runtime import Invocation, Runtime
 
@@ -49,17 +52,32 @@ class Runner:
             for hook in self._app.shutdown_hooks:
                 stack.push_async_callback(invoke, hook)
 
-    async def run(self, invocation: Invocation, runtime: Runtime) -> tuple[str, dict[str, str | None]]:
-        """Run one attempt. Return its JSON result and uncommitted state changes, or raise the handler's exception."""
-        handler = self._app.handlers[invocation.name]
-        context = Context(invocation, runtime, self._resources)
-        with _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext():
+    async def run(self, invocation: Invocation, runtime: Runtime) -> tuple[str, dict[str, str | None], list[str]]:
+        """Run one attempt. Return its JSON result, uncommitted state changes, and the names of unused recorded steps.
+
+        Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
+        """
+        handler, replay = self._app.handlers[invocation.name], Replay(runtime)
+        context = Context(invocation, runtime, replay, self._resources)
+        with _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext(), replay.attempt():
             arguments = handler.bind(context, invocation.arguments)
-            if handler.batch_size:
-                result = await self._batchers[invocation.name].run(arguments)
-            else:
-                result = await invoke(handler.function, **arguments)
-            return encode(result, "the result", self._resources.settings.payload_bytes_max), context.state.writes
+            try:
+                if handler.batch_size:
+                    result = await self._batchers[invocation.name].run(arguments)
+                else:
+                    result = await invoke(handler.function, **arguments)
+            except (Exception, Throttled, BaseExceptionGroup) as error:
+                causes = _leaves(error)
+                if all(isinstance(each, Throttled | QuotaTooSmall) for each in causes):
+                    for cause in causes:
+                        if not isinstance(cause, Throttled):  # Waiting would not help.
+                            raise cause from None
+                        replay.note_throttle(cause)
+                replay.check()
+                raise
+            replay.check()
+            text = encode(result, "the result", self._resources.settings.payload_bytes_max)
+            return text, context.state.writes, await replay.finish(is_retry=invocation.attempt > 1)
 
     async def check_dependencies(self, timeout_s: float) -> dict[str, str]:
         """Run the health checks concurrently. Return each one's error, or "" if it passed."""
@@ -76,8 +94,14 @@ class Runner:
         try:
             async with asyncio.timeout(timeout_s):
                 return "the check returned False" if await invoke(self._app.health_checks[name]) is False else ""
-        except Exception as error:
+        except (Exception, Throttled) as error:
             return describe_error(error)
+
+
+def _leaves(error: BaseException) -> list[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        return [leaf for member in error.exceptions for leaf in _leaves(member)]
+    return [error]
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, NewType, Protocol, TypeAlias, TypeVar, cast
+from typing import Any, Generic, Literal, NamedTuple, NewType, Protocol, TypeAlias, TypeVar, cast
 
 from coordinator.features.tasks.model import Priority
 from worker_agent.sdk.cache.tuning import CacheTuning
@@ -36,7 +36,6 @@ class Invocation(NamedTuple):
     user: str
     arguments: str
     idempotency_key: str
-    steps: dict[str, str]
     trace_context: dict[str, str]
 
 
@@ -52,6 +51,7 @@ class Submission:
     deadline_s: float
     timeout_s: float
     idempotency_key: str
+    """Unique only within the parent task. The runtime adds the parent's key."""
     parent_id: str
     trace_context: dict[str, str]
 
@@ -78,18 +78,40 @@ class CacheInvalidate(Request[tuple[int, CacheTuning]]):
 
 
 @dataclass(frozen=True)
-class SaveStep(Request[None]):
-    """Store a step's result durably."""
+class JournalEntry:
+    """One row of a task's journal. Output and retraction entries share one numbering, which starts at 1."""
 
-    name: str
-    value: str
+    kind: Literal["step", "failure", "read", "output", "retraction"]
+    key: str = ""
+    """Identifies the entry in a replay. It is opaque to the runtime."""
+    name: str = ""
+    """The step's name."""
+    value: str = ""
+    """JSON: a step's result, a failure's "type" and "message", an emitted value, or the retracted output indexes."""
+    started_unix_ms: int = 0
+    finished_unix_ms: int = 0
 
 
 @dataclass(frozen=True)
-class Emit(Request[None]):
-    """Stream a value to the caller."""
+class ReadJournal(Request[tuple[list[JournalEntry], str]]):
+    """Return a page of the entries of earlier attempts, and the next cursor. The first and the last cursor are "".
 
-    value: str
+    Steps, failures and reads come in order, and then output and retractions in order.
+    """
+
+    cursor: str
+
+
+@dataclass(frozen=True)
+class Append(Request[None]):
+    """Append entries atomically, in call order. Wait until they are durable, unless all are output or retractions."""
+
+    entries: list[JournalEntry]
+
+
+@dataclass(frozen=True)
+class StartStep(Request[None]):
+    """Ask whether a step's function may run. Raises TaskCancelled if the attempt has lost its lease or its fence."""
 
 
 @dataclass(frozen=True)
@@ -122,7 +144,16 @@ class Result(Request[Any]):
 
 
 RuntimeRequest: TypeAlias = (
-    ReadState | CacheVersion | CacheInvalidate | SaveStep | Emit | ReserveTokens | SettleTokens | Submit | Result
+    ReadState
+    | CacheVersion
+    | CacheInvalidate
+    | ReadJournal
+    | Append
+    | StartStep
+    | ReserveTokens
+    | SettleTokens
+    | Submit
+    | Result
 )
 
 

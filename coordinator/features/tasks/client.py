@@ -17,6 +17,7 @@ from coordinator.common.rpc.connection import BlockingNamespace, Connection, Nam
 from coordinator.common.rpc.loop_thread import LoopThread
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.features.tasks import model, router
+from coordinator.features.tasks.payloads import to_json
 from coordinator.features.tasks.summary import PoolSummary, QueueSummary, summarize_pools, summarize_queues
 
 
@@ -154,7 +155,7 @@ class AsyncTasksClient(Namespace):
     async def submit(
         self, name: str, arguments: Mapping[str, Any] | None = None, **options: Unpack[TaskOptions]
     ) -> AsyncTaskHandle:
-        """Submit a task or pipeline with JSON-serializable arguments, and return once it is durable.
+        """Submit a task or pipeline and return once it is durable. Arguments may hold JSON values, bytes and models.
 
         Raises:
             DefiniteError: It was refused: UnknownTask, InvalidArguments, PayloadTooLarge, QueueFull and others.
@@ -287,9 +288,6 @@ class PoolsClient(BlockingNamespace[AsyncPoolsClient]):
     register = blocking(AsyncPoolsClient.register)
 
 
-_encode_json = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode
-
-
 def _submission(name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> task_pb2.TaskSubmission:
     if unknown := options.keys() - TaskOptions.__optional_keys__:
         raise InvalidRequest(f"unknown task option {min(unknown)!r}; pass the handler's arguments as a dictionary")
@@ -301,8 +299,8 @@ def _submission(name: str, arguments: Mapping[str, Any] | None = None, **options
     except (TypeError, ValueError) as error:
         raise InvalidRequest(f"invalid name or options for task {name!r}: {error}") from None
     try:
-        submission.arguments = _encode_json(dict(arguments or {}))
-    except (TypeError, ValueError, RecursionError) as error:
+        submission.arguments = to_json(arguments or {})
+    except ValueError as error:
         raise InvalidArguments(f"cannot encode the arguments of {name!r} as JSON: {error}") from None
     return submission
 

@@ -28,7 +28,6 @@ BATCH_BYTES = 2 << 20
 """A message is closed once it reaches this size. With one more record, it stays far below gRPC's 16 MiB."""
 LIST_TASKS_DEFAULT = 100
 LIST_TASKS_MAX = 10_000
-STEPS_BYTES_MAX = 1 << 20
 """Total size of one task's step names and results."""
 LOG_CHARS_MAX = 8_192
 ERROR_CHARS_MAX = 1_024

@@ -7,7 +7,6 @@ cache, the quota, the endpoint. So only a request that reaches the provider is c
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import json
 import sys
 import time
@@ -18,11 +17,13 @@ from typing import Any, Protocol, cast
 from coordinator.common.model.errors import InvalidRequest, TaskCancelled
 from worker_agent.sdk.cache.api import TTL_S_MAX, Cache
 from worker_agent.sdk.errors import Throttled
+from worker_agent.sdk.identity import Identity, digest
 from worker_agent.sdk.llm.endpoint import Call, Endpoint
 from worker_agent.sdk.llm.messages import Message, Reply, estimate_tokens, trim_history
 from worker_agent.sdk.metrics import record
-from worker_agent.sdk.payloads import encode
+from worker_agent.sdk.payloads import ResultType, encode
 from worker_agent.sdk.quota import Quota
+from worker_agent.sdk.replay import Replay
 
 Send = Callable[[Call], Awaitable[None]]
 _LIMIT_NAMES = ("max_tokens", "max_completion_tokens")
@@ -45,13 +46,13 @@ class TaskContext(Protocol):
     @property
     def cache(self) -> Cache: ...
     async def emit(self, value: Any) -> None: ...
-    async def step(self, name: str, function: Callable[[], Awaitable[dict[str, Any]]], /) -> dict[str, Any]: ...
 
 
 class Llm:
     """Calls a language model. Each call is a checkpointed step and is charged to the user's quota."""
 
-    def __init__(self, context: TaskContext, endpoint: Endpoint) -> None:
+    def __init__(self, context: TaskContext, replay: Replay, endpoint: Endpoint) -> None:
+        self._replay = replay
         self._context = context
         self._endpoint = endpoint
         self._unfinished: set[asyncio.Event] = set()
@@ -75,7 +76,7 @@ class Llm:
             parameters: Fields of the Chat Completions API, such as `model`, `max_tokens` and `tools`.
 
         Raises:
-            Throttled: The quota or the provider requires a wait. Let it propagate.
+            Throttled: The quota or the provider requires a wait.
             InvalidRequest, PermanentError: The request can never succeed.
             ModelError, RetryAfter: The endpoint failed.
         """
@@ -113,7 +114,9 @@ class Llm:
         if "max_completion_tokens" in fields:
             limit_name = "max_completion_tokens"
         _check_count(limit_name, fields.setdefault(limit_name, limit))
-        return dict(json.loads(encode({"model": settings.model} | fields, "the model request", sys.maxsize)))
+        return dict(
+            json.loads(encode({"model": settings.model} | fields, "the model request", sys.maxsize, converts_keys=True))
+        )
 
     async def _run(self, send: Send, call: Call, cache_ttl_s: float) -> Reply:
         if not isinstance(cache_ttl_s, int | float) or not 0 <= cache_ttl_s <= TTL_S_MAX:
@@ -129,19 +132,17 @@ class Llm:
             return vars(call.reply)
 
         async def request_unless_cached() -> dict[str, Any]:
-            key = _key([name, self._endpoint.url, float(cache_ttl_s)])
+            key = "llm-" + digest([call.body, self._endpoint.url, float(cache_ttl_s)])
             fields = await self._context.cache.private.get_or_load(key, request, ttl_s=cache_ttl_s)
             record("gpt_cache_hit_percent", 0 if was_sent else 100)
+            if call.emit and fields["text"] and not was_sent:
+                await call.emit(fields["text"])
             return {**fields, "is_cached": not was_sent}
 
-        # Named after the request, so a retry never gets the reply to another question, whatever the order of its calls.
-        name = _key(call.body)
-        reply = Reply(**await self._step(name, request_unless_cached if cache_ttl_s else request))
-        if call.emit and reply.text and not was_sent:
-            await call.emit(reply.text)
-        return reply
+        identity = Identity("ctx.llm", digest(["ctx.llm", call.body]))
+        return Reply(**await self._step(identity, request_unless_cached if cache_ttl_s else request))
 
-    async def _step(self, name: str, function: Callable[[], Awaitable[dict[str, Any]]]) -> dict[str, Any]:
+    async def _step(self, identity: Identity, function: Callable[[], Awaitable[dict[str, Any]]]) -> Any:
         """Run a step. If it is throttled, let the concurrent calls store their replies before the attempt ends.
 
         Otherwise a task that makes more calls at once than its quota admits would pay repeatedly and never finish.
@@ -149,7 +150,7 @@ class Llm:
         self._unfinished.add(finished := asyncio.Event())
         try:
             try:
-                return await self._context.step(name, function)
+                return await self._replay.step(identity, function, ResultType())
             finally:
                 self._unfinished.remove(finished)
                 finished.set()
@@ -166,7 +167,7 @@ class Llm:
         started_s = time.perf_counter()
         try:
             await send(call)
-        except Exception as error:
+        except (Exception, Throttled) as error:
             record("gpt_throttled_per_min" if isinstance(error, Throttled) else "gpt_errors_per_min")
             raise
         finally:
@@ -193,7 +194,3 @@ def _conversation(messages: object) -> list[Message]:
 def _check_count(name: str, value: object) -> None:
     if type(value) is not int or value < 1:
         raise InvalidRequest(f"{name} must be a positive integer, got {value!r}")
-
-
-def _key(value: object) -> str:
-    return "llm-" + hashlib.blake2b(json.dumps(value, sort_keys=True).encode(), digest_size=16).hexdigest()

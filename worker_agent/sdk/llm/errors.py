@@ -16,7 +16,7 @@ class ModelError(Exception):
     """The model endpoint failed or could not be reached. The task is retried with backoff."""
 
 
-def error_for_status(status: int, detail: str, delay_s: float | None, backoff_s: float) -> Exception:
+def error_for_status(status: int, detail: str, delay_s: float | None, backoff_s: float) -> Exception | Throttled:
     """Return the exception for an HTTP error, given the provider's message and the delay that it asked for."""
     message = f"the model endpoint returned HTTP {status}: {detail}"
     # OpenAI also uses 429 for two conditions that waiting cannot fix.

@@ -20,6 +20,8 @@ class HandlerResult:
     error: str = ""
     retry_after_s: float = 0
     throttle: dispatch_pb2.ThrottleScope.ValueType = dispatch_pb2.THROTTLE_SCOPE_UNSPECIFIED
+    unused_steps: tuple[str, ...] = ()
+    """Names of recorded steps that the attempt did not ask for."""
 
 
 RunResult: TypeAlias = tuple[HandlerResult, dict[str, str | None]]

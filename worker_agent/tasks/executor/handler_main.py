@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import faulthandler
 import gc
-import math
 import os
 import sys
 import traceback
@@ -18,7 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, assert_never
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
-from coordinator.common.model.errors import ConfigError, InvalidRequest, QuotaTooSmall
+from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk import metrics
 from worker_agent.sdk.app import App
@@ -104,7 +103,7 @@ class _Service:
             await self._runner.start()
         except ConfigError:
             raise
-        except Exception as error:
+        except (Exception, Throttled) as error:
             traceback.print_exc()
             # The reason is shown in /health, so leave out the message, which could contain a secret.
             reason = locate_error(error).removesuffix(describe_error(error)) + type(error).__name__
@@ -117,9 +116,8 @@ class _Service:
         current_logs.set((log,))
         metrics.current_pool.set(self._pools.get(invocation.name, ""))
         try:
-            result, writes = await self._runner.run(invocation, _RemoteRuntime(self.channel, number))
-        except BaseException as raised:
-            error = _unwrap_quota_error(raised)
+            result, writes, unused = await self._runner.run(invocation, _RemoteRuntime(self.channel, number))
+        except BaseException as error:
             if isinstance(error, Throttled):
                 outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
                 throttle = dispatch_pb2.THROTTLE_SCOPE_POOL if error.pool else dispatch_pb2.THROTTLE_SCOPE_USER
@@ -132,12 +130,14 @@ class _Service:
                 outcome,
                 error=_valid_unicode(describe_error(error)[:ERROR_CHARS_MAX]),
                 log=_valid_unicode(log.text),
-                retry_after_s=error.delay_s if isinstance(error, RetryAfter) else 0,
+                retry_after_s=error.delay_s if isinstance(error, RetryAfter | Throttled) else 0,
                 throttle=throttle,
             ), {}
         finally:
             del self._running[number]
-        return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, _valid_unicode(log.text), result), writes
+        return HandlerResult(
+            task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, _valid_unicode(log.text), result, unused_steps=tuple(unused)
+        ), writes
 
     def _cancel(self, number: int) -> str:
         if number not in self._running:
@@ -149,16 +149,8 @@ class _Service:
     async def _close(self) -> None:
         try:
             await self._runner.close()
-        except Exception:
+        except (Exception, Throttled):
             traceback.print_exc()
-
-
-def _unwrap_quota_error(error: BaseException) -> BaseException:
-    """Return the strongest member of a group that has only quota refusals, as from a TaskGroup. Keep other errors."""
-    if not isinstance(error, BaseExceptionGroup) or error.split((Throttled, QuotaTooSmall))[1]:
-        return error
-    members = map(_unwrap_quota_error, error.exceptions)
-    return max(members, key=lambda each: (each.pool, each.delay_s) if isinstance(each, Throttled) else (True, math.inf))
 
 
 def _valid_unicode(text: str) -> str:

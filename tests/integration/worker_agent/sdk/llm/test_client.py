@@ -63,7 +63,7 @@ async def test_calls_share_a_connection_and_are_charged_and_measured(tester: App
 
 async def test_a_retry_replays_the_reply_for_free_unless_the_request_changed(tester: AppTester) -> None:
     assert await ask(tester, task_id="t", stream=True) == await ask(tester, task_id="t", stream=True)
-    assert (tester.output, tester.tokens_used["ann"]) == (["H", "I", "HI"], TOKENS)
+    assert (tester.output, tester.tokens_used["ann"]) == (["H", "I"], TOKENS)
     assert (await ask(tester, task_id="t", messages="other"))["text"] == "OTHER"
 
 
@@ -147,7 +147,7 @@ async def test_batching_stops_if_the_endpoint_refuses_lists(pairs: AppTester, pr
     ],
 )
 async def test_a_refusal_costs_nothing_and_hides_the_key(
-    tester: AppTester, provider: Provider, status: int, message: str, retry_after: str, expected: type[Exception]
+    tester: AppTester, provider: Provider, status: int, message: str, retry_after: str, expected: type[BaseException]
 ) -> None:
     provider.script.append(failure(status, message, retry_after))
     with pytest.raises(expected, match=f"HTTP {status}") as raised:

@@ -1,7 +1,6 @@
 """The examples, run as their docstrings say, on llama.cpp, Whisper and Piper."""
 
 import asyncio
-import base64
 import os
 import subprocess
 import sys
@@ -57,7 +56,7 @@ def test_a_spoken_question_gets_a_spoken_answer(tmp_path: Path, monkeypatch: pyt
         run_example(cluster, "voice", "ann", question, answer)
         with wave.open(str(answer)) as file:
             assert (file.getnchannels(), file.getframerate()) == (1, 8_000)
-        heard = tasks.submit("transcribe", {"audio": base64.urlsafe_b64encode(answer.read_bytes()).decode()})
+        heard = tasks.submit("transcribe", {"audio": answer.read_bytes()})
         assert "paris" in heard.result(3 * WAIT_S).lower()
 
 

@@ -1,0 +1,95 @@
+"""The JSON form of the values that clients and handlers pass. Only values that need pydantic import it."""
+
+from __future__ import annotations
+
+import base64
+import dataclasses
+import json
+import math
+from collections.abc import Callable, Iterator, Mapping
+from enum import Enum
+from typing import Any, NoReturn
+
+_encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
+
+
+def to_json(value: object, *, converts_keys: bool = False) -> str:
+    """Return a value as JSON text. Raises ValueError; see `to_plain`."""
+    try:
+        text = _encode(to_plain(value, converts_keys=converts_keys))
+    except (TypeError, RecursionError) as error:
+        raise ValueError(str(error)) from None
+    text.encode()  # Refuses lone surrogates.
+    return text
+
+
+def _refuse(value: object) -> NoReturn:
+    raise ValueError(f"{value if isinstance(value, float) else type(value).__name__} has no JSON form")
+
+
+def to_plain(value: object, *, converts_keys: bool = False, unknown: Callable[[object], Any] = _refuse) -> Any:
+    """Convert a value to JSON types. Bytes become standard base64. Models, dates and so on follow pydantic's rules.
+
+    Args:
+        converts_keys: Turn dictionary keys into strings, because a type hint will restore them. A model always may.
+        unknown: Returns the replacement for a part that has no JSON form. By default, it raises ValueError.
+    """
+    return _Converter(unknown).convert(value, converts_keys)
+
+
+@dataclasses.dataclass
+class _Converter:
+    unknown: Callable[[object], Any]
+    own_forms: int = 0
+    """How many parts got another form than pydantic would give them."""
+
+    def convert(self, value: Any, converts_keys: bool) -> Any:
+        match value:
+            case str() | int() | None:
+                return value
+            case float() if math.isfinite(value):
+                return value
+            case list() | tuple():
+                return [self.convert(item, converts_keys) for item in value]
+            case Mapping():
+                return {self._key(key, converts_keys): self.convert(item, converts_keys) for key, item in value.items()}
+            case Enum():
+                return self.convert(value.value, converts_keys)
+        if dataclasses.is_dataclass(value) and not isinstance(value, type) and not _has_serializer(value):
+            return self.convert({each.name: getattr(value, each.name) for each in dataclasses.fields(value)}, True)
+        if _has_serializer(value) and (hasattr(value, "model_dump") or dataclasses.is_dataclass(value)):
+            return self._model(value)
+        if isinstance(value, bytes | bytearray):
+            self.own_forms += 1
+            return base64.b64encode(value).decode()
+        if isinstance(value, set | frozenset):  # Sorted, because its order differs between processes.
+            self.own_forms += 1
+            return sorted(self.convert(list(value), converts_keys), key=_encode)
+        # Pydantic would use up an iterator, and replace a secret with asterisks.
+        if not isinstance(value, float | Iterator | type) and not hasattr(value, "get_secret_value"):
+            from pydantic_core import to_jsonable_python
+
+            try:
+                return to_jsonable_python(value)
+            except ValueError:
+                pass
+        self.own_forms += 1
+        return self.unknown(value)
+
+    def _model(self, model: Any) -> Any:
+        """Prefer the model's JSON mode, which runs all its serializers, unless that would spoil bytes or sets."""
+        dump, before = model.__pydantic_serializer__.to_python, self.own_forms
+        plain = self.convert(dump(model, by_alias=True), True)
+        return dump(model, by_alias=True, mode="json") if self.own_forms == before else plain
+
+    def _key(self, key: object, converts_keys: bool) -> str:
+        if isinstance(key, str):
+            return key
+        if not converts_keys:
+            raise ValueError(f"the dictionary key {key!r} would come back as a string; use string keys")
+        plain = self.convert(key, converts_keys)
+        return plain if isinstance(plain, str) else _encode(plain)
+
+
+def _has_serializer(value: object) -> bool:
+    return hasattr(type(value), "__pydantic_serializer__")

@@ -1,0 +1,91 @@
+"""Store an exception as JSON, and raise it again in another process. No constructor runs and nothing is imported."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from typing import Any
+
+from coordinator.features.tasks.payloads import to_json
+
+PART_CHARS_MAX = 8_000
+PARTS_MAX = 32
+"""Limits the attributes of an exception, and the members of a group and its subgroups together."""
+
+
+def store_failure(error: BaseException) -> str:
+    """Return an exception's class and message, and those of its arguments and attributes that are small, plain JSON."""
+    return json.dumps(_describe(error, PARTS_MAX), ensure_ascii=False)
+
+
+def restore_failure(text: str) -> Exception | None:
+    """Return a stored exception, as its nearest base class if its own is gone. Return None for a cancellation."""
+    return _restore(json.loads(text))
+
+
+def _describe(error: BaseException, parts_max: int) -> dict[str, Any]:
+    message = _message(error)
+    attributes = dict(vars(error))
+    if isinstance(error, OSError):
+        attributes |= {name: each for name in ("errno", "strerror", "filename") if (each := getattr(error, name))}
+    fields = {
+        "type": type(error).__name__,
+        "message": message,
+        "classes": [_class_name(each) for each in type(error).__mro__ if issubclass(each, Exception)],
+        "args": list(error.args) if _is_plain(list(error.args)) else [message],
+        "attributes": dict([item for item in attributes.items() if _is_plain(list(item))][:parts_max]),
+    }
+    if isinstance(error, BaseExceptionGroup):
+        members = error.exceptions[: max(1, parts_max)]
+        fields["members"] = [_describe(each, parts_max // len(members)) for each in members]
+    return fields
+
+
+def _restore(fields: dict[str, Any]) -> Exception | None:
+    classes, args = _exception_classes(), fields["args"]
+    if "members" in fields:
+        args = [fields["message"].rpartition(" (")[0], [_restore(each) for each in fields["members"]]]
+    for name in fields["classes"]:
+        with contextlib.suppress(KeyError, TypeError, ValueError, AttributeError):
+            error = _create(classes[name], args, fields["attributes"])
+            if _message(error) == fields["message"]:
+                return error
+            # Its __str__ needs something that was not stored.
+            members = {"__str__": lambda _: fields["message"], "__module__": __name__}
+            return _create(type(fields["type"], (classes[name],), members), args, fields["attributes"])
+    return None
+
+
+def _create(kind: type[Exception], args: list[Any], attributes: dict[str, Any]) -> Exception:
+    error = kind.__new__(kind, *args)
+    error.args = tuple(args)
+    for name, value in attributes.items():
+        setattr(error, name, value)
+    return error
+
+
+def _exception_classes() -> dict[str, type[Exception]]:
+    """Return the loaded classes by name. Unlike a lookup in the module, this finds those defined in a function."""
+    classes = [Exception]
+    for kind in classes:
+        classes.extend(kind.__subclasses__())
+    return {_class_name(kind): kind for kind in classes}
+
+
+def _class_name(kind: type) -> str:
+    return f"{kind.__module__}:{kind.__qualname__}"
+
+
+def _message(error: BaseException) -> str:
+    try:
+        return str(error)[:PART_CHARS_MAX].encode(errors="replace").decode()
+    except Exception:
+        return ""
+
+
+def _is_plain(value: object) -> bool:
+    try:
+        text = to_json(value)
+        return len(text) <= PART_CHARS_MAX and bool(json.loads(text) == value)
+    except ValueError:
+        return False

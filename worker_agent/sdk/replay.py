@@ -1,0 +1,346 @@
+"""Match the calls of an attempt with the task's journal, and record new ones. README.md states the rules.
+
+A step's path is the path of its enclosing step, its digest, and its occurrence among equal calls. The key of its entry
+is a JSON array: the path, whether the handler's own asyncio task made the call, and the ranges of its output.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Literal, NamedTuple, NoReturn
+from weakref import WeakKeyDictionary
+
+from coordinator.common.model.errors import InvalidRequest
+from worker_agent.sdk.errors import NonDeterministic, Throttled, current_throttles
+from worker_agent.sdk.failures import restore_failure, store_failure
+from worker_agent.sdk.identity import Identity, digest
+from worker_agent.sdk.invoke import current_caller
+from worker_agent.sdk.output import Output, Position, to_ranges
+from worker_agent.sdk.payloads import ResultType
+from worker_agent.sdk.runtime import Append, JournalEntry, ReadJournal, Runtime, StartStep
+
+STEP_BYTES_MAX = 1 << 20
+APPEND_BYTES = 2 << 20
+"""Entries beyond this size go into another request."""
+UNUSED_NAMES_MAX = 20
+
+
+class _Recorded(NamedTuple):
+    entry: JournalEntry
+    number: int
+    """Its place in the journal."""
+    output: list[list[int]]
+
+
+@dataclass(eq=False)
+class _Scope:
+    """The handler, a running step, or a cache loader."""
+
+    owner: object
+    """The caller that entered it."""
+    parent: _Scope | None = None
+    name: str = ""
+    path: str = ""
+    step: str = ""
+    """The path of the innermost step. It differs from `path` in a cache loader."""
+    occurrences: Counter[str] = field(default_factory=Counter)
+    opaque_callers: dict[str, object] = field(default_factory=dict)
+    failures: dict[object, list[JournalEntry]] = field(default_factory=dict)
+    """By caller. They are recorded once it is clear that the caller survived them."""
+    throttles: list[Throttled] = field(default_factory=list)
+    output: list[int] = field(default_factory=list)
+
+    def chain(self) -> Iterator[_Scope]:
+        scope: _Scope | None = self
+        while scope:
+            yield scope
+            scope = scope.parent
+
+    def next_path(self, call_digest: str) -> str:
+        self.occurrences[call_digest] += 1
+        return f"{self.path}/{call_digest}.{self.occurrences[call_digest]}"
+
+
+_current: ContextVar[tuple[Replay, _Scope] | None] = ContextVar("scope", default=None)
+
+
+class Replay:
+    """The journal as one attempt sees it. Create it in the handler's asyncio task."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._root = _Scope(current_caller())
+        self._loading = asyncio.Lock()
+        self._is_loaded = False
+        self._error: Exception | None = None
+        """Fails the attempt even if the handler catches it."""
+        self._unused: dict[str, _Recorded] = {}
+        self._entered = {""}
+        """The paths of the scopes that ran in this attempt."""
+        self._last_by_name: dict[tuple[str, str], int] = {}
+        """The number of the last entry that the handler's own task recorded, by scope and name."""
+        self._last_used = -1
+        self._may_differ = False
+        self._recorded_reads: defaultdict[str, set[str]] = defaultdict(set)
+        self._reads: dict[str, str] = {}
+        self._unsent_reads: list[str] = []
+        self._output = Output()
+        self._positions = WeakKeyDictionary[Any, Position]({self._root.owner: Position(0, is_main=True)})
+
+    @property
+    def step_name(self) -> str:
+        """The name of the step or cache loader that the current code runs in, or ""."""
+        return self._scope.name
+
+    @property
+    def _scope(self) -> _Scope:
+        current = _current.get()
+        return current[1] if current and current[0] is self else self._root
+
+    def attempt(self) -> AbstractContextManager[None]:
+        """Return the context manager in which the handler must run."""
+        return self._enter(self._root)
+
+    def note_read(self, key: str, text: str | None) -> None:
+        """Remember a committed value that the handler read."""
+        if key not in self._reads:
+            self._reads[key] = digest(text)
+            self._unsent_reads.append(key)
+            self._compare_read(key)
+
+    def note_unrecorded_input(self) -> None:
+        """Allow this attempt to differ from earlier ones, because it used something that the journal does not hold."""
+        self._may_differ = True
+
+    def note_throttle(self, error: Throttled) -> None:
+        """Remember a throttle, also one from a thread that does not have the handler's context variables."""
+        for scope in self._scope.chain():
+            scope.throttles.append(error)
+
+    def check(self) -> None:
+        """Raise what the current step or the handler must not outlive, in case it was caught."""
+        if self._error:
+            raise self._error
+        if raised := [each for each in self._scope.throttles if each.__traceback__]:
+            raise max(raised, key=lambda each: (each.pool, each.delay_s))
+
+    async def step(
+        self,
+        identity: Identity,
+        function: Callable[[], Awaitable[Any]],
+        result_type: ResultType,
+        bytes_max: int = STEP_BYTES_MAX,
+    ) -> Any:
+        """Return a call's recorded result or raise its recorded failure. If there is neither, run and record it."""
+        scope, caller = self._scope, current_caller()
+        if identity.is_opaque and scope.opaque_callers.setdefault(identity.digest, caller) is not caller:
+            self._fail(
+                InvalidRequest(
+                    f"two asyncio tasks or threads call step {identity.name!r}, and a retry could not tell the calls "
+                    "apart; use distinct names, or pass what differs as JSON arguments"
+                )
+            )
+        path = scope.next_path(identity.digest)
+        await self._load()
+        self.check()
+        if recorded := self._unused.pop(path, None):
+            self._last_used = max(self._last_used, recorded.number)
+            entry = recorded.entry
+            failure = restore_failure(entry.value) if entry.kind == "failure" else None
+            if failure is not None or entry.kind == "step":
+                originals = [index for start, stop in recorded.output for index in range(start, stop)]
+                self._output.replay_step(self._position(), originals)
+                self._add_output(originals)
+                await self._append([])
+                if failure is not None:
+                    raise failure
+                return self._decode(entry, result_type)
+        elif identity.is_checked and caller is self._root.owner:
+            self._check_determinism(scope, identity.name)
+        step = _Scope(caller, scope, identity.name, path, step=path)
+        return await self._execute(step, function, result_type, bytes_max)
+
+    async def run_loader(self, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
+        """Run code that a retry may skip, in a scope of its own so that this does not renumber the calls after it."""
+        scope = self._scope
+        with self._enter(_Scope(current_caller(), scope, name, scope.next_path(digest(name)), scope.step)):
+            value = await function()
+            self.check()
+            return value
+
+    async def emit(self, value: str) -> None:
+        """Append a JSON value to the output, unless it is already there."""
+        await self._load()
+        self.check()
+        self._add_output([self._output.emit(self._position(), self._scope.step, value)])
+        await self._append([])
+
+    async def child_key(self, call_digest: str) -> str:
+        """Return a key for a child task that is the same in every attempt."""
+        self.check()
+        path = self._scope.next_path(call_digest)
+        await self._append(self._take_failures(self._scope, current_caller()))
+        return digest(path)
+
+    async def finish(self, is_retry: bool) -> list[str]:
+        """Complete the journal after the handler has returned. Return the names of the steps that it did not use."""
+        if is_retry:  # An earlier attempt may have emitted something, even if this one did not.
+            await self._load()
+        self._output.retract_unclaimed()
+        await self._append([entry for entries in self._root.failures.values() for entry in entries])
+        names = (each.entry.name for path, each in self._unused.items() if path.rpartition("/")[0] in self._entered)
+        return list(dict.fromkeys(names))[:UNUSED_NAMES_MAX]
+
+    async def _execute(
+        self, step: _Scope, function: Callable[[], Awaitable[Any]], result_type: ResultType, bytes_max: int
+    ) -> Any:
+        self._may_differ = True
+        self._output.restart_step(step.path)
+        started_unix_ms, scope = time.time_ns() // 1_000_000, self._scope
+
+        def entry(kind: Literal["step", "failure"], value: str) -> JournalEntry:
+            key = json.dumps([step.path, step.owner is self._root.owner, to_ranges(step.output)], separators=(",", ":"))
+            return JournalEntry(kind, key, step.name, value, started_unix_ms, time.time_ns() // 1_000_000)
+
+        try:
+            await self._append([])
+            await self._required(self._runtime.call(StartStep()))
+            with self._enter(step):
+                try:
+                    value = await function()
+                except Exception:
+                    self.check()
+                    raise
+                self.check()
+            text, value = result_type.store(value, f"the result of step {step.name!r}", bytes_max)
+        except (Exception, asyncio.CancelledError) as error:
+            # A replay runs a cancelled step again. Its entry only shows that the call is not a new one.
+            scope.failures.setdefault(step.owner, []).append(entry("failure", store_failure(error)))
+            raise
+        await self._append([*self._take_failures(scope, step.owner), entry("step", text)])
+        return value
+
+    @contextmanager
+    def _enter(self, scope: _Scope) -> Iterator[None]:
+        self._entered.add(scope.path)
+        self._position()
+        scope_token = _current.set((self, scope))
+        throttles_token = current_throttles.set(tuple(each.throttles for each in scope.chain()))
+        try:
+            yield
+        except Throttled as error:
+            self.note_throttle(error)
+            raise
+        finally:
+            current_throttles.reset(throttles_token)
+            _current.reset(scope_token)
+
+    def _check_determinism(self, scope: _Scope, name: str) -> None:
+        # Unused entries before the last used one are from a path that an earlier attempt has already left.
+        if not self._may_differ and self._last_by_name.get((scope.path, name), -1) > self._last_used:
+            self._fail(
+                NonDeterministic(
+                    f"step {name!r} has another function or other arguments than in an earlier attempt; take times and "
+                    "random values from ctx.now(), ctx.uuid() or a step, and rename a step when you change its call"
+                )
+            )
+
+    def _decode(self, entry: JournalEntry, result_type: ResultType) -> Any:
+        try:
+            return result_type.decode(entry.value)
+        except ValueError:
+            self._fail(
+                NonDeterministic(f"the recorded result of step {entry.name!r} does not fit its return type; rename it")
+            )
+
+    def _fail(self, error: Exception) -> NoReturn:
+        self._error = self._error or error
+        raise error from None
+
+    def _position(self) -> Position:
+        if (caller := current_caller()) not in self._positions:
+            self._positions[caller] = Position(self._positions[self._scope.owner].index)
+        return self._positions[caller]
+
+    def _add_output(self, indexes: list[int]) -> None:
+        for scope in self._scope.chain():
+            if scope.step:
+                scope.output += indexes
+
+    def _take_failures(self, scope: _Scope, caller: object) -> list[JournalEntry]:
+        return [entry for each in reversed(list(scope.chain())) for entry in each.failures.pop(caller, ())]
+
+    def _compare_read(self, key: str) -> None:
+        if self._recorded_reads.get(key, set()) - {self._reads[key]}:
+            self._may_differ = True
+
+    async def _load(self) -> None:
+        if self._is_loaded:
+            return
+        async with self._loading:
+            if self._is_loaded:
+                return
+            entries, cursor = await self._required(self._runtime.call(ReadJournal("")))
+            while cursor:
+                page, cursor = await self._required(self._runtime.call(ReadJournal(cursor)))
+                entries += page
+            for number, entry in enumerate(entries):
+                self._index(number, entry)
+            for key in self._reads:
+                self._compare_read(key)
+            self._is_loaded = True
+
+    def _index(self, number: int, entry: JournalEntry) -> None:
+        if entry.kind == "read":
+            self._recorded_reads[entry.key].add(json.loads(entry.value))
+        elif entry.kind in ("step", "failure"):
+            path, is_main, output = json.loads(entry.key)
+            self._unused[path] = _Recorded(entry, number, output)
+            if is_main:
+                self._last_by_name[path.rpartition("/")[0], entry.name] = number
+        else:
+            self._output.load(entry)
+
+    async def _append(self, steps: list[JournalEntry]) -> None:
+        """Append the unsent output, and steps or failures with the reads that came before them."""
+        entries, self._output.unsent = self._output.unsent, []
+        if steps:
+            keys, self._unsent_reads = self._unsent_reads, []
+            new = (key for key in keys if self._reads[key] not in self._recorded_reads.get(key, ()))
+            entries += [*(JournalEntry("read", key, value=json.dumps(self._reads[key])) for key in new), *steps]
+        if entries:
+            # Output is numbered by now, so the requests must go out in this order even if the caller is cancelled.
+            sent = asyncio.gather(*(self._runtime.call(Append(each)) for each in _split(entries)))
+            sent.add_done_callback(self._on_appended)
+            await asyncio.shield(sent)
+
+    def _on_appended(self, sent: asyncio.Future[Any]) -> None:
+        if not sent.cancelled() and isinstance(error := sent.exception(), Exception):
+            self._error = self._error or error
+
+    async def _required(self, reply: Awaitable[Any]) -> Any:
+        """Await a reply. Without the journal the attempt cannot go on, so a handler must not survive an error."""
+        try:
+            return await reply
+        except Exception as error:
+            self._fail(error)
+
+
+def _split(entries: list[JournalEntry]) -> Iterator[list[JournalEntry]]:
+    batch: list[JournalEntry] = []
+    batch_bytes = 0
+    for entry in entries:
+        size = 64 + sum(len(text.encode()) for text in (entry.key, entry.name, entry.value))
+        if batch and batch_bytes + size > APPEND_BYTES:
+            yield batch
+            batch, batch_bytes = [], 0
+        batch.append(entry)
+        batch_bytes += size
+    yield batch
