@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from contextvars import ContextVar
 
+from coordinator.common.model.errors import WaitCycle as WaitCycle
+
 current_throttles: ContextVar[tuple[list[Throttled], ...]] = ContextVar("throttles", default=())
 """Where the running attempt and its running steps remember each `Throttled`, in case it is swallowed."""
-
-from coordinator.common.model.errors import WaitCycle as WaitCycle
 
 
 class PermanentError(Exception):
