@@ -53,6 +53,7 @@ from worker_agent.replication.interface import ReplicaRole
 from worker_agent.replication.transport import Replication
 from worker_agent.server import WorkerServer
 from worker_agent.session.assignments import AssignmentTracker, Stored, decode
+from worker_agent.session.cluster_clock import ClusterClock
 from worker_agent.session.driver import SessionDriver
 from worker_agent.session.interface import End, SessionTimeouts
 from worker_agent.session.machine import WorkerSession
@@ -101,6 +102,7 @@ class WorkerAgent:
         self._config = config
         self._settings = settings
         self._clock = clock or SystemClock()
+        self._cluster_clock = ClusterClock(self._clock)
         self._rng = rng or random.Random()
         self._heartbeat_s = config.session.for_worker(settings.stateless).heartbeat_s
         self._slowdown = self._heartbeat_s / config.session.heartbeat_s
@@ -182,7 +184,9 @@ class WorkerAgent:
             # Load the app before joining the cluster, so that a broken one does not move any shards.
             from worker_agent.tasks.executor.executor import Executor
 
-            self._executor = Executor(self._config, self._settings, self._cluster, self._clock, lambda: self._metrics)
+            self._executor = Executor(
+                self._config, self._settings, self._cluster, self._cluster_clock, lambda: self._metrics
+            )
             stack.push_async_callback(self._executor.close)
             await self._executor.load()
             self._probes = HealthProbes(self._config.health, self._executor, lambda: self._status().verdict)
@@ -312,10 +316,10 @@ class WorkerAgent:
             self._config,
             self._shards,
             self._cluster.task_router,
-            self._clock,
+            self._cluster_clock,
             self._cluster.quotas.policy_cache,
         )
-        self._quotas = QuotaService(self._shards, self._cluster.quotas, self._clock, state.min_in_sync)
+        self._quotas = QuotaService(self._shards, self._cluster.quotas, self._cluster_clock, state.min_in_sync)
         masters = self._cluster.master_connections
         self._guard = Guard(
             self._config, node.id, credentials, cluster_id=lambda: self._session.cluster_id, masters=masters
@@ -340,7 +344,7 @@ class WorkerAgent:
             shards=self._shards,
             launcher=self._launcher,
             discovery=discovery,
-            clock=self._clock,
+            clock=self._cluster_clock,
             assignment_path=self._assignment_path,
             metrics=lambda: heartbeat_metrics(self._status()),
             reporter=self._reporter,
@@ -429,6 +433,8 @@ class WorkerAgent:
             metrics.running_tasks, metrics.accepts_tasks = self._executor.running, not self._executor.is_draining
         metrics.certificate_expires_unix_ms = self._certificate_expires_ms
         metrics.unwritable_shards = sum(bool(shard.problem) for shard in self._shards.shards)
+        if abs(skew_ms := self._cluster_clock.skew_ms) > 1000 * self._config.raft.clock_offset_warn_s:
+            metrics.clock_skew_ms = skew_ms
         return metrics
 
     async def _drain_tasks(self) -> None:

@@ -145,7 +145,7 @@ FEATURES: tuple[Feature, ...] = (
                 "pools", "coordinator.features.tasks.cli.pools:pools", "Inspect task pools and their instances."
             ),
         ),
-        event_kinds=("app",),
+        event_kinds=("app", "broker"),
     ),
     Feature(
         "autoscaling",

@@ -303,6 +303,7 @@ class LeaderDriver:
                     if is_grant:
                         digests = self._cache_digests(self._hub.node_id(action.session))
                         action.message.lease_grant.cache_digests.update(digests)
+                        action.message.lease_grant.leader_unix_ms = self._clock.wall_ms()
                     action.message.leader_clock_us = self._clock_us()
                     self._hub.send(action.session, action.message)
             case interface.SendAssignment():

@@ -19,6 +19,7 @@ from tests.support.fake_state import FakeHost, FakeShard, Rows
 from tests.support.waiting import WAIT_S
 from worker_agent.state.embedded import EmbeddedStore
 from worker_agent.tasks.dispatcher import queries
+from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch
 from worker_agent.tasks.dispatcher.driver import Attachment, Dispatcher
 
 POOL, PARTITION = "default", "default.0"
@@ -74,7 +75,7 @@ class LocalPool:
         self.config = ClusterConfig(name=uuid.uuid4().hex, tasks=settings or TaskSettings())
         self.shard = FakeShard(Rows())
         self.host = FakeHost(self.shard)
-        self._clock = clock or SystemClock()
+        self.move_to(clock or SystemClock())
         self._dispatchers: list[Dispatcher] = []
         self._executors: list[asyncio.Task[None]] = []
 
@@ -88,6 +89,10 @@ class LocalPool:
         for dispatcher in self._dispatchers:
             await dispatcher.close()
 
+    def move_to(self, clock: Clock) -> None:
+        """Start later dispatchers as another worker would: with its clock, and no memory of the brokers."""
+        self._clock, self._watch = clock, BrokerWatch(PARTITION, clock)
+
     def store(self) -> EmbeddedStore:
         """Return a new, unopened embedded store for the partition."""
         return EmbeddedStore(self.host, model.partition_key(PARTITION))
@@ -95,7 +100,9 @@ class LocalPool:
     async def dispatcher(self, take_over: bool = False) -> Dispatcher:
         """Return the current dispatcher. With `take_over`, start a new one without telling the old one."""
         if take_over or not self._dispatchers or self._dispatchers[-1].failure:
-            self._dispatchers.append(Dispatcher(PARTITION, 1, self.config, self.store(), self, self._clock))
+            self._dispatchers.append(
+                Dispatcher(PARTITION, 1, self.config, self.store(), self, self._clock, self._watch)
+            )
         dispatcher = self._dispatchers[-1]
         await dispatcher.ready()
         return dispatcher

@@ -15,7 +15,7 @@ from typing import Any, Protocol, assert_never
 
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.discovery.interface import Discovery
-from coordinator.common.model import Clock, Monotonic
+from coordinator.common.model import Monotonic
 from coordinator.common.rpc.digests import LeaderDigests
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.files import write_durably
@@ -24,6 +24,7 @@ from coordinator.common.tls.credentials import Credentials
 from worker_agent.replication.interface import ShardView
 from worker_agent.session import interface
 from worker_agent.session.assignments import AssignmentTracker, Persist
+from worker_agent.session.cluster_clock import ClusterClock
 from worker_agent.session.interface import Phase
 from worker_agent.session.machine import NO_LEASE, WorkerSession
 from worker_agent.session.stream import MasterStream
@@ -116,7 +117,7 @@ class SessionDriver:
         shards: ReplicaHost,
         launcher: LaunchRunner,
         discovery: Discovery,
-        clock: Clock,
+        clock: ClusterClock,
         assignment_path: Path,
         metrics: Callable[[], session_pb2.NodeMetrics],
         reporter: HeartbeatObserver,
@@ -289,6 +290,8 @@ class SessionDriver:
                 self._launcher_calls.put_nowait(self._launch(dispatch, self._lease_number))
             case interface.StopLaunch(stop):
                 self._launcher_calls.put_nowait(self._launcher.stop_launch(stop))
+            case interface.SetClock(leader_ms, sent_at):
+                self._clock.observe(leader_ms, sent_at)
             case interface.AbortRuns(reason):
                 self._abort_runs(reason)
             case interface.Ack(ack):

@@ -191,6 +191,14 @@ class StopLaunch:
 
 
 @dataclass(frozen=True, slots=True)
+class SetClock:
+    """Pass the leader's time to the cluster clock. The leader read it between `sent_at` and now."""
+
+    leader_ms: int
+    sent_at: Monotonic
+
+
+@dataclass(frozen=True, slots=True)
 class AbortRuns:
     """The lease ended: abort all runs without a result and discard pending dispatches."""
 
@@ -229,6 +237,7 @@ Action = (
     | Apply
     | Launch
     | StopLaunch
+    | SetClock
     | AbortRuns
     | ApplyCopyDecisions
     | Ack

@@ -66,6 +66,7 @@ from worker_agent.session.interface import (
     Send,
     SendHeartbeat,
     SessionTimeouts,
+    SetClock,
     Step,
     StopLaunch,
     StopRequested,
@@ -369,7 +370,7 @@ class WorkerSession:
         elif self._phase is Phase.HANDSHAKING and kind == "welcome":
             self._on_welcome(now, response.welcome)
         elif self._phase is Phase.OPEN and kind == "lease_grant":
-            self._on_grant(now, response.lease_grant.heartbeat_sequence)
+            self._on_grant(now, response.lease_grant)
         elif self._phase is Phase.OPEN and kind == "assignment":
             self._on_assignment(response.assignment)
         elif self._phase is Phase.OPEN and kind == "launch_dispatch":
@@ -419,10 +420,13 @@ class WorkerSession:
         self._actions.append(SendHeartbeat(self._stream, heartbeat))
         self._deadline = _after(now, self._heartbeat_s)
 
-    def _on_grant(self, now: Monotonic, sequence: int) -> None:
+    def _on_grant(self, now: Monotonic, grant: session_pb2.LeaseGrant) -> None:
+        sequence = grant.heartbeat_sequence
         sent_at = self._sent.get(sequence)
         if sent_at is None:
             return
+        if grant.leader_unix_ms:
+            self._actions.append(SetClock(grant.leader_unix_ms, sent_at))
         self._lease.renew(now, sent_at, self._lease_s)
         self._sent = {number: at for number, at in self._sent.items() if number > sequence}
         self._failed_rounds = 0

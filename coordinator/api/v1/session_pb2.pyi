@@ -484,6 +484,7 @@ class NodeMetrics(_message.Message):
     RUNNING_TASKS_FIELD_NUMBER: _builtins.int
     ACCEPTS_TASKS_FIELD_NUMBER: _builtins.int
     REJECTED_PER_S_FIELD_NUMBER: _builtins.int
+    CLOCK_SKEW_MS_FIELD_NUMBER: _builtins.int
     cpu_percent: _builtins.float
     """CPU utilization of the host or of the worker's cgroup limit, whichever is higher, 0 to 100."""
     memory_percent: _builtins.float
@@ -518,6 +519,8 @@ class NodeMetrics(_message.Message):
     """It runs an application and has not started to drain."""
     rejected_per_s: _builtins.float
     """Requests per second that admission control recently rejected or dropped as expired."""
+    clock_skew_ms: _builtins.int
+    """How far its wall clock is ahead of the cluster's time; 0 while within raft.clock_offset_warn_s."""
     @_builtins.property
     def health_reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Why it is not healthy, the most severe first."""
@@ -548,10 +551,11 @@ class NodeMetrics(_message.Message):
         running_tasks: _builtins.int = ...,
         accepts_tasks: _builtins.bool = ...,
         rejected_per_s: _builtins.float = ...,
+        clock_skew_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "rejected_per_s", b"rejected_per_s", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "rejected_per_s", b"rejected_per_s", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -585,8 +589,11 @@ class LeaseGrant(_message.Message):
 
     HEARTBEAT_SEQUENCE_FIELD_NUMBER: _builtins.int
     CACHE_DIGESTS_FIELD_NUMBER: _builtins.int
+    LEADER_UNIX_MS_FIELD_NUMBER: _builtins.int
     heartbeat_sequence: _builtins.int
     """The heartbeat that this answers."""
+    leader_unix_ms: _builtins.int
+    """The leader's wall clock when it sent the grant. Workers measure the durations of tasks by it."""
     @_builtins.property
     def cache_digests(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """The current digests of the data that workers cache, by name. A worker does not poll for data that it already has."""
@@ -596,10 +603,11 @@ class LeaseGrant(_message.Message):
         *,
         heartbeat_sequence: _builtins.int = ...,
         cache_digests: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        leader_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_digests", b"cache_digests", "heartbeat_sequence", b"heartbeat_sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_digests", b"cache_digests", "heartbeat_sequence", b"heartbeat_sequence", "leader_unix_ms", b"leader_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -960,6 +960,7 @@ class ResolveDeadLettersRequest(_message.Message):
     QUEUE_FIELD_NUMBER: _builtins.int
     DROP_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
+    EXPIRED_FIELD_NUMBER: _builtins.int
     all: _builtins.bool
     """All dead letters that match `pool` and `queue`."""
     pool: _builtins.str
@@ -970,6 +971,8 @@ class ResolveDeadLettersRequest(_message.Message):
     """Delete them. Otherwise they are queued again with the same id and checkpoints, and a new attempt budget."""
     partition: _builtins.str
     """See TaskService."""
+    expired: _builtins.bool
+    """With `all`: select the expired tasks instead of the dead letters. `ids` may always name either."""
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """These tasks. Those that are not dead letters are skipped."""
@@ -983,10 +986,11 @@ class ResolveDeadLettersRequest(_message.Message):
         queue: _builtins.str = ...,
         drop: _builtins.bool = ...,
         partition: _builtins.str = ...,
+        expired: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "drop", b"drop", "ids", b"ids", "partition", b"partition", "pool", b"pool", "queue", b"queue"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "drop", b"drop", "expired", b"expired", "ids", b"ids", "partition", b"partition", "pool", b"pool", "queue", b"queue"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1022,19 +1026,23 @@ class GetPoolStatsRequest(_message.Message):
 
     POOL_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
+    CHECK_BROKERS_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """Only this pool."""
     partition: _builtins.str
     """See TaskService."""
+    check_brokers: _builtins.bool
+    """Also read the persistence and eviction settings of the brokers."""
     def __init__(
         self,
         *,
         pool: _builtins.str = ...,
         partition: _builtins.str = ...,
+        check_brokers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition", "pool", b"pool"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_brokers", b"check_brokers", "partition", b"partition", "pool", b"pool"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1123,22 +1131,28 @@ class QueueStatus(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     BACKEND_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """critical, high, normal or background."""
     backend: _builtins.str
     """embedded, redis or rabbitmq."""
     problem: _builtins.str
     """Why it is unavailable; empty if it works."""
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Broker settings that can lose tasks, or why they could not be read. Set only with `check_brokers`."""
+
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         backend: _builtins.str = ...,
         problem: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backend", b"backend", "name", b"name", "problem", b"problem"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backend", b"backend", "name", b"name", "problem", b"problem", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

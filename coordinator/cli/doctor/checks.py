@@ -152,13 +152,15 @@ def _brokers(survey: Survey) -> Results:
     for queue in survey.queues:
         if queue.problem:
             yield "failed", f"{queue.problem}; see `clusterctl queues list`"
+        else:
+            yield from (("warning", warning) for warning in queue.warnings)
     for address, error in survey.brokers.items():
         if error:  # Only the workers must be able to connect.
             yield "warning", f"cannot reach {address} from here ({error}); check the broker and [tasks.queues]"
     if backends := sorted({queue.backend for queue in survey.queues}):
-        yield "ok", f"the dispatchers report no outage ({', '.join(backends)})"
+        yield "ok", f"the dispatchers report no outage or unsafe setting ({', '.join(backends)})"
     elif survey.brokers:
-        yield "warning", "logins not checked: no dispatcher has reported on its brokers"
+        yield "warning", "logins and settings not checked: no dispatcher has reported on its brokers"
     else:
         yield "ok", "no queue is in use"
 

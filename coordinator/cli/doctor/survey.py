@@ -130,7 +130,7 @@ def _ask_masters(client: ClusterClient, survey: Survey) -> None:
             gateways = {
                 name: each.gateway_address for name, each in client.tasks.catalog().instances.items() if each.is_alive
             }
-            survey.queues = client.queues.list()
+            survey.queues = client.queues.list(check_brokers=True)
         except CoordinatorError as error:
             survey.queues_error = str(error)
     survey.daemons = [

@@ -228,9 +228,9 @@ class AsyncQueuesClient(Namespace):
         super().__init__(connection)
         self._router = connection.shared(open_router)
 
-    async def list(self, *, pool: str = "") -> builtins.list[QueueSummary]:
-        """Return the depth and backend of each queue."""
-        return summarize_queues(await self._router.stats(pool))
+    async def list(self, *, pool: str = "", check_brokers: bool = False) -> builtins.list[QueueSummary]:
+        """Return the depth and backend of each queue. With `check_brokers`, also warn of unsafe broker settings."""
+        return summarize_queues(await self._router.stats(pool, check_brokers))
 
     async def dead(
         self, *, pool: str = "", queue: str = "", limit: int = model.LIST_TASKS_DEFAULT
@@ -238,9 +238,16 @@ class AsyncQueuesClient(Namespace):
         """List the newest dead letters. Use `tasks.handle(id).get()` for their errors and logs."""
         return await AsyncTasksClient(self._connection).list(pool=pool, queue=queue, states=["failed"], limit=limit)
 
-    async def replay(self, ids: Sequence[str] = (), *, all: bool = False, pool: str = "", queue: str = "") -> int:
-        """Queue the given dead letters again, or `all` that match, and return how many. Finished steps are kept."""
-        request = task_pb2.ResolveDeadLettersRequest(ids=_as_list(ids), all=all, pool=pool, queue=queue)
+    async def replay(
+        self, ids: Sequence[str] = (), *, all: bool = False, pool: str = "", queue: str = "", expired: bool = False
+    ) -> int:
+        """Queue dead letters or expired tasks again, and return how many. Finished steps are kept.
+
+        `all` selects the dead letters that match or, with `expired`, the expired tasks.
+        """
+        request = task_pb2.ResolveDeadLettersRequest(
+            ids=_as_list(ids), all=all, pool=pool, queue=queue, expired=expired
+        )
         return await self._router.resolve_dead_letters(request)
 
     async def drop(self, ids: Sequence[str] = (), *, all: bool = False, pool: str = "", queue: str = "") -> int:

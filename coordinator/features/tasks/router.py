@@ -35,6 +35,8 @@ Waiter = asyncio.Future[Task | CoordinatorError]
 
 RECONNECT_S = 0.2
 STREAM_CHECK_S = 2.0
+BROKER_CHECK_S = 2.0
+"""How long a dispatcher waits for a broker's settings."""
 STATS_TIMEOUT_S = 3.0
 
 
@@ -278,13 +280,14 @@ class TaskRouter:
         partitions = set(map(model.task_partition, request.ids)) or await self._partitions(request.pool)
         return sum(response.count for response in await self._call_all(partitions, "ResolveDeadLetters", request))
 
-    async def stats(self, pool: str = "") -> list[task_pb2.PartitionStats]:
+    async def stats(self, pool: str = "", check_brokers: bool = False) -> list[task_pb2.PartitionStats]:
         """Return the statistics of each partition. One whose dispatcher does not answer has `problem` set."""
+        timeout_s = STATS_TIMEOUT_S + (BROKER_CHECK_S if check_brokers else 0)
 
         async def fetch(partition: str) -> task_pb2.PartitionStats:
             try:
                 response: task_pb2.GetPoolStatsResponse = await self._call(
-                    partition, "GetPoolStats", task_pb2.GetPoolStatsRequest(), STATS_TIMEOUT_S
+                    partition, "GetPoolStats", task_pb2.GetPoolStatsRequest(check_brokers=check_brokers), timeout_s
                 )
             except CoordinatorError as error:
                 name, index = model.split_partition(partition)

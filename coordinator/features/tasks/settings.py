@@ -99,10 +99,13 @@ class TaskSettings:
     """Longest wait before a retry."""
     payload_bytes_max: Annotated[int, Range(1 << 10, 1 << 20)] = 524_288
     """Limit for each of a task's arguments, result and stored output, as JSON."""
-    result_ttl_s: Annotated[float, Range(1, 366 * DAY_S)] = 3600.0
+    result_ttl_s: Annotated[float, Range(1, 366 * DAY_S)] = 86_400.0
     """How long a finished task, and with it its idempotency key, is kept."""
     dead_letter_ttl_s: Annotated[float, Range(1, 366 * DAY_S)] = 604_800.0
     """How long a failed task is kept."""
+    history_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 268_435_456
+    """Budget for each partition's finished tasks and, separately, for each shard's journals. Beyond it, the oldest
+    finished tasks are deleted early. Dead letters do not count against a partition's budget."""
     queues: QueueSettings = field(default_factory=QueueSettings)
     pools: tuple[PoolSettings, ...] = ()
 

@@ -29,6 +29,8 @@ class QueueSummary:
     sla_share: float | None
     """The share of tasks that started within their SLA under the current dispatchers; None if none has started."""
     problem: str
+    warnings: tuple[str, ...] = ()
+    """Broker settings that can lose tasks, if they were checked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +90,7 @@ def _queue(partitions: Sequence[PartitionStats], name: str) -> QueueSummary:
         oldest_ready_s=max((stats.oldest_ready_s for stats in classes), default=0.0),
         sla_share=sum(stats.started_in_sla_total for stats in classes) / started if started else None,
         problem=f"dispatcher unavailable: {unanswered}" if unanswered else _first(queue.problem for queue in backends),
+        warnings=tuple(dict.fromkeys(warning for queue in backends for warning in queue.warnings)),
     )
 
 

@@ -115,6 +115,7 @@ def problems(state: State, inputs: StatusInputs) -> list[str]:
         *_version_problems(state, inputs.masters),
         *_discovery_problems(inputs),
         *_certificate_problems(state, inputs),
+        *_worker_clock_problems(state, inputs),
         *group_by_cause([*inputs.refusals, *blocked], state.nodes),
         *_replica_problems(state, inputs),
         *_pauses(state),
@@ -220,6 +221,24 @@ def clock_problem(master: cluster_pb2.Master) -> str:
     else:
         impact = ", so it is transferring leadership" if master.role == "leader" else ", so it refuses to lead"
     return f"{what}{impact}: {ADVICE}"
+
+
+def _worker_clock_problems(state: State, inputs: StatusInputs) -> list[str]:
+    """Report skewed workers in one message, because a wrong leader makes all of them look skewed."""
+    skews_ms = {
+        name: metrics.clock_skew_ms
+        for name, metrics in sorted(inputs.metrics.items())
+        if metrics.clock_skew_ms and name in state.nodes and state.nodes[name].is_serving
+    }
+    if not skews_ms:
+        return []
+    worst = max(skews_ms, key=lambda name: abs(skews_ms[name]))
+    others = format_names([name for name in skews_ms if name != worst])
+    return [
+        f"the wall clock of worker {worst} is {format_offset(skews_ms[worst] / 1_000)} the cluster's time"
+        f"{f' (also skewed: {others})' if len(skews_ms) > 1 else ''}; task timers are unaffected, but handlers, logs "
+        "and certificate checks use this clock; synchronize it with NTP"
+    ]
 
 
 def _copy_problems(shard_health: Sequence[cluster_pb2.ShardHealth]) -> list[str]:

@@ -16,6 +16,7 @@ from coordinator.common.runtime.files import read_if_exists
 from tests.sim.cluster.transports import ForwardingLinks, PeerTransport
 from worker_agent.agent import ASSIGNMENT_FILE, HANDOFF_TIMEOUT_S, STORES_DIRECTORY
 from worker_agent.session.assignments import AssignmentTracker, decode
+from worker_agent.session.cluster_clock import ClusterClock
 from worker_agent.session.driver import SessionDriver
 from worker_agent.session.machine import WorkerSession
 from worker_agent.shards.host import Shards
@@ -93,7 +94,7 @@ class Agent:
             shards=self.shards,
             launcher=cast("Any", IdleLauncher()),
             discovery=EmbeddedDiscovery(tuple(MasterSettings(id, id, id, id) for id in cluster.ids)),
-            clock=worker,
+            clock=ClusterClock(worker),
             assignment_path=assignment_path,
             metrics=self._metrics,
             reporter=MetricsReporter(worker, RecordedMetrics(worker.monotonic()), tuple, lambda: 0),

@@ -37,6 +37,15 @@ def make_store(url: str, cluster: str, partition: str) -> RecordStore:
     return RedisStore(url, cluster, partition)
 
 
+async def check_settings(url: str) -> list[str]:
+    """Return a warning for each broker setting that can lose tasks. A broker without records cannot lose any."""
+    if not has_store(url):
+        return []
+    from worker_agent.tasks.backends import redis
+
+    return await redis.check_settings(url)
+
+
 def make_backlog(url: str, cluster: str, partition: str, queue: str) -> Backlog:
     """Return an unopened backlog. Raises BackendUnavailable if the client library is missing."""
     load_client(url)

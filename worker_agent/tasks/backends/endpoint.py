@@ -11,6 +11,12 @@ from coordinator.common.model.errors import BackendUnavailable
 from worker_agent.tasks.backends.interface import TIMEOUT_S
 
 
+def location(url: str) -> str:
+    """Return a broker's address and database, which are safe to show."""
+    parts = urlsplit(url)
+    return parts.netloc.rpartition("@")[2] + parts.path.removesuffix("/0").rstrip("/")
+
+
 class Endpoint:
     """A broker's address, which is safe to show. The rest of its URL is secret."""
 
@@ -23,9 +29,13 @@ class Endpoint:
 
     def unavailable(self, reason: str) -> BackendUnavailable:
         """Build the error for a failure, with any password removed from `reason`."""
+        return BackendUnavailable(f"{self._product} at {self.address} is unavailable: {self.redact(reason)}")
+
+    def redact(self, reason: str) -> str:
+        """Remove any password, and the final period, from a library's message."""
         for secret in filter(None, self._secrets):
             reason = reason.replace(secret, "<redacted>")
-        return BackendUnavailable(f"{self._product} at {self.address} is unavailable: {reason.rstrip('.')}")
+        return reason.rstrip(".")
 
     @asynccontextmanager
     async def request(self, timeout_s: float = TIMEOUT_S) -> AsyncIterator[None]:

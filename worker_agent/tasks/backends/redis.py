@@ -12,6 +12,7 @@ reveals such a rollback, so that the dispatcher reloads instead of building on r
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import secrets
 from collections.abc import Mapping, Sequence
@@ -22,6 +23,7 @@ from redis.asyncio import Redis
 from redis.asyncio.cluster import ClusterNode, RedisCluster
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
+from redis.exceptions import ResponseError
 
 from coordinator.common.model.errors import BackendUnavailable, NotPrimary
 from coordinator.features.tasks.model import Priority
@@ -32,6 +34,12 @@ DEFAULT_PORT = 6379
 POP_WAIT_S = 5
 """A blocking pop returns after this long, which distinguishes an idle server from an unreachable one."""
 ABANDONED_LIST_TTL_S = 3_600
+SAFE_SETTINGS = {
+    "appendonly": ("yes", "a restart loses the tasks since the last snapshot"),
+    "appendfsync": ("always", "a power failure loses the latest tasks"),
+    "maxmemory-policy": ("noeviction", "it may evict tasks when its memory is full"),
+}
+"""The required value of each setting, and the risk of any other."""
 
 # ARGV: fence. The empty member keeps the index from disappearing: during a slot migration, Redis Cluster refuses a
 # script unless all of its keys exist.
@@ -102,6 +110,31 @@ class _Connection:
                 self._client = self._make_client()
             return await self._client.execute_command(*command)
 
+    async def check_settings(self) -> list[str]:
+        """Return the warnings for every server, including replicas. Raises BackendUnavailable."""
+        async with self.endpoint.request():
+            client = self._client = self._make_client()
+            if not isinstance(client, RedisCluster):
+                return await self._check_server(self.endpoint.address)
+            await client.initialize()
+            checks = [self._check_server(node.name, target_nodes=node) for node in client.get_nodes()]
+            return sorted(warning for warnings in await asyncio.gather(*checks) for warning in warnings)
+
+    async def _check_server(self, address: str, **target: ClusterNode) -> list[str]:
+        found: dict[str, str] = {}
+        try:
+            for name in SAFE_SETTINGS:  # Before Redis 7, CONFIG GET takes one name.
+                found |= await self._client.config_get(name, **target)
+        except ResponseError as error:
+            wanted = ", ".join(f"{name} {value}" for name, (value, _) in SAFE_SETTINGS.items())
+            reason = self.endpoint.redact(str(error))
+            return [f"Redis at {address} denies CONFIG GET ({reason}); check yourself that it has {wanted}"]
+        return [
+            f"Redis at {address} has {name} {found.get(name, 'unset')}, so {risk}; set it to {value}"
+            for name, (value, risk) in SAFE_SETTINGS.items()
+            if found.get(name) != value
+        ]
+
     def _make_client(self) -> Redis | RedisCluster:
         options: dict[str, Any] = {
             "protocol": 2,
@@ -127,6 +160,17 @@ class _Connection:
                     if isinstance(self._client, RedisCluster):  # After a node failure, aclose() does nothing.
                         for node in (*self._client.get_nodes(), *self._client.nodes_manager.startup_nodes.values()):
                             await node.disconnect()
+
+
+async def check_settings(url: str) -> list[str]:
+    """Return a warning for each setting that can lose tasks, or for settings that cannot be read."""
+    connection = _Connection(url)
+    try:
+        return await connection.check_settings()
+    except BackendUnavailable as error:
+        return [f"settings not checked: {error}"]
+    finally:
+        await connection.close()
 
 
 def _key(cluster: str, partition: str, name: str) -> str:

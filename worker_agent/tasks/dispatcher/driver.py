@@ -26,7 +26,6 @@ from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import BackendUnavailable, CoordinatorError, NotPrimary, OutcomeUnknown, Overloaded
-from coordinator.common.model.options import DAY_S
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.grpc_errors import encode_error, log_internal_error
@@ -36,9 +35,10 @@ from worker_agent.tasks.backends.interface import RecordStore
 from worker_agent.tasks.dispatcher import lifecycle
 from worker_agent.tasks.dispatcher.admission import admit
 from worker_agent.tasks.dispatcher.backlog import BacklogPump
+from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch, WatchedStore
 from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.tasks.dispatcher.machine import DispatchMachine
-from worker_agent.tasks.dispatcher.records import DONE, FINISHED_INDEX, FORWARDED_INDEX, OPEN, PAGE_ROWS, Records
+from worker_agent.tasks.dispatcher.records import DONE, OPEN, PAGE_ROWS, Records
 from worker_agent.tasks.dispatcher.table import Turn
 
 T = TypeVar("T")
@@ -98,6 +98,7 @@ class Dispatcher:
         home: HomeStore,
         next_stage: NextStage,
         clock: Clock,
+        watch: BrokerWatch,
         observe: Callable[[Turn], None] = lambda _: None,
         user_weight: Callable[[str], float] = lambda _: 1,
     ) -> None:
@@ -109,6 +110,7 @@ class Dispatcher:
         self._partitions = partitions
         self._config = config
         self._home = home
+        self._watch = watch
         self._next_stage = next_stage
         self._observe = observe
         self._meter = LoadMeter(clock.monotonic())
@@ -183,7 +185,7 @@ class Dispatcher:
         return await self._request(lambda: copy(self.machine.cancel(task_id)), [task_id])
 
     async def resolve_dead(self, task_ids: Sequence[str], drop: bool) -> int:
-        """Replay or drop dead letters, and return how many."""
+        """Replay or drop dead letters and expired tasks, and return how many."""
         count = 0
         for start in range(0, len(task_ids), PAGE_ROWS):
             page = task_ids[start : start + PAGE_ROWS]
@@ -228,7 +230,10 @@ class Dispatcher:
 
     def samples(self) -> PartitionSamples:
         """Return the partition's metrics for the leader."""
-        return self._meter.report(self.partition, self.machine, self.clock.monotonic(), self.clock.wall_ms())
+        samples = self._meter.report(self.partition, self.machine, self.clock.monotonic(), self.clock.wall_ms())
+        if loss := self._watch.recent_loss:
+            samples.broker_loss.CopyFrom(loss)
+        return samples
 
     # Executors
 
@@ -283,7 +288,7 @@ class Dispatcher:
         online = {queue: found for queue, url in urls.items() if not isinstance(found := opened[url], str)}
         brokered = [queue for queue in online if brokers.has_backlog(urls[queue], queue)]
         rng = random.Random()
-        self.records = Records(online)
+        self.records = await Records.load(online)
         self.machine = DispatchMachine(
             self._config.tasks,
             model.split_partition(self.partition)[0],
@@ -316,11 +321,11 @@ class Dispatcher:
             store = brokers.make_store(url, self._config.name, self.partition)
             self._resources.push_async_callback(store.close)
             await store.open(fence)
+            return await self._watch.watch(url, store, self._home)
         except BackendUnavailable as error:
             _log.warning("dispatcher %s: %s", self.partition, error)
             self._tasks.spawn(self._probe(url, fence))
             return str(error)
-        return store
 
     async def _probe(self, url: str, fence: int) -> None:
         while self.failure is None:
@@ -341,15 +346,15 @@ class Dispatcher:
         self._started.set()
         _log.info("dispatcher %s started with %d unfinished tasks", self.partition, len(self.machine.table.entries))
         loop, settings = asyncio.get_running_loop(), self._config.tasks
-        remote = [store for store in self.records.stores if store is not self._home]
+        remote = [store for store in self.records.stores if isinstance(store, WatchedStore)]
         sweep_s = min(PING_S if remote else SWEEP_S_MAX, settings.result_ttl_s / 2, settings.dead_letter_ttl_s / 2)
         sweep_at_s = self.clock.monotonic() + sweep_s
         while True:
             self._wake.clear()
             await self._turn()
-            if self.clock.monotonic() >= sweep_at_s:
-                for store in remote:  # Notice an outage or data loss even while idle.
-                    await store.commit({"ping": None})
+            if self.clock.monotonic() >= sweep_at_s or self.records.history_bytes > settings.history_bytes_max:
+                for store in remote:
+                    await store.ping()
                 sweep_at_s = self.clock.monotonic() + (0 if await self._sweep() else sweep_s)
             delay_s = min(self.machine.wake_at_s, sweep_at_s) - self.clock.monotonic()
             if self._inbox or delay_s <= 0:
@@ -373,7 +378,7 @@ class Dispatcher:
         while missing := machine.advance():
             await self._supply([entry.id for entry in missing])
         turn = machine.table.take_turn()
-        if turn.changed or turn.removed_dead:
+        if turn.changed or turn.removed_dead or turn.removed_expired:
             self._committing = turn
             await self.records.commit(turn, self._turn_ms)
             self._committing = Turn()
@@ -431,16 +436,14 @@ class Dispatcher:
         self._meter.observe(turn, self.clock.monotonic())
 
     async def _sweep(self) -> bool:
-        """Delete a batch of expired records. Return whether more may be due."""
+        """Delete a batch of records that are too old or over the budget. Return whether more may be due."""
         settings, now_ms = self._config.tasks, self.clock.wall_ms()
         dead_ms = now_ms - round(settings.dead_letter_ttl_s * 1000)
         result_ms = now_ms - round(settings.result_ttl_s * 1000)
         dead = [each for each, letter in self.machine.table.dead.items() if letter.finished_ms <= dead_ms][:PAGE_ROWS]
         if dead:
             self._post(_Event(partial(self.machine.resolve_dead, dead, drop=True), dead))
-        has_finished = await self.records.delete_expired(FINISHED_INDEX, result_ms)
-        has_forwarded = await self.records.delete_expired(FORWARDED_INDEX, result_ms - DAY_S * 1000)
-        return bool(dead) or has_finished or has_forwarded
+        return await self.records.trim(result_ms, settings.history_bytes_max) or bool(dead)
 
     async def _forward(self, task: Task) -> None:
         """Submit a pipeline item to its next stage until the machine has recorded an outcome."""

@@ -13,16 +13,17 @@ from functools import partial
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.metrics_pb2 import PartitionSamples
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, NotPrimary, TaskNotFound
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.ticks import next_tick
 from coordinator.features.quotas.policy_cache import PolicyCache
 from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter
+from worker_agent.session.cluster_clock import ClusterClock
 from worker_agent.state.embedded import EmbeddedStore, locate_primary
 from worker_agent.state.interface import ShardHost
-from worker_agent.tasks.backends.brokers import load_client
+from worker_agent.tasks.backends.brokers import check_settings, load_client
+from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.metrics import TaskMetrics
 
@@ -42,7 +43,7 @@ class Dispatchers:
         config: ClusterConfig,
         shards: ShardHost,
         router: TaskRouter,
-        clock: Clock,
+        clock: ClusterClock,
         quotas: PolicyCache,
     ) -> None:
         # Report a missing library at start-up, and keep its slow import out of a failover.
@@ -56,6 +57,7 @@ class Dispatchers:
         self._quotas = quotas
         self._clock = clock
         self._running: dict[str, Dispatcher] = {}
+        self._watches: dict[str, BrokerWatch] = {}
         self._loops: list[asyncio.Task[None]] = []
         self._closing = BackgroundTasks()
 
@@ -87,6 +89,13 @@ class Dispatchers:
         """Return the statistics of the partitions dispatched here."""
         return [each.stats() for each in self._running.values() if each.is_loaded and each.failure is None]
 
+    async def check_brokers(self) -> dict[str, list[str]]:
+        """Return warnings about the settings of each queue's broker, by queue."""
+        urls = {queue: self._config.tasks.queues.url(queue) for queue in model.QUEUES}
+        distinct = list(set(urls.values()))
+        warnings = dict(zip(distinct, await asyncio.gather(*map(check_settings, distinct)), strict=True))
+        return {queue: warnings[url] for queue, url in urls.items()}
+
     def samples(self) -> list[PartitionSamples]:
         """Return the metrics of the partitions dispatched here, except those whose tasks are partly unreadable."""
         loaded = (each for each in self._running.values() if each.is_loaded and each.failure is None)
@@ -113,6 +122,8 @@ class Dispatchers:
             locate_primary(self._shards, key)
             if not self._loops:
                 raise NotPrimary(f"worker {self.worker_id} is starting or shutting down")
+            if not self._clock.is_set:  # A wrong clock would expire tasks, and leave a fence in the future.
+                raise NotPrimary(f"worker {self.worker_id} has not received the leader's time yet")
             self._running[partition] = Dispatcher(
                 partition,
                 self.router.catalog.current.partitions.get(pool, 1),
@@ -120,6 +131,7 @@ class Dispatchers:
                 EmbeddedStore(self._shards, key, self._config.state.min_in_sync),
                 self.router,
                 self._clock,
+                self._watches.setdefault(partition, BrokerWatch(partition, self._clock)),
                 partial(self.metrics.observe, pool),
                 user_weight=lambda user: self._quotas.latest().weight(user),
             )

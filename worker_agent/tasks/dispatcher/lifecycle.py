@@ -25,6 +25,7 @@ TRANSITIONS = {
     RUNNING: {WAITING, SUCCEEDED, FORWARDING, FAILED, CANCELLED, EXPIRED},
     FORWARDING: {FORWARDED, FAILED, CANCELLED, EXPIRED},
     FAILED: {WAITING},  # An operator replays a dead letter.
+    EXPIRED: {WAITING},
 }
 RETRIED_OUTCOMES = {
     task_pb2.ATTEMPT_OUTCOME_FAILED,
@@ -125,7 +126,7 @@ def end_attempt(
 
 
 def replay(task: Task, now_ms: int) -> None:
-    """Requeue a dead letter with a new attempt budget and time to live."""
+    """Requeue a dead letter or an expired task with a new attempt budget and time to live."""
     _move(task, WAITING)
     task.failures = task.finished_unix_ms = 0
     task.has_deadline = task.cancel_requested = False

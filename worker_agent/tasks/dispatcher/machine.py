@@ -173,12 +173,12 @@ class DispatchMachine:
         return task
 
     def resolve_dead(self, task_ids: Iterable[str], drop: bool) -> int:
-        """Replay or drop those of the tasks that were dead letters when the turn began. Return how many."""
+        """Replay or drop those of the tasks that were dead letters or expired when the turn began. Return how many."""
         count = 0
         for task_id in task_ids:
-            if task_id in self.table.dead and (task := self._finished.pop(task_id, None)):
+            if (task := self._finished.get(task_id)) and self.table.remove_replayable(task):
                 count += 1
-                self.table.remove_dead(task_id)
+                del self._finished[task_id]
                 if not drop:
                     lifecycle.replay(task, self._now_ms)
                     self.table.add(Entry(task), self._now_ms)
@@ -189,7 +189,10 @@ class DispatchMachine:
         if self.table.is_partial:
             return BackendUnavailable(f"cannot look up task {task_id}: {next(iter(self.problems.values()))}")
         ttl_s = self._settings.result_ttl_s
-        return TaskNotFound(f"task {task_id} not found; it may have been dropped, and results expire after {ttl_s:g} s")
+        return TaskNotFound(
+            f"task {task_id} not found; it may have been dropped, and results expire after {ttl_s:g} s, "
+            "or sooner beyond tasks.history_bytes_max"
+        )
 
     # Pipelines
 

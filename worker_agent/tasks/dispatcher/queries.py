@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import sys
 from bisect import bisect_right
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from itertools import islice
@@ -18,7 +19,7 @@ from coordinator.features.tasks import model
 from worker_agent.tasks.dispatcher import lifecycle
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.queues import Entry
-from worker_agent.tasks.dispatcher.records import FINISHED_INDEX, FORWARDED_INDEX, PAGE_ROWS
+from worker_agent.tasks.dispatcher.records import EXPIRED_INDEX, FINISHED_INDEX, FORWARDED_INDEX, PAGE_ROWS
 
 Item = TypeVar("Item", Entry, Task)
 
@@ -94,10 +95,26 @@ async def stream_task(
 
 def dead_letter_ids(dispatcher: Dispatcher, queue: str) -> list[str]:
     """Return the dead letters of one queue, or of all if it is empty, oldest first."""
-    if queue and queue not in model.QUEUES:
-        raise InvalidRequest(f"unknown queue {queue!r}; use one of {', '.join(model.QUEUES)}")
+    _check_queue(queue)
     letters = sorted(dispatcher.machine.table.dead.items(), key=lambda item: item[1].finished_ms)
     return [task_id for task_id, letter in letters if queue in ("", model.CLASSES[letter.priority].queue)]
+
+
+async def expired_ids(dispatcher: Dispatcher, queue: str) -> list[str]:
+    """Return the expired tasks of one queue, or of all if it is empty, in the order in which they were queued."""
+    _check_queue(queue)
+    ids = await dispatcher.read(dispatcher.records.newest_ids(EXPIRED_INDEX, sys.maxsize))
+    found: list[tuple[int, str]] = []
+    for start in range(0, len(ids), PAGE_ROWS):
+        tasks = (await _find(dispatcher, ids[start : start + PAGE_ROWS])).values()
+        found += [(task.sequence, task.id) for task in tasks if queue in ("", model.CLASSES[task.priority].queue)]
+        await asyncio.sleep(0)
+    return [task_id for _, task_id in sorted(found)]
+
+
+def _check_queue(queue: str) -> None:
+    if queue and queue not in model.QUEUES:
+        raise InvalidRequest(f"unknown queue {queue!r}; use one of {', '.join(model.QUEUES)}")
 
 
 async def list_tasks(dispatcher: Dispatcher, request: ListTasksRequest) -> task_pb2.ListTasksResponse:
@@ -127,7 +144,8 @@ async def list_tasks(dispatcher: Dispatcher, request: ListTasksRequest) -> task_
         dead[::-1] if lifecycle.FAILED in states else [],
     ]
     for index, indexed_states in (
-        (FINISHED_INDEX, {lifecycle.SUCCEEDED, lifecycle.CANCELLED, lifecycle.EXPIRED}),
+        (FINISHED_INDEX, {lifecycle.SUCCEEDED, lifecycle.CANCELLED}),
+        (EXPIRED_INDEX, {lifecycle.EXPIRED}),
         (FORWARDED_INDEX, {lifecycle.FORWARDED}),
     ):
         if states & indexed_states:

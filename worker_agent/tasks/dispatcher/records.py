@@ -3,8 +3,11 @@
     open/ID              an unfinished task
     done/ID              a finished task
     dead/ID              "FINISHED_MS PRIORITY" of a dead letter
-    finished/TIME/ID     the ids that finished in one commit, for listing and expiry; TIME counts down
+    finished/TIME/ID     the ids that finished in one commit, for listing; TIME counts down
     forwarded/TIME/ID    the same for pipeline stages, which are kept longer because they lead to the item's outcome
+    expired/TIME/ID      the same for one expired task, so that a replay can remove it
+    age/INDEX/TIME/ID    "BYTES ID..." for each row of these three indexes, for deletion; TIME counts up
+    history_bytes        the sum of those BYTES, written by the commits that change it
 
 The rows of one task always change atomically. A turn is one commit per store unless it is very large.
 """
@@ -12,40 +15,88 @@ The rows of one task always change atomically. A turn is one commit per store un
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+import math
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task
+from coordinator.common.model.options import DAY_S
 from coordinator.features.tasks.model import BATCH_TASKS_MAX, CLASSES, FINAL_STATES, Priority, batches
 from worker_agent.tasks.backends.interface import RecordStore
-from worker_agent.tasks.dispatcher.lifecycle import FAILED, FORWARDED
+from worker_agent.tasks.dispatcher.lifecycle import EXPIRED, FAILED, FORWARDED
 from worker_agent.tasks.dispatcher.table import DeadLetter, Turn
 
 OPEN, DONE, DEAD = "open/", "done/", "dead/"
-FINISHED_INDEX, FORWARDED_INDEX = "finished/", "forwarded/"
+INDEXES = FINISHED_INDEX, FORWARDED_INDEX, EXPIRED_INDEX = "finished/", "forwarded/", "expired/"
+AGE, HISTORY_BYTES = "age/", "history_bytes"
 PAGE_ROWS = 100
+TRIMMED_SHARE = 0.9
+"""A history that is over its budget shrinks towards this share of it, so that one commit deletes many tasks."""
 
 Rows = dict[str, bytes | None]
 
 
-def _index_key(index: str, time_ms: int) -> str:
-    return f"{index}{10**14 - time_ms:015d}/"
+class _Group(NamedTuple):
+    """Finished tasks that share an index row, and are deleted together."""
+
+    time_ms: int
+    prefix: str
+    size_bytes: int
+    ids: list[str]
+
+    @classmethod
+    def of(cls, index: str, time_ms: int, tasks: Sequence[Task]) -> _Group:
+        # Each id is also in its row's key and in two index rows.
+        size_bytes = sum(task.ByteSize() + 3 * len(task.id) for task in tasks)
+        return cls(time_ms, index, size_bytes, [task.id for task in tasks])
+
+    @classmethod
+    def parse(cls, index: str, key: str, value: bytes) -> _Group:
+        size_bytes, *ids = value.decode().split()
+        return cls(int(key.split("/")[2]), index, int(size_bytes), ids)
+
+    def rows(self) -> Rows:
+        ids = " ".join(self.ids).encode()
+        return {
+            f"{self.prefix}{10**14 - self.time_ms:015d}/{self.ids[0]}": ids,
+            f"{AGE}{self.prefix}{self.time_ms:015d}/{self.ids[0]}": b"%d %s" % (self.size_bytes, ids),
+        }
+
+    def deletions(self) -> Rows:
+        return dict.fromkeys([*self.rows(), *(DONE + task_id for task_id in self.ids)])
 
 
 class Records:
     """Reads and writes task records. Methods raise the errors of the stores."""
 
-    def __init__(self, stores: Mapping[str, RecordStore]) -> None:
-        """Take the open store of each queue that is online. Queues may share a store."""
+    def __init__(self, stores: Mapping[str, RecordStore], history_bytes: dict[RecordStore, int]) -> None:
         self._by_queue = stores
-        self.stores = list(dict.fromkeys(stores.values()))
+        self._history_bytes = history_bytes
+        self.stores = list(history_bytes)
+
+    @classmethod
+    async def load(cls, stores: Mapping[str, RecordStore]) -> Records:
+        """Take the open store of each queue that is online. Queues may share a store."""
+        distinct = dict.fromkeys(stores.values())
+        return cls(stores, {store: int((await store.read([HISTORY_BYTES]))[0] or 0) for store in distinct})
+
+    @property
+    def history_bytes(self) -> int:
+        """The size of the finished records, except for dead letters."""
+        return sum(self._history_bytes.values())
 
     async def commit(self, turn: Turn, now_ms: int) -> None:
         """Make a turn's changes durable."""
         changes: defaultdict[RecordStore, dict[str, Rows]] = defaultdict(dict)
         indexes: dict[str, str] = {}
+        growth_bytes: Counter[str] = Counter()
         for task_id, letter in turn.removed_dead.items():
             changes[self._store(letter.priority)][task_id] = {DONE + task_id: None, DEAD + task_id: None}
+        for task_id, task in turn.removed_expired.items():
+            group = _Group.of(EXPIRED_INDEX, task.finished_unix_ms, [task])
+            changes[self._store(task.priority)][task_id] = group.deletions()
+            growth_bytes[task_id] -= group.size_bytes
         for task_id, task in turn.changed.items():
             rows = changes[self._store(task.priority)].setdefault(task_id, {})
             if task.state not in FINAL_STATES:
@@ -54,15 +105,28 @@ class Records:
             rows[OPEN + task_id], rows[DONE + task_id] = None, task.SerializeToString()
             if task.state == FAILED:
                 rows[DEAD + task_id] = b"%d %d" % (task.finished_unix_ms, task.priority)
+            elif task.state == EXPIRED:
+                group = _Group.of(EXPIRED_INDEX, task.finished_unix_ms, [task])
+                rows |= group.rows()
+                growth_bytes[task_id] += group.size_bytes
             else:
                 indexes[task_id] = FORWARDED_INDEX if task.state == FORWARDED else FINISHED_INDEX
         for store, by_task in changes.items():
             for batch in batches(by_task.items(), lambda item: sum(map(len, filter(None, item[1].values())))):
                 rows = {key: value for _, task_rows in batch for key, value in task_rows.items()}
+                added_bytes = sum(growth_bytes.get(task_id, 0) for task_id, _ in batch)
                 for index in (FINISHED_INDEX, FORWARDED_INDEX):
-                    if ids := [task_id for task_id, _ in batch if indexes.get(task_id) == index]:
-                        rows[_index_key(index, now_ms) + ids[0]] = " ".join(ids).encode()
-                await store.commit(rows)
+                    if tasks := [turn.changed[task_id] for task_id, _ in batch if indexes.get(task_id) == index]:
+                        group = _Group.of(index, now_ms, tasks)
+                        rows |= group.rows()
+                        added_bytes += group.size_bytes
+                await self._write(store, rows, added_bytes)
+
+    async def _write(self, store: RecordStore, rows: Rows, added_bytes: int) -> None:
+        if added_bytes:
+            total = self._history_bytes[store] = self._history_bytes[store] + added_bytes
+            rows[HISTORY_BYTES] = b"%d" % total if total else None
+        await store.commit(rows)
 
     def _store(self, priority: Priority) -> RecordStore:
         return self._by_queue[CLASSES[priority].queue]
@@ -108,18 +172,35 @@ class Records:
                 await asyncio.sleep(0)
         return [task_id for _, task_id in sorted(found, key=lambda item: item[0])[:limit]]
 
-    async def delete_expired(self, index: str, before_ms: int) -> bool:
-        """Delete one batch of the tasks that finished by `before_ms`. Return whether there were any."""
-        has_deleted = False
+    async def trim(self, before_ms: int, bytes_max: int) -> bool:
+        """Delete one batch of finished tasks, oldest first, and return whether more may be due.
+
+        A task goes if it finished by `before_ms`, or while the history is larger than `bytes_max`. Dead letters stay.
+        """
+        excess_bytes = self.history_bytes - TRIMMED_SHARE * bytes_max if self.history_bytes > bytes_max else 0
+        oldest: list[tuple[_Group, RecordStore]] = []
         for store in self.stores:
-            keys: list[str] = []
-            for key, value in await store.scan(index, _index_key(index, before_ms), PAGE_ROWS):
-                if len(keys) < BATCH_TASKS_MAX:
-                    keys += [key, *(DONE + task_id for task_id in value.decode().split())]
-            if keys:
-                await store.commit(dict.fromkeys(keys))
-                has_deleted = True
-        return has_deleted
+            for index in INDEXES:
+                limit_ms = math.inf if excess_bytes else before_ms - (DAY_S * 1000 if index == FORWARDED_INDEX else 0)
+                if await _oldest(store, index, limit_ms, 1):  # Usually nothing is due.
+                    oldest += [(group, store) for group in await _oldest(store, index, limit_ms, PAGE_ROWS)]
+        chosen: defaultdict[RecordStore, list[_Group]] = defaultdict(list)
+        is_over_budget, tasks = excess_bytes > 0, 0
+        # Beyond one page, an index may have older rows than those that were read from the others.
+        for group, store in sorted(oldest, key=lambda item: item[0].time_ms)[:PAGE_ROWS]:
+            if tasks >= BATCH_TASKS_MAX or (is_over_budget and excess_bytes <= 0):
+                break
+            chosen[store].append(group)
+            tasks, excess_bytes = tasks + len(group.ids), excess_bytes - group.size_bytes
+        for store, groups in chosen.items():
+            rows: Rows = {key: None for group in groups for key in group.deletions()}
+            await self._write(store, rows, -sum(group.size_bytes for group in groups))
+        return len(oldest) >= PAGE_ROWS or tasks >= BATCH_TASKS_MAX
+
+
+async def _oldest(store: RecordStore, index: str, before_ms: float, limit: int) -> list[_Group]:
+    groups = (_Group.parse(index, key, value) for key, value in await store.scan(AGE + index, "", limit))
+    return [group for group in groups if group.time_ms <= before_ms]
 
 
 async def _scan(store: RecordStore, prefix: str) -> AsyncIterator[tuple[str, bytes]]:

@@ -98,16 +98,27 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         if not request.partition:
             return task_pb2.ResolveDeadLettersResponse(count=await self._router.resolve_dead_letters(request))
         dispatcher = await self._dispatchers.get(request.partition)
-        task_ids = queries.dead_letter_ids(dispatcher, request.queue) if request.all else request.ids
+        if not request.all:
+            task_ids = list(request.ids)
+        elif request.expired:
+            task_ids = await queries.expired_ids(dispatcher, request.queue)
+        else:
+            task_ids = queries.dead_letter_ids(dispatcher, request.queue)
         return task_pb2.ResolveDeadLettersResponse(count=await dispatcher.resolve_dead(task_ids, request.drop))
 
     async def GetPoolStats(
         self, request: task_pb2.GetPoolStatsRequest, context: Context
     ) -> task_pb2.GetPoolStatsResponse:
         if not request.partition:
-            return task_pb2.GetPoolStatsResponse(partitions=await self._router.stats(request.pool))
+            return task_pb2.GetPoolStatsResponse(
+                partitions=await self._router.stats(request.pool, request.check_brokers)
+            )
         stats = (await self._dispatchers.get(request.partition)).stats()
         stats.dispatcher_id = self._dispatchers.worker_id
+        if request.check_brokers:
+            warnings = await self._dispatchers.check_brokers()
+            for queue in stats.queues:
+                queue.warnings.extend(warnings[queue.name])
         return task_pb2.GetPoolStatsResponse(partitions=[stats])
 
     async def Attach(  # type: ignore[override]  # The generated types do not allow `context.write` handlers.

@@ -12,6 +12,7 @@ import heapq
 import math
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection, Iterable
+from copy import copy
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -37,10 +38,12 @@ class DeadLetter(NamedTuple):
 
 @dataclass(slots=True)
 class Turn:
-    """The output of one turn. `changed` and `removed_dead` must be durable before anything else takes effect."""
+    """The output of one turn. Changes and removals must be durable before anything else takes effect."""
 
     changed: dict[str, Task] = field(default_factory=dict)
     removed_dead: dict[str, DeadLetter] = field(default_factory=dict)
+    removed_expired: dict[str, Task] = field(default_factory=dict)
+    """The records as they are stored."""
     frames: defaultdict[str, DispatcherFrame] = field(default_factory=lambda: defaultdict(DispatcherFrame))
     """By instance id."""
     disconnects: list[str] = field(default_factory=list)
@@ -131,9 +134,15 @@ class TaskTable:
         else:
             self._activate(entry)
 
-    def remove_dead(self, task_id: str) -> None:
-        """Delete a dead letter."""
-        self.turn.removed_dead[task_id] = self.dead.pop(task_id)
+    def remove_replayable(self, task: Task) -> bool:
+        """Delete a stored dead letter or expired task. Return False if the task is neither."""
+        if task.id in self.dead:
+            self.turn.removed_dead[task.id] = self.dead.pop(task.id)
+        elif task.state == lifecycle.EXPIRED:
+            self.turn.removed_expired[task.id] = copy(task)
+        else:
+            return False
+        return True
 
     def deliver(self, queue: str, task_ids: Iterable[str]) -> None:
         """Make tasks ready that the broker has delivered."""

@@ -64,22 +64,23 @@ def dead(session: Session, pool: str, queue: str | None, limit: int) -> None:
 @queues.command()
 @click.argument("ids", nargs=-1, metavar="[ID]...")
 @_all_option
+@click.option("--expired", is_flag=True, help="With --all, select the expired tasks instead of the dead letters.")
 @pool_option
 @queue_option
 @pass_session
-def replay(session: Session, ids: tuple[str, ...], all: bool, pool: str, queue: str | None) -> int:
-    """Queue dead letters again.
+def replay(session: Session, ids: tuple[str, ...], all: bool, expired: bool, pool: str, queue: str | None) -> int:
+    """Queue dead letters or expired tasks again.
 
-    A replayed task keeps its id and its completed steps, and gets a new set of attempts.
+    A replayed task keeps its id and its completed steps, and gets a new set of attempts. It has no deadline.
 
     \b
-    Example:
+    Examples:
       clusterctl queues replay --all --pool gpt
+      clusterctl queues replay --all --expired
     """
     _check_selection(ids, all)
-    return _report(
-        session, "replayed", ids, session.client(QueuesClient).replay(ids, all=all, pool=pool, queue=queue or "")
-    )
+    count = session.client(QueuesClient).replay(ids, all=all, pool=pool, queue=queue or "", expired=expired)
+    return _report(session, "replayed", ids, count)
 
 
 @queues.command()
@@ -107,8 +108,11 @@ def _check_selection(ids: tuple[str, ...], all: bool) -> None:
 
 
 def _report(session: Session, verb: str, ids: tuple[str, ...], count: int) -> int:
-    session.show({"count": count}, lambda: f"{verb} {count} dead letter{'' if count == 1 else 's'}")
+    session.show({"count": count}, lambda: f"{verb} {count} task{'' if count == 1 else 's'}")
     if (skipped := len(set(ids)) - count) > 0:
-        click.echo(f"error: {skipped} of the ids matched no dead letter; see `clusterctl queues dead`", err=True)
+        click.echo(
+            f"error: {skipped} of the ids matched no dead letter or expired task; see `clusterctl queues dead`",
+            err=True,
+        )
         return EXIT_FAILED
     return 0

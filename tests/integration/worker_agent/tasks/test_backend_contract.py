@@ -10,11 +10,13 @@ import pytest
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame, StepCheckpoint
+from coordinator.common.model import SystemClock
 from coordinator.common.model.errors import BackendUnavailable, NotPrimary, OutcomeUnknown, TaskNotFound
 from coordinator.features.tasks.settings import QueueSettings, TaskSettings
-from tests.support.brokers import ENCODED_PASSWORD, PASSWORD, Broker, RedisServer
+from tests.support.brokers import ENCODED_PASSWORD, PASSWORD, Broker, RedisCluster, RedisServer
 from tests.support.dispatcher import CATALOG, LocalPool, ScriptedExecutor, submission
 from tests.support.waiting import eventually
+from worker_agent.tasks.backends.brokers import check_settings
 from worker_agent.tasks.dispatcher.queues import Phase
 
 BROKERS = REDIS, _, RABBITMQ = [
@@ -199,6 +201,51 @@ async def test_idempotency_key_does_not_outlive_lost_data(pool: LocalPool, broke
     broker.call("FLUSHALL")
     assert not (await pool.submit(task)).is_duplicate
     assert await run(pool.executor(), 1) == [task.id]
+
+
+@pytest.mark.parametrize("broker", [REDIS], indirect=True)
+@pytest.mark.parametrize("has_moved", [False, True])
+async def test_a_rollback_is_reported_once(pool: LocalPool, broker: RedisServer, has_moved: bool) -> None:
+    """The next dispatcher notices that Redis has returned to a snapshot, on the same worker or on another."""
+    await pool.submit(submission())
+    keys = broker.call("KEYS", f"fleet:{{{pool.config.name}:*")
+    snapshot = {key: broker.call("DUMP", key) for key in keys}
+    await pool.restart()
+    await pool.submit(submission())
+    assert not (await pool.dispatcher()).samples().HasField("broker_loss")
+    if has_moved:
+        await eventually("the home store has a copy", lambda: pool.store().scan("broker/", "", 1))
+        pool.move_to(SystemClock())
+    await pool.restart()
+    for key, value in snapshot.items():
+        broker.call("RESTORE", key, 0, value, "REPLACE")
+    loss = (await pool.dispatcher()).samples().broker_loss
+    assert (loss.broker, loss.writes) == (f"127.0.0.1:{broker.port}", 1)
+    await pool.restart()
+    assert (await pool.dispatcher()).samples().broker_loss == loss
+
+
+@pytest.mark.full
+async def test_unreadable_redis_settings_are_reported(redis: RedisServer) -> None:
+    """No warning contains the password."""
+    redis.call("ACL", "SETUSER", "limited", "on", f">{PASSWORD}", "~fleet:*", "+@all", "-config")
+    (denied,) = await check_settings(f"redis://limited:{ENCODED_PASSWORD}@127.0.0.1:{redis.port}")
+    assert "denies CONFIG GET" in denied
+    (unreachable,) = await check_settings(f"redis://:{ENCODED_PASSWORD}@127.0.0.1:1")
+    assert unreachable.startswith("settings not checked")
+    assert "hunter2" not in denied + unreachable
+
+
+@pytest.mark.full
+async def test_every_server_of_a_redis_cluster_is_checked(redis_cluster: RedisCluster) -> None:
+    """The warning names the one server that evicts."""
+    node = redis_cluster.nodes[-1]
+    node.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+    try:
+        (warning,) = [each for each in await check_settings(redis_cluster.url) if "maxmemory-policy" in each]
+    finally:
+        node.call("CONFIG", "SET", "maxmemory-policy", "noeviction")
+    assert f":{node.port} has maxmemory-policy allkeys-lru" in warning
 
 
 @pytest.mark.parametrize("broker", [RABBITMQ], indirect=True)

@@ -141,6 +141,16 @@ def test_unavailable_shards_name_their_suspect_worker() -> None:
     ]
 
 
+def test_skewed_workers_are_reported_together() -> None:
+    """The worst clock is named first."""
+    metrics = {
+        "w1": session_pb2.NodeMetrics(clock_skew_ms=-900),
+        "w2": session_pb2.NodeMetrics(clock_skew_ms=7_200_000),
+    }
+    (found,) = problems(whole_cluster(), replace(ALL_WELL, metrics=metrics))
+    assert found.startswith("the wall clock of worker w2 is 7200 s ahead of the cluster's time (also skewed: w1)")
+
+
 def test_a_worker_that_cannot_write() -> None:
     """An unwritable worker is named with its shard count and advice; a silent one is reported as suspect."""
     full = replace(ALL_WELL, metrics={"w1": session_pb2.NodeMetrics(unwritable_shards=4)})

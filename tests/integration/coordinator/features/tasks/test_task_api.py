@@ -137,8 +137,8 @@ def test_dead_letters_are_listed_replayed_and_dropped(cli: Cli, client: ClusterC
     assert "Traceback" in cli(f"tasks show {kept.id}")
     assert all(text in cli("queues dead") for text in (kept.id, dropped.id, "FileNotFoundError"))
     (tmp_path / "file").write_text("fixed")
-    assert cli(f"queues drop {dropped.id}") == "dropped 1 dead letter"
-    assert cli("queues replay --all --queue high") == "replayed 1 dead letter"
+    assert cli(f"queues drop {dropped.id}") == "dropped 1 task"
+    assert cli("queues replay --all --queue high") == "replayed 1 task"
     assert kept.result(WAIT_S) == "fixed"
     assert "matched no dead letter" in cli(f"queues replay {kept.id}", 1)
     with pytest.raises(errors.TaskNotFound):
