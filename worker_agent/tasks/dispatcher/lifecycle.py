@@ -28,6 +28,7 @@ TRANSITIONS = {
     SEALING: {SUCCEEDED, FORWARDING, FAILED, CANCELLED, EXPIRED},
     FORWARDING: {FORWARDED, FAILED, CANCELLED, EXPIRED},
     FAILED: {WAITING},  # An operator replays a dead letter.
+    EXPIRED: {WAITING},
 }
 RETRIED_OUTCOMES = {
     task_pb2.ATTEMPT_OUTCOME_FAILED,
@@ -145,7 +146,7 @@ def end_attempt(
 
 
 def replay(task: Task, now_ms: int) -> None:
-    """Requeue a dead letter with a new attempt budget and time to live."""
+    """Requeue a dead letter or an expired task with a new attempt budget and time to live."""
     _move(task, WAITING)
     task.failures = task.finished_unix_ms = 0
     task.has_deadline = task.cancel_requested = False
