@@ -19,8 +19,8 @@ async def ask(ctx: Context, tokens: int = 10, calls: int = 1, sleep_s: float = 0
         await reservation.settle(tokens / 2)
 
     async with asyncio.TaskGroup() as group:
-        for _ in range(calls):
-            group.create_task(ctx.step("call", call))
+        for number in range(calls):
+            group.create_task(ctx.step(f"call {number}", call))
 
 
 @app.task(attempts_max=1)

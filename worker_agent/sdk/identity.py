@@ -33,7 +33,8 @@ def digest(value: object) -> str:
 def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Identity:
     """Return the identity of a call of `ctx.step`."""
     while isinstance(function, partial):
-        function, args, kwargs = function.func, (*function.args, *args), {**function.keywords, **kwargs}
+        args, kwargs = (*function.args, *args), {**function.keywords, **kwargs}
+        function = function.func
     is_opaque = _hides_inputs(function)
 
     def hide(value: object) -> str:

@@ -39,7 +39,7 @@ def decoder(hint: Any) -> Callable[[str], Any]:
     """Return a function that validates JSON as a type, and reads bytes as base64 at any depth."""
     adapter = pydantic.TypeAdapter(hint)
     adapter.rebuild()
-    # A model's own validator would take the base64 text itself for the bytes.
+    # Without `_use_prebuilt=False`, a model's own validator would take the base64 text for the bytes.
     schema, config = _with_base64(adapter.core_schema), CoreConfig(val_json_bytes="base64")
     return SchemaValidator(schema, config, _use_prebuilt=False).validate_json
 
@@ -69,17 +69,14 @@ class ResultType(NamedTuple):
             hint = _return_hint(function)
             return cls() if hint is Any else cls(decoder(hint), is_annotated=True)
         except (NameError, AttributeError, TypeError, SyntaxError, pydantic.PydanticUserError):
-            return cls(is_annotated=True)  # The type is unusable, so only a value that is plain JSON passes `store`.
+            return cls(is_annotated=True)  # The type is unusable, so only plain JSON passes `store`.
 
     def store(self, value: object, what: str, bytes_max: int) -> tuple[str, Any]:
         """Return a value's JSON, and the value as a replay will see it. Raises InvalidRequest if it would be spoilt."""
         text = encode(value, what, bytes_max, converts_keys=self.is_annotated)
         try:
             restored = self.decode(text)
-            if not self.is_annotated or restored == value:
-                return text, restored
-            # A tuple that is annotated as a list, for example, changes its type but loses nothing.
-            if self.decode is not json.loads and json.loads(to_json(restored)) == json.loads(to_json(value)):
+            if not self.is_annotated or _is_same(restored, value):
                 return text, restored
             problem = "it comes back as another value"
         except pydantic.ValidationError as error:
@@ -87,6 +84,17 @@ class ResultType(NamedTuple):
         except ValueError as error:
             problem = str(error)
         raise InvalidRequest(f"{what} cannot be restored as the function's return type: {problem}; fix the annotation")
+
+
+def _is_same(restored: Any, value: Any) -> bool:
+    """Compare like `==`, but ignore a model's private attributes and the difference between lists and tuples."""
+    if restored == value:
+        return True
+    if isinstance(value, list | tuple) and isinstance(restored, list | tuple):
+        return len(restored) == len(value) and all(map(_is_same, restored, value))
+    if isinstance(value, dict) and isinstance(restored, dict):
+        return restored.keys() == value.keys() and all(_is_same(restored[key], value[key]) for key in value)
+    return type(restored) is type(value) and hasattr(value, "__dict__") and _is_same(vars(restored), vars(value))
 
 
 def _return_hint(function: Any) -> Any:

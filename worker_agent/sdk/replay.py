@@ -84,8 +84,8 @@ class Replay:
         self._unused: dict[str, _Recorded] = {}
         self._entered = {""}
         """The paths of the scopes that ran in this attempt."""
-        self._last_by_name: dict[tuple[str, str], int] = {}
-        """The number of the last entry that the handler's own task recorded, by scope and name."""
+        self._last_by_name: dict[str, int] = {}
+        """The number of the last entry that the handler's own task recorded outside other steps."""
         self._last_used = -1
         self._may_differ = False
         self._recorded_reads: defaultdict[str, set[str]] = defaultdict(set)
@@ -163,7 +163,7 @@ class Replay:
                     raise failure
                 return self._decode(entry, result_type)
         elif identity.is_checked and caller is self._root.owner:
-            self._check_determinism(scope, identity.name)
+            self._check_determinism(identity.name)
         step = _Scope(caller, scope, identity.name, path, step=path)
         return await self._execute(step, function, result_type, bytes_max)
 
@@ -242,9 +242,9 @@ class Replay:
             current_throttles.reset(throttles_token)
             _current.reset(scope_token)
 
-    def _check_determinism(self, scope: _Scope, name: str) -> None:
+    def _check_determinism(self, name: str) -> None:
         # Unused entries before the last used one are from a path that an earlier attempt has already left.
-        if not self._may_differ and self._last_by_name.get((scope.path, name), -1) > self._last_used:
+        if not self._may_differ and self._last_by_name.get(name, -1) > self._last_used:
             self._fail(
                 NonDeterministic(
                     f"step {name!r} has another function or other arguments than in an earlier attempt; take times and "
@@ -303,8 +303,8 @@ class Replay:
         elif entry.kind in ("step", "failure"):
             path, is_main, output = json.loads(entry.key)
             self._unused[path] = _Recorded(entry, number, output)
-            if is_main:
-                self._last_by_name[path.rpartition("/")[0], entry.name] = number
+            if is_main and path.count("/") == 1:
+                self._last_by_name[entry.name] = number
         else:
             self._output.load(entry)
 

@@ -1,0 +1,353 @@
+"""A retry never returns a wrong result or repeats finished work."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import json
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import date
+from typing import Any
+
+import pytest
+from pydantic import BaseModel, SecretStr
+
+from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed
+from coordinator.features.tasks.client import _submission
+from worker_agent import App, BlockingContext, Context, Throttled
+from worker_agent.sdk import testing
+from worker_agent.sdk.errors import NonDeterministic
+from worker_agent.sdk.failures import restore_failure, store_failure
+from worker_agent.sdk.runtime import StartStep
+from worker_agent.sdk.testing import AppTester
+
+BINARY = b"\xfb\xff\xfe"
+
+
+class Crash(Exception):
+    """Ends an attempt."""
+
+
+class HttpError(Exception):
+    """Has a constructor that does not take its own `args`."""
+
+    def __init__(self, *, status: int) -> None:
+        super().__init__(f"HTTP {status}")
+        self.status = status
+
+
+class Attachment(BaseModel):
+    data: bytes
+
+
+@dataclass
+class Plan:
+    day: date
+    files: dict[int, Attachment]
+
+
+def serve(handler: Callable[..., Any], **options: Any) -> AppTester:
+    app = App()
+    app.task(handler, name="task")
+    app.task(lambda: secrets.token_hex(), name="draw")
+    app.task(lambda: 1 / 0, name="broken")
+    return AppTester(app, **options)
+
+
+def crash_once(ctx: Context | BlockingContext) -> None:
+    if ctx.attempt == 1:
+        raise Crash
+
+
+async def run(tester: AppTester) -> Any:
+    return await tester.run("task", user="ann", task_id="t")
+
+
+async def retried(tester: AppTester) -> Any:
+    with pytest.raises(Crash):
+        await run(tester)
+    return await run(tester)
+
+
+async def test_concurrent_branches_get_their_own_results() -> None:
+    async def fetch(who: str) -> str:
+        await asyncio.sleep(0.01 if who == "a" else 0)
+        return who
+
+    async def handler(ctx: Context) -> Any:
+        async def branch(who: str) -> str:
+            return await ctx.step("summarize", str.upper, await ctx.step("fetch", fetch, who))
+
+        summaries = await asyncio.gather(branch("a"), branch("b"))
+        crash_once(ctx)
+        return summaries
+
+    assert await retried(serve(handler)) == ["A", "B"]
+
+
+@pytest.mark.parametrize("is_closure", [False, True])
+async def test_a_caught_failure_is_replayed_and_does_not_shift_a_loop(is_closure: bool) -> None:
+    calls = []
+
+    def charge(who: str) -> None:
+        calls.append(who)
+        if len(calls) == 2:
+            raise HttpError(status=503)
+
+    def handler(ctx: BlockingContext) -> Any:
+        statuses = []
+        for who in "ABC":
+            call = (lambda who=who: charge(who),) if is_closure else (charge, who)
+            try:
+                ctx.step("charge", *call)
+            except HttpError as error:
+                statuses.append(error.status)
+                ctx.step("charge", *call)
+        crash_once(ctx)
+        return statuses
+
+    assert await retried(serve(handler)) == [503]
+    assert calls == list("ABBC")
+
+
+async def test_a_failure_that_ends_the_attempt_is_tried_again_and_its_output_retracted() -> None:
+    async def handler(ctx: Context) -> None:
+        async def talk(word: str) -> None:
+            await ctx.emit(f"{word} {ctx.attempt}")
+            if word == "outer":
+                await ctx.step("inner", talk, "inner")
+                crash_once(ctx)
+
+        await ctx.emit("start")
+        await ctx.step("first", talk, "first")
+        await ctx.step("outer", talk, "outer")
+
+    await retried(tester := serve(handler))
+    assert tester.output == ["start", "first 1", "outer 2", "inner 1"]
+    assert [each.value for each in tester._tasks["t"].output].count('"first 1"') == 1
+
+
+async def test_a_step_runs_again_on_changed_state() -> None:
+    async def handler(ctx: Context) -> str:
+        reply = await ctx.step("ask", str.upper, await ctx.state.get("history", "nothing"))
+        await ctx.emit(reply)
+        tester.state["ann"].clear()
+        crash_once(ctx)
+        return reply
+
+    tester = serve(handler)
+    tester.state["ann"]["history"] = "secret"
+    assert await retried(tester) == "NOTHING"
+    assert (tester.output, tester.unused_steps) == (["NOTHING"], ["ask"])
+
+
+async def test_other_arguments_on_the_same_state_fail_the_task_even_if_caught() -> None:
+    async def handler(ctx: Context) -> None:
+        with contextlib.suppress(Exception):
+            await ctx.step("pay", str, secrets.token_hex())
+        crash_once(ctx)
+
+    with pytest.raises(NonDeterministic, match="'pay'"):
+        await retried(serve(handler))
+
+
+async def test_a_step_that_timed_out_is_not_taken_for_a_changed_one() -> None:
+    async def handler(ctx: Context) -> None:
+        for delay_s in (60, 0):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(0.01 if delay_s else None):
+                    await ctx.step("fetch", asyncio.sleep, delay_s)
+        crash_once(ctx)
+
+    await retried(serve(handler))
+
+
+async def test_concurrent_opaque_calls_need_distinct_names() -> None:
+    async def handler(ctx: Context) -> None:
+        await asyncio.gather(*(ctx.step("s", who.upper) for who in "ab"), return_exceptions=True)
+
+    with pytest.raises(InvalidRequest, match="distinct names"):
+        await run(serve(handler))
+
+
+async def test_times_ids_and_children_are_stable() -> None:
+    seen = []
+
+    async def handler(ctx: Context) -> None:
+        with pytest.raises(TaskFailed):
+            await ctx.call("broken")
+        draws = await asyncio.gather(ctx.call("draw"), ctx.call("draw"))
+        seen.append((await ctx.now(), await ctx.uuid(), set(draws)))
+        tester._child_runs.clear()  # The parent has its own copy.
+        crash_once(ctx)
+
+    await retried(tester := serve(handler))
+    assert seen == [seen[0]] * 3
+    assert (len(seen[0][2]), len(tester.children)) == (2, 3)
+
+
+def limited() -> None:
+    raise Throttled(5)
+
+
+async def in_group(ctx: Context) -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(ctx.step("tool", limited))
+
+
+async def swallow(ctx: Context) -> None:
+    with contextlib.suppress(BaseException):
+        limited()
+
+
+@pytest.mark.parametrize(
+    "tool",
+    [
+        swallow,
+        in_group,
+        lambda ctx: ctx.step("tool", limited),
+        lambda ctx: ctx.step("library", swallow, ctx),
+        lambda ctx: asyncio.to_thread(limited),
+        lambda ctx: ctx.cache.get_or_load("key", limited),
+    ],
+)
+async def test_a_swallowed_throttle_commits_nothing(tool: Callable[[Context], Any]) -> None:
+    async def handler(ctx: Context) -> None:
+        await asyncio.gather(tool(ctx), return_exceptions=True)
+        await ctx.state.put("done", True)
+
+    async with serve(handler) as tester:
+        for _ in range(2):
+            with pytest.raises(Throttled):
+                await run(tester)
+    assert not tester.state["ann"]
+
+
+async def test_a_throttled_item_of_a_batch_affects_only_its_task() -> None:
+    app = App()
+
+    @app.batch(size=2)
+    async def batch(n: list[int]) -> list[Any]:
+        try:
+            limited()
+        except Throttled as error:
+            return [0, error]
+        return []
+
+    tester = AppTester(app)
+    first, second = await asyncio.gather(*(tester.run("batch", {"n": n}) for n in range(2)), return_exceptions=True)
+    assert (first, type(second)) == (0, Throttled)
+
+
+async def test_results_have_the_annotated_type_and_bytes_are_standard_base64() -> None:
+    plan = Plan(date(2030, 1, 2), {1: Attachment(data=BINARY)})
+
+    def make_plan() -> Plan:
+        return plan
+
+    async def handler(ctx: Context) -> Any:
+        assert await ctx.step("plan", make_plan) == plan
+        assert await ctx.step("plain", lambda: (1, BINARY)) == [1, "+//+"]
+        crash_once(ctx)
+        return plan
+
+    assert base64.b64decode((await retried(serve(handler)))["files"]["1"]["data"]) == BINARY
+
+
+async def test_the_client_sends_bytes_and_models_that_a_handler_gets_back() -> None:
+    def handler(raw: bytes, file: Attachment) -> bool:
+        return raw == file.data == BINARY
+
+    arguments = json.loads(_submission("task", {"raw": BINARY, "file": Attachment(data=BINARY)}).arguments)
+    assert arguments == {"raw": "+//+", "file": {"data": "+//+"}}
+    assert await serve(handler).run("task", arguments)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"), [(int, "x"), (str | bytes, BINARY), (dict[Any, int], {1: 2}), (SecretStr, SecretStr("x"))]
+)
+async def test_a_result_that_would_change_is_refused(hint: Any, value: Any) -> None:
+    def function() -> Any:
+        return value
+
+    function.__annotations__["return"] = hint
+    with pytest.raises(InvalidRequest, match="result of step 's'"):
+        await run(serve(lambda ctx: ctx.step("s", function)))
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        KeyError("k"),
+        FileNotFoundError(2, "missing", "file"),
+        json.JSONDecodeError("bad", "{", 1),
+        UnicodeDecodeError("utf-8", BINARY, 0, 1, "bad"),
+        ExceptionGroup("several", [HttpError(status=503)]),
+    ],
+)
+def test_a_failure_keeps_its_class_and_message(error: Exception) -> None:
+    restored = restore_failure(store_failure(error))
+    assert isinstance(restored, type(error))
+    assert str(restored) == str(error)
+
+
+async def test_an_attempt_that_lost_its_lease_starts_no_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[int] = []
+    original = testing._MemoryRuntime._serve
+
+    async def fenced(self: Any, request: Any) -> Any:
+        if isinstance(request, StartStep) and calls:
+            raise TaskCancelled("the lease is lost")
+        return await original(self, request)
+
+    async def handler(ctx: Context) -> None:
+        for number in range(3):
+            with contextlib.suppress(TaskCancelled):
+                await ctx.step("s", calls.append, number)
+
+    monkeypatch.setattr(testing._MemoryRuntime, "_serve", fenced)
+    with pytest.raises(TaskCancelled):
+        await run(serve(handler))
+    assert calls == [0]
+
+
+async def test_steps_have_no_total_limit() -> None:
+    async def tool(number: int) -> str:
+        return "x" * 10_000
+
+    async def handler(ctx: Context) -> int:
+        return sum([len(await ctx.step("tool", tool, number)) for number in range(500)])
+
+    assert await run(serve(handler)) == 5_000_000
+
+
+async def test_the_testers_replay_has_no_effect() -> None:
+    runs: list[str] = []
+
+    async def handler(ctx: Context) -> None:
+        runs.append("handler")
+        await ctx.step("s", runs.append, "step")
+        await ctx.emit(1)
+        await (await ctx.quota.reserve(10)).settle(5)
+        await ctx.state.put("n", await ctx.state.get("n", 0) + 1)
+
+    await run(tester := serve(handler))
+    assert runs == ["handler", "step", "handler"]
+    assert (tester.output, tester.tokens_used["ann"], tester.state["ann"]) == ([1], 5, {"n": 1})
+
+
+@pytest.mark.parametrize(
+    "handler",
+    [
+        lambda ctx: ctx.step("s", str, secrets.token_hex()),
+        lambda ctx: ctx.step(secrets.token_hex(), int),
+        lambda ctx: ctx.submit("draw", {"n": secrets.token_hex()}),
+    ],
+)
+async def test_the_tester_exposes_non_determinism_unless_told_not_to(handler: Callable[..., Any]) -> None:
+    with pytest.raises(NonDeterministic):
+        await run(serve(handler))
+    await run(serve(handler, replay=False))
