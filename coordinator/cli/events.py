@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from itertools import islice
 
 import click
@@ -11,7 +10,6 @@ from coordinator.api.v1 import types_pb2
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.session import Command, Session, pass_session
-from coordinator.common.console.structure import to_plain
 from coordinator.common.console.table import WIDTH, paragraph
 from coordinator.common.feature_list import FEATURES
 
@@ -55,10 +53,4 @@ def events(session: Session, follow: bool, kind: str | None, latest: int | None,
         from_sequence=from_sequence or 0, latest=latest or LATEST, follow=follow, kind=kind or ""
     )
     for event in islice(stream, latest if from_sequence else None):
-        if session.output == "json":
-            click.echo(json.dumps(to_plain(event), ensure_ascii=False))
-        else:
-            # YAML separates the documents of a stream with "---".
-            if session.output == "yaml":
-                click.echo("---")
-            session.show(event, lambda event=event: event_text(event))  # type: ignore[misc]
+        session.show_item(event, event_text(event))

@@ -59,6 +59,7 @@ from coordinator.common.rpc.state.types import (
     Written,
 )
 from coordinator.common.tls.credentials import load_credentials
+from coordinator.features.tasks.history import LogLine, Retraction, Step
 
 __all__ = [
     "LINEARIZABLE",
@@ -80,6 +81,7 @@ __all__ = [
     "IndefiniteError",
     "InvalidArguments",
     "InvalidRequest",
+    "LogLine",
     "NoLeader",
     "NotLeader",
     "NotPrimary",
@@ -94,8 +96,10 @@ __all__ = [
     "Read",
     "RefusalReason",
     "Refused",
+    "Retraction",
     "Scan",
     "StateClient",
+    "Step",
     "TaskCancelled",
     "TaskError",
     "TaskExpired",

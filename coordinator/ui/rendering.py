@@ -18,7 +18,8 @@ from coordinator.ui.charts import RANGES_S
 
 _WORDS_BY_TONE = {
     "good": "ok, healthy, active, succeeded, done, leader, safe",
-    "busy": "running, starting, joining, draining, copying, handoff, removing, committed, forwarding, in progress",
+    "busy": "running, starting, joining, draining, copying, handoff, removing, committed, forwarding, "
+    "sealing, in progress",
     "warn": "warning, degraded, suspect, pending, paused, missed, expired, aborted, candidate, learner",
     "bad": "critical, emergency, unhealthy, unreachable, down, failed, timed out, lost, crashed, "
     "rejected, firing, unsafe",
@@ -48,10 +49,14 @@ def split_problem(problem: str) -> tuple[str, str]:
     return what, advice[0] if advice else next(step for words, step in _DEFAULT_STEPS.items() if words in problem)
 
 
-def output_text(output: TaskOutput) -> str:
-    """Format emitted strings so that they join into running text, and any other value as a line of JSON."""
-    value = json.loads(output.value)
-    return value if isinstance(value, str) else f"{output.value}\n"
+def output_event(output: TaskOutput) -> str:
+    """Encode output for the browser. Strings join into running text, and any other value is a line of JSON."""
+    event: dict[str, object] = {"stage": output.stage, "index": output.index}
+    if output.retracted:
+        event["retracted"] = list(output.retracted)
+    else:
+        event["text"] = value if isinstance(value := json.loads(output.value), str) else f"{output.value}\n"
+    return f"data: {json.dumps(event)}\n\n"
 
 
 def _enum_word(message: Message, field: str) -> str:
@@ -79,7 +84,6 @@ def create_environment() -> jinja2.Environment:
         amount=lambda value: f"{value:,.0f}" if value >= 100 else f"{round(value, 2):g}",
         duration=formatting.duration,
         metric=format_value,
-        output_text=output_text,
         percent=formatting.percent,
         split_problem=split_problem,
         tone=lambda word: TONES.get(word, "idle"),

@@ -18,13 +18,13 @@ from aiohttp.typedefs import Handler
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model import SystemClock
-from coordinator.common.model.errors import CoordinatorError, Unauthenticated
+from coordinator.common.model.errors import CoordinatorError, TaskNotFound, Unauthenticated
 from coordinator.common.runtime.http import STOP_TIMEOUT_S
 from coordinator.common.tls import attribution
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.ui.cache import ReadCache, is_outage
 from coordinator.ui.pages import alerts, cron, events, overview, quotas, scaling, tasks, workers
-from coordinator.ui.rendering import create_environment, output_text
+from coordinator.ui.rendering import create_environment, output_event
 from coordinator.ui.routing import Action, Done, Page, View
 from coordinator.ui.security import HEADERS, LOOPBACK_HOSTS, STATUS, Sessions, check_source
 
@@ -148,13 +148,15 @@ class _Dashboard:
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
         await response.prepare(request)
         with suppress(CoordinatorError, ConnectionError):
-            async with aclosing(self._cluster.task_router.stream(request.match_info["id"])) as batches:
-                async for batch in batches:
-                    await authorize()
-                    for output in batch.output:
-                        event = {"stage": output.stage, "attempt": output.attempt, "text": output_text(output)}
-                        await response.write(f"data: {json.dumps(event)}\n\n".encode())
-            await response.write(b"event: end\ndata:\n\n")
+            note = ""
+            try:
+                async with aclosing(self._cluster.task_router.stream(request.match_info["id"])) as batches:
+                    async for batch in batches:
+                        await authorize()
+                        await response.write("".join(map(output_event, batch.output)).encode())
+            except TaskNotFound as error:  # Reconnecting would not help.
+                note = str(error)
+            await response.write(f"event: end\ndata: {json.dumps(note)}\n\n".encode())
         return response
 
     async def _show_login(self, request: web.Request) -> web.Response:

@@ -58,7 +58,12 @@ class TaskLaunch:
             task = await handle.wait()
         except CoordinatorError as error:
             return types_pb2.LAUNCH_STATE_FAILED, str(error)
-        for text in filter(None, [*(attempt.log for attempt in task.attempts), task.error or task.result]):
+        try:
+            async for line in handle.logs():
+                self._write(f"{line.text}\n".encode())
+        except CoordinatorError as error:  # The task's outcome stands.
+            self._write(f"cannot read the task's log: {error}\n".encode())
+        if text := task.error or task.result:
             self._write(f"{text.rstrip()}\n".encode())
         state = _LAUNCH_STATES.get(task.state, types_pb2.LAUNCH_STATE_FAILED)
         # Every role can read the reason, so the handler's error goes only to the output.

@@ -38,12 +38,12 @@ async def forget(ctx: Context) -> None:
 @click.argument("message")
 def main(user: str, message: str) -> None:
     """Send MESSAGE as USER and print the reply as it arrives."""
-    from coordinator.client import connect
+    from coordinator.client import Retraction, connect
 
     with connect() as cluster:
         task = cluster.tasks.submit("chat", {"message": message}, user=user)
-        for text in task.stream(restart_marker=" [interrupted]\n"):
-            click.echo(text, nl=False)
+        for text in task.stream():
+            click.echo(" [interrupted]\n" if isinstance(text, Retraction) else text, nl=False)
     click.echo()
 
 

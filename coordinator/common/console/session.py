@@ -60,6 +60,15 @@ class Session(ClusterLocator):
         else:
             click.echo(yaml.safe_dump(plain, sort_keys=False, allow_unicode=True, width=100), nl=False)
 
+    def show_item(self, item: Message | Plain, text: str) -> None:
+        """Print one item of a stream: as a line of JSON, a YAML document, or `text`."""
+        if self.output == "json":
+            click.echo(json.dumps(to_plain(item) if isinstance(item, Message) else item, ensure_ascii=False))
+            return
+        if self.output == "yaml":
+            click.echo("---")
+        self.show(item, lambda: text)
+
     def say(self, line: str) -> None:
         """Print a status message, unless the output is JSON or YAML."""
         if self.output == "table":

@@ -17,6 +17,7 @@ from coordinator.common.rpc.connection import BlockingNamespace, Connection, Nam
 from coordinator.common.rpc.loop_thread import LoopThread
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.features.tasks import model, router
+from coordinator.features.tasks.history import LogLine, OutputDecoder, Overview, Step
 from coordinator.features.tasks.summary import PoolSummary, QueueSummary, summarize_pools, summarize_queues
 
 
@@ -81,34 +82,49 @@ class AsyncTaskHandle:
         async with self._time_limit(timeout_s, asyncio.get_running_loop().time()):
             return await self._router.wait(self.id)
 
-    async def stream(self, timeout_s: float | None = None, *, restart_marker: Any = None) -> AsyncGenerator[Any, None]:
+    async def stream(self, timeout_s: float | None = None) -> AsyncGenerator[Any, None]:
         """Yield the values passed to `ctx.emit` until the task finishes.
 
-        A task that is retried or throttled starts its output again. If `restart_marker` is given, it is yielded
-        between the abandoned output and the new. In a pipeline, only the current stage starts again.
+        A retry does not repeat output. If it makes values void that were already yielded, such as half of an
+        interrupted model reply, a `Retraction` with those values is yielded.
 
         Raises:
             TaskError: The task finished without a result.
             TimedOut: It did not finish within `timeout_s`. The task is not cancelled.
         """
         started_s = asyncio.get_running_loop().time()
-        previous: task_pb2.TaskOutput | None = None
+        decoder = OutputDecoder()
         async with aclosing(self._router.stream(self.id)) as responses:
             while True:
                 async with self._time_limit(timeout_s, started_s):
                     response = await anext(responses)
                 for output in response.output:
-                    has_restarted = previous and previous.stage == output.stage and previous.attempt != output.attempt
-                    if has_restarted and restart_marker is not None:
-                        yield restart_marker
-                    previous = output
-                    yield json.loads(output.value)
+                    for item in decoder.decode(output):
+                        yield item
                 if response.HasField("task"):
                     router.task_result(response.task)
                     return
 
+    async def steps(self) -> AsyncGenerator[Step, None]:
+        """Yield the steps recorded so far, in all attempts and pipeline stages."""
+        async with aclosing(self._router.journal(self.id, "steps")) as pages:
+            async for stage, entries in pages:
+                for entry in entries:
+                    yield Step.from_entry(stage, entry)
+
+    async def logs(self, follow: bool = False) -> AsyncGenerator[LogLine, None]:
+        """Yield the log of all attempts and pipeline stages. With `follow`, continue until the task has finished."""
+        async with aclosing(self._router.journal(self.id, "lines", follow=follow)) as pages:
+            async for stage, entries in pages:
+                for entry in entries:
+                    yield LogLine.from_entry(stage, entry)
+
+    async def overview(self) -> Overview:
+        """Return the first steps and each attempt's last log lines, shortened for display."""
+        return await self._router.overview(self.id)
+
     async def get(self) -> task_pb2.Task:
-        """Return the task's record: its state, attempts, logs, and why it is waiting."""
+        """Return the task's record: its state, attempts, and why it is waiting."""
         return await self._router.get(self.id)
 
     async def cancel(self) -> task_pb2.Task:
@@ -140,6 +156,9 @@ class TaskHandle(Blocking[AsyncTaskHandle]):
     result = blocking(AsyncTaskHandle.result)
     wait = blocking(AsyncTaskHandle.wait)
     stream = blocking_iterator(AsyncTaskHandle.stream)
+    steps = blocking_iterator(AsyncTaskHandle.steps)
+    logs = blocking_iterator(AsyncTaskHandle.logs)
+    overview = blocking(AsyncTaskHandle.overview)
     get = blocking(AsyncTaskHandle.get)
     cancel = blocking(AsyncTaskHandle.cancel)
 
@@ -185,7 +204,7 @@ class AsyncTasksClient(Namespace):
         states: Sequence[str] = (),
         limit: int = model.LIST_TASKS_DEFAULT,
     ) -> task_pb2.ListTasksResponse:
-        """List the newest matching tasks, without payloads, errors and logs. A state is a name such as "waiting"."""
+        """List the newest matching tasks, without payloads and errors. A state is a name such as "waiting"."""
         if not 1 <= limit <= model.LIST_TASKS_MAX:
             raise InvalidRequest(f"invalid limit {limit}; use 1 to {model.LIST_TASKS_MAX}")
         request = task_pb2.ListTasksRequest(pool=pool, queue=queue, name=name, user=user, limit=limit)
@@ -235,7 +254,7 @@ class AsyncQueuesClient(Namespace):
     async def dead(
         self, *, pool: str = "", queue: str = "", limit: int = model.LIST_TASKS_DEFAULT
     ) -> task_pb2.ListTasksResponse:
-        """List the newest dead letters. Use `tasks.handle(id).get()` for their errors and logs."""
+        """List the newest dead letters. Use `tasks.handle(id).get()` for their errors."""
         return await AsyncTasksClient(self._connection).list(pool=pool, queue=queue, states=["failed"], limit=limit)
 
     async def replay(self, ids: Sequence[str] = (), *, all: bool = False, pool: str = "", queue: str = "") -> int:

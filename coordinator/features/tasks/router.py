@@ -13,6 +13,7 @@ import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from copy import copy
+from functools import partial
 from importlib import import_module
 from typing import Any, TypeVar
 
@@ -27,7 +28,7 @@ from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLink
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.tls import attribution
-from coordinator.features.tasks import catalog_cache, model
+from coordinator.features.tasks import catalog_cache, history, model
 
 T = TypeVar("T")
 Submitted = SubmitOutcome | CoordinatorError
@@ -35,6 +36,7 @@ Waiter = asyncio.Future[Task | CoordinatorError]
 
 RECONNECT_S = 0.2
 STREAM_CHECK_S = 2.0
+JOURNAL_POLL_S = 0.5
 STATS_TIMEOUT_S = 3.0
 
 
@@ -166,20 +168,16 @@ class TaskRouter:
 
     async def get(self, task_id: str) -> Task:
         """Return a task's record. Raises TaskNotFound."""
-        return await self._follow(task_id, lambda id_: self._task_call("GetTask", task_pb2.GetTaskRequest(id=id_)))
+        return await self._follow(task_id, self._get_stage)
 
     async def stages(self, task_id: str) -> list[Task]:
         """Return the retained records of a pipeline item's stages in order, or a plain task's. Raises TaskNotFound."""
-
-        async def fetch(id_: str) -> Task:
-            return await self._task_call("GetTask", task_pb2.GetTaskRequest(id=id_))
-
-        stages = [await fetch(task_id)]
+        stages = [await self._get_stage(task_id)]
         while stages[-1].next_task_id:
-            stages.append(await fetch(stages[-1].next_task_id))
+            stages.append(await self._get_stage(stages[-1].next_task_id))
         with suppress(errors.TaskNotFound):  # Earlier stages can expire first.
             while stages[0].pipeline.stage:
-                stages.insert(0, await fetch(stages[0].parent_id))
+                stages.insert(0, await self._get_stage(stages[0].parent_id))
         return stages
 
     async def read_journal(self, task_id: str, log: str, after: int = 0) -> Sequence[task_pb2.JournalEntry]:
@@ -187,6 +185,53 @@ class TaskRouter:
         request = task_pb2.ReadJournalRequest(id=task_id, log=log, after=after)
         response: task_pb2.ReadJournalResponse = await self._call(model.task_partition(task_id), "ReadJournal", request)
         return response.entries
+
+    async def journal(
+        self, task_id: str, log: str, after: tuple[int, int] = (0, 0), *, follow: bool = False
+    ) -> AsyncGenerator[tuple[int, list[task_pb2.JournalEntry]], None]:
+        """Yield the "steps" or "lines" of all stages as (stage, page), without recorded reads. Raises TaskNotFound.
+
+        Args:
+            after: Start after this stage and index.
+            follow: Continue until the task has finished, waiting through outages without a time limit.
+        """
+
+        async def call(fetch: Callable[[], Awaitable[T]]) -> T:
+            while True:
+                try:
+                    return await fetch()
+                except CoordinatorError as error:
+                    if not follow or not _is_transient(error):
+                        raise
+                await asyncio.sleep(RECONNECT_S)
+
+        await self._calls.map.table(self._timeout_s)  # Fail if the cluster has never been reachable.
+        task = (await call(partial(self.stages, task_id)))[0]
+        while True:
+            stage = task.pipeline.stage
+            after = max(after, (stage, 0))
+            # The record was read first, so if it is final, these pages are complete.
+            while after[0] == stage and (page := await call(partial(self.read_journal, task.id, log, after[1]))):
+                after = stage, page[-1].index
+                if entries := [entry for entry in page if entry.kind != "read"]:
+                    yield stage, entries
+            if not task.next_task_id:
+                if not follow or task.state in model.FINAL_STATES:
+                    return
+                await asyncio.sleep(JOURNAL_POLL_S)
+            task = await call(partial(self._get_stage, task.next_task_id or task.id))
+
+    async def overview(self, task_id: str) -> history.Overview:
+        """Return a task's first steps and each attempt's last log lines. Raises TaskNotFound."""
+        overview = history.Overview()
+        async with aclosing(self.journal(task_id, "steps")) as pages:
+            async for stage, entries in pages:
+                overview.add_steps(stage, entries)
+                if overview.has_more_steps:
+                    break
+        async for stage, entries in self.journal(task_id, "lines"):
+            overview.add_lines(stage, entries)
+        return overview
 
     async def cancel(self, task_id: str) -> Task:
         """Request cancellation and return the task, which may still be running. Raises TaskNotFound."""
@@ -227,6 +272,9 @@ class TaskRouter:
             task = copy(await fetch(task.next_task_id))  # Waiters share the record.
             task.id = task_id
         return task
+
+    async def _get_stage(self, task_id: str) -> Task:
+        return await self._task_call("GetTask", task_pb2.GetTaskRequest(id=task_id))
 
     async def _task_call(self, method: str, request: task_pb2.GetTaskRequest | task_pb2.CancelTaskRequest) -> Task:
         task: Task = (await self._call(model.task_partition(request.id), method, request)).task
@@ -283,9 +331,7 @@ class TaskRouter:
             raise errors.InvalidRequest("select dead letters either by id or with `all`")
         request = copy(request)
         for index in range(len(request.ids)):
-            while next_id := (
-                await self._task_call("GetTask", task_pb2.GetTaskRequest(id=request.ids[index]))
-            ).next_task_id:
+            while next_id := (await self._get_stage(request.ids[index])).next_task_id:
                 request.ids[index] = next_id
         partitions = set(map(model.task_partition, request.ids)) or await self._partitions(request.pool)
         return sum(response.count for response in await self._call_all(partitions, "ResolveDeadLetters", request))
@@ -394,7 +440,7 @@ class TaskRouter:
                     watch.cancel()
                     call.cancel()
             except CoordinatorError as error:
-                if not may_retry(error) and not isinstance(error, errors.BackendUnavailable):
+                if not _is_transient(error):
                     raise
                 await asyncio.sleep(RECONNECT_S if failure else 0)
                 failure = error
@@ -421,6 +467,10 @@ class TaskRouter:
 
 def _partition_hash(partition: str) -> int:
     return key_hash(model.partition_key(partition))
+
+
+def _is_transient(error: CoordinatorError) -> bool:
+    return may_retry(error) or isinstance(error, errors.BackendUnavailable)
 
 
 def _resolve(future: asyncio.Future[T], value: T) -> None:

@@ -6,6 +6,7 @@ import json
 
 from coordinator.common.model.errors import InvalidArguments, RefusalReason, Refused
 from coordinator.dev.app import example_arguments
+from coordinator.features.tasks.history import Overview
 from coordinator.features.tasks.model import find_definition, state_name
 from coordinator.features.tasks.summary import QueueSummary
 from coordinator.ui.routing import Action, Context, Done, Page, View, gather
@@ -34,8 +35,10 @@ def _is_used(queue: QueueSummary) -> bool:
 
 
 async def _task(view: View) -> Context:
-    stages = await view.read(view.cluster.task_router.stages, view.text("id"))
-    return {"stages": stages, "task": stages and stages[-1]}
+    router, task_id = view.cluster.task_router, view.text("id")
+    if not (stages := await view.read(router.stages, task_id)):
+        return {"task": None}
+    return {"stages": stages, "task": stages[-1], "overview": await view.read(router.overview, task_id) or Overview()}
 
 
 async def _form(view: View) -> Context:

@@ -1,4 +1,5 @@
 // Live updates, actions, charts and task output. The server renders all markup.
+const OUTPUT_CHARS_MAX = 500_000;
 const POLL_MS = 1000;
 const TIMEOUT_MS = 15000;
 const TOAST_MS = 6000;
@@ -100,10 +101,20 @@ function followOutput() {
   followed = element;
   stream?.close();
   if (!element) return;
-  let previous, scrollRequest;
+  const shown = new Map(); // Text nodes by STAGE.INDEX, oldest first.
+  let previous, scrollRequest, chars;
+  const discard = (id) => {
+    chars -= shown.get(id)?.length ?? 0;
+    shown.get(id)?.remove();
+    shown.delete(id);
+  };
   stream = new EventSource(element.dataset.stream);
   stream.addEventListener("open", () => (previous = null));
-  stream.addEventListener("end", () => stream.close());
+  stream.addEventListener("end", (event) => {
+    stream.close();
+    const note = JSON.parse(event.data);
+    if (note) element.append(`[${note}]`);
+  });
   stream.addEventListener("message", (event) => {
     if (!scrollRequest) {
       // Follow the output unless the user has scrolled up. Measuring forces a layout, so do it once per frame.
@@ -114,10 +125,24 @@ function followOutput() {
       });
     }
     const output = JSON.parse(event.data);
-    if (!previous) element.replaceChildren(); // A reconnection starts all output again.
+    if (!previous) {
+      // A reconnection starts all output again.
+      element.replaceChildren();
+      delete element.dataset.cut;
+      shown.clear();
+      chars = 0;
+    }
     if (output.stage !== previous?.stage) element.append(document.createElement("samp"));
-    else if (output.attempt !== previous.attempt) element.lastChild.replaceChildren(); // A retry restarts its stage.
-    element.lastChild.append(output.text);
+    if (output.retracted) {
+      for (const index of output.retracted) discard(`${output.stage}.${index}`);
+    } else {
+      shown.set(`${output.stage}.${output.index}`, element.lastChild.appendChild(new Text(output.text)));
+      chars += output.text.length;
+    }
+    while (chars > OUTPUT_CHARS_MAX && shown.size > 1) {
+      discard(shown.keys().next().value);
+      element.dataset.cut = "[earlier output is not shown]";
+    }
     previous = output;
   });
 }

@@ -20,8 +20,8 @@ _EVENT = {
     "description": "One server-sent event.",
     "required": ["event", "data"],
     "properties": {
-        "event": {"enum": ["accepted", "output", "done", "error"]},
-        "id": {"type": "string"},
+        "event": {"enum": ["accepted", "output", "retract", "done", "error"]},
+        "id": {"type": "string", "description": "STAGE.INDEX, on `output` and `retract`."},
         "data": {"type": "string", "contentMediaType": "application/json"},
     },
 }
@@ -30,7 +30,7 @@ _EVENTS = {"text/event-stream": {"schema": _EVENT}}
 
 def openapi_document(catalog: Catalog) -> Json:
     """Describe the gateway's API."""
-    bodies = TypeAdapter(tuple[schema.Accepted, schema.TaskList, schema.Error])
+    bodies = TypeAdapter(tuple[schema.Accepted, schema.TaskList, schema.StepPage, schema.LogPage, schema.Error])
     schemas = bodies.json_schema(ref_template=_SCHEMAS + "{model}")["$defs"]
     options = [*_query(schema.SubmitQuery), _header("Idempotency-Key", "Repeated submissions return the same task.")]
     paths = {}
@@ -60,11 +60,18 @@ def _common_paths() -> Json:
     task_id = {"name": "id", "in": "path", "required": True, "schema": {"type": "string"}}
     resume = _header("Last-Event-ID", "Resume after this event.")
     task, tasks = _response(schema.Task), _response(schema.TaskList)
-    events = {"description": "An `output` event per emitted value, then `done` with the task.", "content": _EVENTS}
+    events = {
+        "description": "An `output` event per emitted value, then `done` with the task. "
+        "A `retract` event lists the `ids` of earlier `output` events to discard.",
+        "content": _EVENTS,
+    }
+    page, steps, lines = [task_id, *_query(schema.PageQuery)], _response(schema.StepPage), _response(schema.LogPage)
     return {
         "/v1/tasks": {"get": _operation("list_tasks", "List tasks.", _query(schema.ListQuery), tasks)},
         "/v1/tasks/{id}": {"get": _operation("get_task", "Get a task.", [task_id, *_query(schema.WaitQuery)], task)},
         "/v1/tasks/{id}/cancel": {"post": _operation("cancel_task", "Ask a task to stop.", [task_id], task)},
+        "/v1/tasks/{id}/steps": {"get": _operation("get_task_steps", "Get a page of its steps.", page, steps)},
+        "/v1/tasks/{id}/logs": {"get": _operation("get_task_logs", "Get a page of its log.", page, lines)},
         "/v1/tasks/{id}/events": {"get": _operation("stream_task", "Stream its output.", [task_id, resume], events)},
     }
 

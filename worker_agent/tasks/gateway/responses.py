@@ -8,6 +8,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from grpc import StatusCode
 
+from coordinator.api.v1.task_pb2 import TaskOutput
 from coordinator.common.model.errors import CoordinatorError, PayloadTooLarge, QuotaExceeded
 from coordinator.common.runtime.grpc_errors import error_status, log_internal_error
 from worker_agent.tasks.gateway import schema
@@ -36,6 +37,15 @@ def encode_event(kind: str, data: str, event_id: str = "") -> bytes:
     id_line = f"id: {event_id}\n" if event_id else ""
     data = data.replace("\r", "").replace("\n", "")
     return f"event: {kind}\n{id_line}data: {data}\n\n".encode()
+
+
+def encode_output(output: TaskOutput) -> bytes:
+    """Encode an emitted value as an `output` event, or a retraction as a `retract` event with the ids to discard."""
+    event_id = f"{output.stage}.{output.index}"
+    if not output.retracted:
+        return encode_event("output", output.value, event_id)
+    ids = [f"{output.stage}.{index}" for index in output.retracted]
+    return encode_event("retract", schema.encode({"ids": ids}), event_id)
 
 
 def describe_error(error: Exception) -> tuple[int, schema.Error]:

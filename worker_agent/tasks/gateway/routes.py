@@ -26,11 +26,12 @@ from coordinator.common.model.errors import (
 from coordinator.common.tls import audit
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.quotas.client import AsyncQuotasClient
+from coordinator.features.tasks.history import LogLine, Step
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.router import TaskRouter
 from worker_agent.tasks.gateway import schema
 from worker_agent.tasks.gateway.openapi import openapi_document
-from worker_agent.tasks.gateway.responses import describe_error, encode_event, json_response
+from worker_agent.tasks.gateway.responses import describe_error, encode_event, encode_output, json_response
 
 KEEPALIVE_S = 2.0
 """Interval at which a stream sends a comment, so that proxies keep it open, and checks its token again."""
@@ -60,6 +61,8 @@ class TaskRoutes:
             web.post("/v1/tasks/{name}", self._submit),
             web.get("/v1/tasks/{id}", self._get),
             web.post("/v1/tasks/{id}/cancel", self._cancel),
+            web.get("/v1/tasks/{id}/steps", self._steps),
+            web.get("/v1/tasks/{id}/logs", self._logs),
             web.get("/v1/tasks/{id}/events", self._events, allow_head=False),
         ]
 
@@ -103,6 +106,24 @@ class TaskRoutes:
     async def _cancel(self, request: web.Request) -> web.Response:
         await self._authorize(request, "CancelTask")
         return json_response(schema.Task.from_proto(await self._router.cancel(request.match_info["id"])))
+
+    async def _steps(self, request: web.Request) -> web.Response:
+        stage, entries, end = await self._read_page(request, "steps")
+        return json_response(schema.StepPage([Step.from_entry(stage, entry) for entry in entries], end))
+
+    async def _logs(self, request: web.Request) -> web.Response:
+        stage, entries, end = await self._read_page(request, "lines")
+        return json_response(schema.LogPage([LogLine.from_entry(stage, entry) for entry in entries], end))
+
+    async def _read_page(self, request: web.Request, log: str) -> tuple[int, list[task_pb2.JournalEntry], str]:
+        """Return the stage, entries and end position of the requested page."""
+        await self._authorize(request, "ReadJournal")
+        after = _parse_query(request, schema.PageQuery).after
+        stage, index = map(int, after.split("."))
+        async with aclosing(self._router.journal(request.match_info["id"], log, (stage, index))) as pages:
+            async for stage, entries in pages:
+                return stage, entries, f"{stage}.{entries[-1].index}"
+        return stage, [], after
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
         await self._authorize(request, "StreamTask")
@@ -167,10 +188,7 @@ class TaskRoutes:
     async def _send_events(self, response: web.StreamResponse, task_id: str, after: task_pb2.TaskOutput | None) -> None:
         async with aclosing(self._router.stream(task_id, after)) as updates:
             async for update in updates:
-                events = [
-                    encode_event("output", output.value, f"{output.stage}.{output.attempt}.{output.index}")
-                    for output in update.output
-                ]
+                events = list(map(encode_output, update.output))
                 if update.HasField("task"):
                     events.append(encode_event("done", schema.encode(schema.Task.from_proto(update.task))))
                 if events:
@@ -218,6 +236,6 @@ def _parse_query(request: web.Request, query: type[Query]) -> Query:
 def _parse_event_id(event_id: str) -> task_pb2.TaskOutput | None:
     if not event_id:
         return None
-    if match := re.fullmatch(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", event_id, re.ASCII):
-        return task_pb2.TaskOutput(stage=int(match[1]), attempt=int(match[2]), index=int(match[3]))
+    if match := re.fullmatch(schema.POSITION, event_id):
+        return task_pb2.TaskOutput(stage=int(match[1]), index=int(match[2]))
     raise InvalidRequest(f"invalid Last-Event-ID {event_id[:100]!r}; use the id of the last event received")

@@ -8,11 +8,17 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from coordinator.api.v1 import task_pb2
 from coordinator.features.tasks import model
+from coordinator.features.tasks.history import LogLine, Step
 
 WAIT_S_MAX = 45
 """With up to 10 s for the submission, a response arrives within the 60 s that proxies allow."""
 
-State = Literal["waiting", "running", "forwarding", "forwarded", "succeeded", "failed", "cancelled", "expired"]
+POSITION = r"([0-9]{1,9})\.([0-9]{1,9})"
+"""STAGE.INDEX: an event id, or the end of a page."""
+
+State = Literal[
+    "waiting", "running", "forwarding", "forwarded", "sealing", "succeeded", "failed", "cancelled", "expired"
+]
 
 
 class Query(BaseModel):
@@ -36,6 +42,12 @@ class SubmitQuery(WaitQuery):
     deadline_s: float = Field(0, ge=0, description="Expire unless finished this long after submission.")
     timeout_s: float = Field(0, ge=0, description="Overrides the time limit of one attempt.")
     attempts_max: int = Field(0, ge=0, le=1_000, description="Overrides the total number of runs.")
+
+
+class PageQuery(Query):
+    """The position in a task's steps or log."""
+
+    after: str = Field("0.0", pattern=f"^{POSITION}$", description="The `next` of the previous page.")
 
 
 class ListQuery(Query):
@@ -64,15 +76,12 @@ class Attempt:
     instance_id: str
     outcome: str
     error: str
-    log: str
 
     @classmethod
     def from_proto(cls, attempt: task_pb2.TaskAttempt) -> Self:
         """Convert a stored attempt."""
         name = task_pb2.AttemptOutcome.Name(attempt.outcome).removeprefix("ATTEMPT_OUTCOME_").lower()
-        return cls(
-            attempt.number, attempt.instance_id, name if attempt.outcome else "running", attempt.error, attempt.log
-        )
+        return cls(attempt.number, attempt.instance_id, name if attempt.outcome else "running", attempt.error)
 
 
 @dataclass(frozen=True)
@@ -91,6 +100,7 @@ class Task:
     submitted_unix_ms: int
     finished_unix_ms: int | None
     attempts: list[Attempt]
+    unused_steps: list[str]
 
     @classmethod
     def from_proto(cls, task: task_pb2.Task) -> Self:
@@ -108,15 +118,32 @@ class Task:
             submitted_unix_ms=task.submitted_unix_ms,
             finished_unix_ms=task.finished_unix_ms or None,
             attempts=[Attempt.from_proto(attempt) for attempt in task.attempts],
+            unused_steps=list(task.unused_steps),
         )
 
 
 @dataclass(frozen=True)
 class TaskList:
-    """The newest matching tasks, without results, errors and logs."""
+    """The newest matching tasks, without results and errors."""
 
     tasks: list[Task]
     is_truncated: bool
+
+
+@dataclass(frozen=True)
+class StepPage:
+    """Recorded steps, in order. Pass `next` as `after` to continue; an empty page means no more at the moment."""
+
+    steps: list[Step]
+    next: str
+
+
+@dataclass(frozen=True)
+class LogPage:
+    """Log lines, in order. Pass `next` as `after` to continue; an empty page means no more at the moment."""
+
+    lines: list[LogLine]
+    next: str
 
 
 @dataclass(frozen=True)

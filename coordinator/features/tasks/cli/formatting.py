@@ -12,11 +12,13 @@ from coordinator.common.console.formatting import NOTHING, age, duration, local_
 from coordinator.common.console.session import now_unix_ms
 from coordinator.common.console.structure import Plain, to_plain
 from coordinator.common.console.table import Column, facts, paragraph, table
+from coordinator.features.tasks.history import LogLine, Overview, Retraction, Step, shorten
 from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, Priority, state_name
 from coordinator.features.tasks.summary import PoolSummary, QueueSummary
 
 NO_APPLICATION = "no application is registered; start a worker with --app MODULE:APP"
 PAYLOAD_CHARS_MAX = 500
+RESULT_CHARS_MAX = 80
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
@@ -35,20 +37,24 @@ def task_to_plain(task: task_pb2.Task) -> dict[str, Plain]:
     return to_plain(task) | {
         "arguments": json.loads(task.arguments or "{}"),
         "result": json.loads(task.result or "null"),
-        "steps": {name: json.loads(value) for name, value in sorted(task.steps.items())},
-        "output": [to_plain(output) | {"value": json.loads(output.value)} for output in task.output],
     }
 
 
-def task_text(task: task_pb2.Task) -> str:
-    """Format a task with its attempts and their logs."""
+def overview_to_plain(task: task_pb2.Task, overview: Overview) -> dict[str, Plain]:
+    """Convert a task with the shortened steps and logs that `task_text` shows."""
+    attempts = [to_plain(each) | {"log": overview.log(task.pipeline.stage, each.number, "")} for each in task.attempts]
+    steps = [vars(step) for step in overview.steps]
+    return task_to_plain(task) | {"attempts": [*attempts], "steps": [*steps], "has_more_steps": overview.has_more_steps}
+
+
+def task_text(task: task_pb2.Task, overview: Overview) -> str:
+    """Format a task with its first steps, and its attempts with the end of their logs."""
     pipeline, is_waiting = task.pipeline.definition, task.state == task_pb2.TASK_STATE_WAITING
-    is_stopping = task.cancel_requested and not task.finished_unix_ms
     pairs = [
         ("task", task.id),
         ("name", task.name),
         ("pipeline", pipeline.name and f"{pipeline.name}, stage {task.pipeline.stage + 1} of {len(pipeline.stages)}"),
-        ("state", state_name(task.state) + (", cancellation requested" if is_stopping else "")),
+        ("state", _state_text(task)),
         ("reason", task.waiting_reason),
         ("error", task.error),
         ("user", task.user),
@@ -59,19 +65,56 @@ def task_text(task: task_pb2.Task) -> str:
         ("expires", local_time(task.expires_unix_ms) if is_waiting else ""),
         ("finished", local_time(task.finished_unix_ms) if task.finished_unix_ms else ""),
         ("failures", f"{task.failures} of {task.attempts_max} attempts" if task.failures else ""),
-        ("steps done", ", ".join(sorted(task.steps))),
+        ("unused steps", ", ".join(task.unused_steps)),
         ("arguments", _shorten(task.arguments)),
         ("result", _shorten(task.result)),
     ]
     summary = facts([(name, escape(value)) for name, value in pairs if value])
-    return "\n\n".join([summary, *map(_attempt_text, task.attempts)])
+    steps = [step_text(step, step.result) for step in overview.steps]
+    if overview.has_more_steps:
+        steps.append(f"[only the first {len(steps)} steps; see `clusterctl tasks steps {task.id}`]")
+    sections = [summary, "steps\n" + textwrap.indent("\n".join(steps), "  ")] if steps else [summary]
+    sections += [
+        _attempt_text(each, overview.log(task.pipeline.stage, each.number, each.error)) for each in task.attempts
+    ]
+    return "\n\n".join(sections)
 
 
-def _attempt_text(attempt: task_pb2.TaskAttempt) -> str:
+def _state_text(task: task_pb2.Task) -> str:
+    if task.state == task_pb2.TASK_STATE_SEALING:
+        return f"sealing, then {state_name(task.closing_state)}"
+    is_stopping = task.cancel_requested and not task.finished_unix_ms
+    return state_name(task.state) + (", cancellation requested" if is_stopping else "")
+
+
+def step_text(step: Step, result_json: str) -> str:
+    """Format a step as one line, with its result or error shortened."""
+    took = duration(max(0, step.finished_unix_ms - step.started_unix_ms) / 1_000)
+    outcome = shorten(f"raised {step.error}" if step.error else result_json, RESULT_CHARS_MAX)
+    line = f"{local_time(step.started_unix_ms)}  {took:>6}  {attempt_name(step)}  {step.name}: {outcome}"
+    return escape(line).replace("\n", "\\n")
+
+
+def attempt_name(entry: Step | LogLine) -> str:
+    """Name the attempt that recorded an entry, with its stage if that is not the first."""
+    return f"stage {entry.stage + 1}, attempt {entry.attempt}" if entry.stage else f"attempt {entry.attempt}"
+
+
+def line_text(line: LogLine) -> str:
+    """Format a log entry with its time on every line, so that none can pass for an attempt's heading."""
+    return "\n".join(f"{local_time(line.unix_ms)}  {text}" for text in escape(line.text).split("\n"))
+
+
+def retraction_text(retraction: Retraction) -> str:
+    """Say which printed values are void."""
+    values = shorten(", ".join(json.dumps(value, ensure_ascii=False) for value in retraction.values))
+    return f"retracted, because the work was interrupted or redone: {escape(values)}"
+
+
+def _attempt_text(attempt: task_pb2.TaskAttempt, details: str) -> str:
     took = age(attempt.started_unix_ms, attempt.finished_unix_ms or now_unix_ms())
     outcome = f"{word(task_pb2.AttemptOutcome.DESCRIPTOR, attempt.outcome)} after" if attempt.outcome else "running for"
     heading = f"attempt {attempt.number} on {attempt.instance_id}: {outcome} {took}"
-    details = attempt.log if attempt.error in attempt.log else f"{attempt.error}\n{attempt.log}"
     return f"{heading}\n{textwrap.indent(escape(details), '  ')}".rstrip()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import threading
 from contextlib import suppress
 from typing import Any, Unpack
@@ -16,6 +17,7 @@ from coordinator.common.model.options import parse_json_object
 from coordinator.features.tasks.cli import formatting
 from coordinator.features.tasks.cli.options import duration_option, limit_option, pool_option, queue_option
 from coordinator.features.tasks.client import TaskHandle, TaskOptions, TasksClient
+from coordinator.features.tasks.history import Overview, Retraction
 from coordinator.features.tasks.model import FINAL_STATES, STATES, state_name
 from coordinator.features.tasks.router import task_result
 
@@ -116,7 +118,7 @@ def result(session: Session, task_id: str, wait_timeout_s: float, follow: bool) 
 
 def _check_follow(session: Session, follow: bool) -> None:
     if follow and session.output != "table":
-        raise click.UsageError(f"--follow prints text; omit it to get the result and the output as {session.output}")
+        raise click.UsageError(f"--follow prints text; omit it to get the result as {session.output}")
 
 
 def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow: bool) -> int:
@@ -126,10 +128,9 @@ def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow:
     try:
         if follow:
             with suppress(TaskError):  # Reported below.
-                restart = object()
-                for value in handle.stream(timeout_s or None, restart_marker=restart):
-                    if value is restart:
-                        click.echo("a new attempt began; its output starts again", err=True)
+                for value in handle.stream(timeout_s or None):
+                    if isinstance(value, Retraction):
+                        click.echo(formatting.retraction_text(value), err=True)
                     else:
                         click.echo(formatting.value_text(value))
         task = handle.wait(timeout_s or None)
@@ -177,14 +178,58 @@ def list_tasks(session: Session, /, queue: str | None, **filters: Any) -> None:
 @click.argument("task_id", metavar="ID")
 @pass_session
 def show(session: Session, task_id: str) -> None:
-    """Show a task, its attempts and logs, and why it is waiting.
+    """Show a task, its steps and attempts, and why it is waiting.
+
+    Shows the first steps and the end of each attempt's log, shortened. `tasks steps` and `tasks logs` have the rest.
 
     \b
     Example:
       clusterctl tasks show "$id"
     """
-    task = session.client(TasksClient).handle(task_id).get()
-    session.show(formatting.task_to_plain(task), lambda: formatting.task_text(task))
+    handle = session.client(TasksClient).handle(task_id)
+    task, overview = handle.get(), Overview()
+    try:
+        overview = handle.overview()
+    except CoordinatorError as error:  # The journal is in another shard, whose outage may be why the task waits.
+        click.echo(f"warning: cannot read the steps and logs: {error}", err=True)
+    session.show(formatting.overview_to_plain(task, overview), lambda: formatting.task_text(task, overview))
+
+
+@tasks.command()
+@click.argument("task_id", metavar="ID")
+@pass_session
+def steps(session: Session, task_id: str) -> None:
+    """List all recorded steps of a task.
+
+    `-o json` prints one object per line, with the whole result.
+
+    \b
+    Example:
+      clusterctl tasks steps "$id" -o json | jq .result
+    """
+    for step in session.client(TasksClient).handle(task_id).steps():
+        session.show_item(vars(step), formatting.step_text(step, json.dumps(step.result, ensure_ascii=False)))
+
+
+@tasks.command()
+@click.argument("task_id", metavar="ID")
+@click.option("-f", "--follow", is_flag=True, help="Continue until the task has finished.")
+@pass_session
+def logs(session: Session, task_id: str, follow: bool) -> None:
+    """Print what a task's handler logged and printed, in all attempts.
+
+    `-o json` prints one object per line.
+
+    \b
+    Example:
+      clusterctl tasks logs "$id" --follow
+    """
+    previous = ""
+    for line in session.client(TasksClient).handle(task_id).logs(follow):
+        if (attempt := formatting.attempt_name(line)) != previous:
+            session.say(f"--- {attempt} ---")
+            previous = attempt
+        session.show_item(vars(line), formatting.line_text(line))
 
 
 @tasks.command()
@@ -193,7 +238,7 @@ def show(session: Session, task_id: str) -> None:
 def cancel(session: Session, task_id: str) -> int:
     """Cancel a task.
 
-    A running task is asked to stop and may still succeed. Exits with status 1 if the task had already finished.
+    A running task is asked to stop and may still succeed. Exits with status 1 if the task had already ended.
 
     \b
     Example:
@@ -204,6 +249,10 @@ def cancel(session: Session, task_id: str) -> int:
         text, exit_status = "is cancelled", 0
     elif task.state in FINAL_STATES:
         text, exit_status = f"has already {state_name(task.state)}", EXIT_FAILED
+    elif task.state == task_pb2.TASK_STATE_SEALING and task.closing_state == task_pb2.TASK_STATE_CANCELLED:
+        text, exit_status = "is being cancelled, unless it has already succeeded", 0
+    elif task.state == task_pb2.TASK_STATE_SEALING:
+        text, exit_status = f"is already ending as {state_name(task.closing_state)}", EXIT_FAILED
     else:
         text, exit_status = "was asked to stop", 0
     session.show(formatting.task_to_plain(task), lambda: f"task {task.id} {text}")

@@ -122,7 +122,8 @@ def test_attempts_keep_their_steps_and_tokens(url: str, secret: str, client: Clu
     handle.wait(WAIT_S)
     client.queues.replay([handle.id])
     attempts = handle.wait(WAIT_S).attempts
-    assert [([step.name for step in each.steps], each.tokens) for each in attempts] == [(["<plan>#1"], 50), ([], 50)]
+    assert [each.tokens for each in attempts] == [50, 50]
+    assert [(step.attempt, step.name) for step in handle.steps()] == [(1, "<plan>")]
     assert "<plan>" not in str(client.tasks.list())
     text = Visitor(url).sign_in(secret).get(f"/tasks/{handle.id}").text
     assert "Step &lt;plan&gt;" in text

@@ -76,7 +76,7 @@ class Workload:
         """Hold two tasks per queue after their step, and yield their instances. Finish them on exit."""
         gate = self.journal.with_name(name)
         handles = [self.submit(f"{name}{index}", priority, str(gate)) for index, priority in enumerate(PRIORITIES * 2)]
-        wait_until(lambda: all(handle.get().steps for handle in handles), f"{name}: steps are stored")
+        wait_until(lambda: all(list(handle.steps()) for handle in handles), f"{name}: steps are stored")
         yield {handle.get().attempts[-1].instance_id for handle in handles}
         gate.touch()
         self.collect(handles)

@@ -85,10 +85,19 @@ async def test_events_resume_after_the_last_id(http: Http) -> None:
     headers = {"Accept": "text/event-stream"}
     async with http.post("/v1/tasks/chat?user=bob", json={"message": "a b c"}, headers=headers) as response:
         accepted, *outputs, done = await read_events(response)
-    assert outputs == [("output", "0.1.1", "a"), ("output", "0.1.2", "b"), ("output", "0.1.3", "c")]
+    assert outputs == [("output", "0.1", "a"), ("output", "0.2", "b"), ("output", "0.3", "c")]
     assert (done[0], done[2]["result"]) == ("done", 1)
-    async with http.get(f"/v1/tasks/{accepted[2]['id']}/events", headers={"Last-Event-ID": "0.1.2"}) as response:
+    async with http.get(f"/v1/tasks/{accepted[2]['id']}/events", headers={"Last-Event-ID": "0.2"}) as response:
         assert await read_events(response) == [outputs[2], done]
+
+
+async def test_logs_are_paged_across_stages(http: Http) -> None:
+    """The traceback of a pipeline's second stage is under the item's id, and the last page is empty."""
+    task = await call(http, "POST /v1/tasks/share", 202, json={"tree": {}})
+    await call(http, f"GET /v1/tasks/{task['id']}?wait_s=30")
+    page = await call(http, f"GET /v1/tasks/{task['id']}/logs")
+    assert any("ZeroDivisionError" in line["text"] and line["stage"] == 1 for line in page["lines"])
+    assert await call(http, f"GET /v1/tasks/{task['id']}/logs?after={page['next']}") == {**page, "lines": []}
 
 
 async def test_bad_requests_get_typed_errors(http: Http) -> None:
@@ -108,6 +117,8 @@ async def test_bad_requests_get_typed_errors(http: Http) -> None:
         ("GET /v1/tasks/x", b"", 404, "TaskNotFound"),
         (f"GET {MISSING}?wait_s=30", b"", 404, "TaskNotFound"),
         (f"GET {MISSING}/events", b"", 404, "TaskNotFound"),
+        (f"GET {MISSING}/steps", b"", 404, "TaskNotFound"),
+        (f"GET {MISSING}/logs?after=x", b"", 400, "InvalidRequest"),
         (f"POST {MISSING}/cancel", b"", 404, "TaskNotFound"),
         (f"PUT {MISSING}", b"", 405, "InvalidRequest"),
     ]:
@@ -144,7 +155,8 @@ async def test_a_reader_sees_no_payloads_and_can_be_revoked(http: Http, cluster:
     listing = json.dumps(await call(http, "GET /v1/tasks?state=failed", headers=reader))
     assert task["id"] in listing
     assert "ZeroDivisionError" not in listing
-    restricted = ["POST /v1/tasks/chat", f"GET {url}", f"GET {url}/events", f"POST {url}/cancel"]
+    restricted = ["POST /v1/tasks/chat", f"GET {url}", f"POST {url}/cancel"]
+    restricted += [f"GET {url}/{part}" for part in ("events", "steps", "logs")]
     for request in restricted:
         await call(http, request, 403, headers=reader)
     for request in [*restricted, "GET /v1/tasks", "GET /v1/openapi.json"]:

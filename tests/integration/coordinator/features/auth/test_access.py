@@ -21,14 +21,13 @@ from coordinator.api.v1.access_pb2 import AccessPolicy
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import render
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Refused
-from coordinator.common.model.keys import CACHE_PREFIX
+from coordinator.common.model.keys import CACHE_PREFIX, JOURNAL_PREFIX
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import Credentials, load, open_channel
 from coordinator.common.tls.policy import Policy
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.auth.access.guard import POLICY_FILE
 from coordinator.features.auth.enrolment.join import join_cluster
-from coordinator.features.tasks.model import MARKER_PREFIX
 from tests.support.access import address_of, certify, clusterctl, error_of, served_certificate
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
@@ -105,11 +104,11 @@ def test_a_worker_acts_only_as_itself(cluster: LocalCluster, tmp_path: Path) -> 
 def test_a_service_cannot_reach_internal_keys(cluster: LocalCluster, tmp_path: Path) -> None:
     """`include_hidden` has no effect in single calls, batches or pipelines."""
     service, worker = certify(cluster, tmp_path, Role.SERVICE, "web"), address_of(cluster, "w1")
-    marker = state_pb2.Mutation(key=MARKER_PREFIX + "x", put=b"v")
+    marker = state_pb2.Mutation(key=JOURNAL_PREFIX + "x", put=b"v")
     requests: dict[str, Any] = {
         "Write": state_pb2.WriteRequest(user="ann", mutations=[marker], include_hidden=True),
         "Read": state_pb2.ReadRequest(user=CACHE_PREFIX + "x", keys=["k"], include_hidden=True),
-        "Scan": state_pb2.ScanRequest(user="ann", prefix=MARKER_PREFIX, include_hidden=True),
+        "Scan": state_pb2.ScanRequest(user="ann", prefix=JOURNAL_PREFIX, include_hidden=True),
     }
     with ClusterClient([address_of(cluster, "m1")[0]], credentials=service) as client:
         for method, request in requests.items():

@@ -135,6 +135,7 @@ def test_dead_letters_are_listed_replayed_and_dropped(cli: Cli, client: ClusterC
     for task in (kept, dropped):
         assert "FileNotFoundError" in cli(f"tasks result {task.id}", 1)
     assert "Traceback" in cli(f"tasks show {kept.id}")
+    assert all(text in cli(f"tasks logs {kept.id} --follow") for text in ("--- attempt 1 ---", "Traceback"))
     assert all(text in cli("queues dead") for text in (kept.id, dropped.id, "FileNotFoundError"))
     (tmp_path / "file").write_text("fixed")
     assert cli(f"queues drop {dropped.id}") == "dropped 1 dead letter"

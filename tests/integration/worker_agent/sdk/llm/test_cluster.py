@@ -71,12 +71,10 @@ def test_a_429_pauses_the_whole_pool_and_uses_no_attempt(client: ClusterClient, 
     assert settled_tokens(client, "cy") == TOKENS
 
 
-def test_a_caller_can_tell_where_throttled_output_starts_again(
-    client: ClusterClient, provider: Provider, portal: BlockingPortal
-) -> None:
+def test_throttling_does_not_repeat_output(client: ClusterClient, provider: Provider, portal: BlockingPortal) -> None:
     portal.call(provider.is_open.clear)
     provider.script.append(failure(429, retry_after="0.1"))
-    output = client.tasks.submit("announce_and_ask", user="di").stream(WAIT_S, restart_marker="restart")
+    output = client.tasks.submit("announce_and_ask", user="di").stream(WAIT_S)
     assert next(output) == "asking"
     portal.call(provider.is_open.set)
-    assert list(output) == ["restart", "asking", "H", "I"]
+    assert list(output) == ["H", "I"]

@@ -225,14 +225,22 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
     for method in authorization.allowed_roles():
         name = method.rsplit("/", 1)[1]
         for role in Role:
-            if name in ("Open", "Attach", "GetWorkerConfig"):
+            if name in ("Open", "Attach", "GetTaskStates", "GetWorkerConfig"):
                 expected = role is Role.WORKER
             elif name in ("ExportUsers", "ImportUsers"):
                 expected = role is Role.OPERATOR
             elif "StateService" in method:
                 is_content = name != "DescribeUser"
                 expected = role is not Role.MASTER and (role is not Role.READER or not is_content)
-            elif name in ("SubmitTasks", "GetTask", "WaitTasks", "StreamTask", "CancelTask", "ApplyQuota"):
+            elif name in (
+                "SubmitTasks",
+                "GetTask",
+                "ReadJournal",
+                "WaitTasks",
+                "StreamTask",
+                "CancelTask",
+                "ApplyQuota",
+            ):
                 expected = role is not Role.READER
             elif name in ("ResolveDeadLetters", "SyncTokens"):
                 expected = role in (Role.OPERATOR, Role.WORKER, Role.MASTER)

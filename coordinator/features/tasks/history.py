@@ -1,0 +1,125 @@
+"""What callers see of a task's journal: steps, log lines and output. Used by the client, CLI, gateway and dashboard."""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any, Self
+
+from coordinator.api.v1.task_pb2 import JournalEntry, TaskOutput
+
+OVERVIEW_STEPS = 100
+OVERVIEW_LINES = 50
+"""Per attempt."""
+OVERVIEW_CHARS = 500
+"""Per step name, step result and line."""
+
+
+@dataclass(frozen=True)
+class Step:
+    """A recorded step. It has a result, or an error such as "ValueError: no such city"."""
+
+    stage: int
+    attempt: int
+    name: str
+    result: Any
+    error: str
+    started_unix_ms: int
+    finished_unix_ms: int
+
+    @classmethod
+    def from_entry(cls, stage: int, entry: JournalEntry) -> Self:
+        """Convert an entry of kind step or failure."""
+        result, error = json.loads(entry.value), ""
+        if entry.kind == "failure":
+            result, error = None, f"{result['type']}: {result['message']}".removesuffix(": ")
+        return cls(stage, entry.attempt, entry.name, result, error, entry.started_unix_ms, entry.finished_unix_ms)
+
+
+@dataclass(frozen=True)
+class LogLine:
+    """What a handler logged or printed, without the final line break."""
+
+    stage: int
+    attempt: int
+    unix_ms: int
+    text: str
+
+    @classmethod
+    def from_entry(cls, stage: int, entry: JournalEntry) -> Self:
+        """Convert an entry of kind line."""
+        return cls(stage, entry.attempt, entry.started_unix_ms, entry.value.removesuffix("\n"))
+
+
+@dataclass(frozen=True)
+class Retraction:
+    """Values that a stream has yielded are void, because the work that emitted them was interrupted or redone."""
+
+    values: list[Any]
+    positions: list[int]
+    """Where each was among all the values yielded, from 0. Parallel steps can leave valid values between them."""
+
+
+class OutputDecoder:
+    """Turns one reader's output into values and retractions. It keeps the current stage's values to do so."""
+
+    def __init__(self) -> None:
+        self._stage = self._count = 0
+        self._yielded: dict[int, tuple[int, str]] = {}
+
+    def decode(self, output: TaskOutput) -> list[Any]:
+        """Return the value or Retraction to yield, if any."""
+        if output.stage != self._stage:
+            self._stage, self._yielded = output.stage, {}
+        if not output.retracted:
+            self._yielded[output.index] = self._count, output.value
+            self._count += 1
+            return [json.loads(output.value)]
+        void = sorted(self._yielded.pop(index) for index in output.retracted if index in self._yielded)
+        return [Retraction([json.loads(value) for _, value in void], [at for at, _ in void])] if void else []
+
+
+@dataclass
+class Overview:
+    """The part of a journal that fits on a screen: its first steps, and the end of each attempt's log."""
+
+    steps: list[Step] = field(default_factory=list)
+    """Each result is shortened JSON text."""
+    has_more_steps: bool = False
+    _lines: dict[tuple[int, int], deque[str]] = field(default_factory=dict)
+    _line_counts: dict[tuple[int, int], int] = field(default_factory=dict)
+
+    def add_steps(self, stage: int, entries: Iterable[JournalEntry]) -> None:
+        """Add a page of steps. Stop reading once `has_more_steps` is set."""
+        for entry in entries:
+            if len(self.steps) == OVERVIEW_STEPS:
+                self.has_more_steps = True
+                return
+            error = Step.from_entry(stage, entry).error if entry.kind == "failure" else ""
+            name, result, error = map(shorten, (entry.name, "" if error else entry.value, error))
+            self.steps.append(
+                Step(stage, entry.attempt, name, result, error, entry.started_unix_ms, entry.finished_unix_ms)
+            )
+
+    def add_lines(self, stage: int, entries: Iterable[JournalEntry]) -> None:
+        """Add a page of log lines."""
+        for entry in entries:
+            key, lines = (stage, entry.attempt), LogLine.from_entry(stage, entry).text.split("\n")
+            self._lines.setdefault(key, deque(maxlen=OVERVIEW_LINES)).extend(map(shorten, lines))
+            self._line_counts[key] = self._line_counts.get(key, 0) + len(lines)
+
+    def log(self, stage: int, attempt: int, error: str) -> str:
+        """Return an attempt's last lines, with a note if there are more, and its error unless they include it."""
+        lines = list(self._lines.get((stage, attempt), ()))
+        if earlier := self._line_counts.get((stage, attempt), 0) - len(lines):
+            lines.insert(0, f"[{earlier:,} earlier lines; see `clusterctl tasks logs`]")
+        if error not in "\n".join(lines):
+            lines.append(error)
+        return "\n".join(lines)
+
+
+def shorten(text: str, chars_max: int = OVERVIEW_CHARS) -> str:
+    """Cut a text to `chars_max` characters and mark the cut."""
+    return text if len(text) <= chars_max else f"{text[:chars_max]}..."
