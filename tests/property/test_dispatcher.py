@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from coordinator.api.v1.dispatch_pb2 import ExecutorFrame, TaskAssignment
+from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import FINAL_STATES
 from tests.support.dispatch_machine import MachineDriver
@@ -22,7 +22,7 @@ INDEXES = st.integers(0, 30)
 
 
 class DispatcherHistory(RuleBasedStateMachine):
-    """Every accepted task reaches exactly one final state, and no acknowledged step is forgotten."""
+    """Every accepted task reaches exactly one final state, which is success if its journal says so."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -31,7 +31,6 @@ class DispatcherHistory(RuleBasedStateMachine):
         self.history: list[tuple[str, TaskAssignment]] = []
         """Every assignment ever made. Reports are drawn from it, so many are stale or repeated."""
         self.final: dict[str, Task] = {}
-        self.checkpointed: set[str] = set()
         self.in_order: list[str] = []
 
     def is_connected(self, name: str) -> bool:
@@ -72,18 +71,20 @@ class DispatcherHistory(RuleBasedStateMachine):
         if self.is_connected(name):
             self.pool.turn(partial(self.pool.machine.on_disconnect, name))
 
-    @rule(index=INDEXES, outcome=st.sampled_from(["SUCCEEDED", "FAILED", "RELEASED", "REJECTED", "step"]))
+    @rule(index=INDEXES, outcome=st.sampled_from(["SUCCEEDED", "FAILED", "RELEASED", "REJECTED", "commit"]))
     def report(self, index: int, outcome: str) -> None:
         if not (usable := [item for item in reversed(self.history) if self.is_connected(item[0])]):
             return
         name, assignment = usable[index % len(usable)]
-        if outcome != "step":
+        if outcome != "commit":
             self.pool.send(name, result_frame(assignment, outcome, result=str(assignment.attempt)))
-            return
-        frame = ExecutorFrame()
-        frame.steps.add(task_id=assignment.task_id, attempt=assignment.attempt, name="step", value="1")
-        self.pool.send(name, frame)
-        self.checkpointed.update(ack.task_id for ack in self.pool.last.frames[name].step_acks)
+        elif (task := self.pool.stored[assignment.task_id]).state not in FINAL_STATES:
+            self.pool.committed[task.id] = "committed"
+
+    @rule(is_held=st.booleans())
+    def hold_seals(self, is_held: bool) -> None:
+        self.pool.holds_seals = is_held
+        self.pool.wait(0)
 
     @rule(index=INDEXES)
     def cancel(self, index: int) -> None:
@@ -110,7 +111,6 @@ class DispatcherHistory(RuleBasedStateMachine):
         while self.pool.assigned:
             new = self.pool.assigned.pop(0)
             assert all(old.attempt < new.attempt for _, old in self.history if old.task_id == new.task_id)
-            assert ("step" in new.steps) == (new.task_id in self.checkpointed)
             if new.task_id in self.in_order:
                 earlier = self.in_order[: self.in_order.index(new.task_id)]
                 assert all(stored[task].state in FINAL_STATES for task in earlier)
@@ -119,7 +119,8 @@ class DispatcherHistory(RuleBasedStateMachine):
             if task.state in FINAL_STATES or task.id in self.final:
                 assert self.final.setdefault(task.id, task) == task
             assert task.failures <= task.attempts_max
-            assert task.state != SUCCEEDED or task.result == str(task.attempts[-1].number)
+            assert task.state != SUCCEEDED or task.result in (str(task.attempts[-1].number), "committed")
+            assert task.state not in FINAL_STATES - {SUCCEEDED} or task.id not in self.pool.committed
         running = [task for task in stored.values() if task.state == RUNNING]
         assert all(count <= SLOTS for count in Counter(self.pool.holder(task.id) for task in running).values())
         assert all(count == 1 for count in Counter(task.user for task in running if task.serial).values())
@@ -130,6 +131,7 @@ class DispatcherHistory(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """With one healthy instance, everything finishes before any time to live could end it."""
+        self.hold_seals(False)
         self.disconnect("w2")
         self.disconnect("w1")
         self.pool.attach("w3", 1)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from copy import copy
+from functools import partial
 from typing import Any, TypeVar
 
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame, TaskAssignment
-from coordinator.api.v1.task_pb2 import Task
+from coordinator.api.v1.journal_pb2 import JournalHead
+from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, Task
 from coordinator.common.model.clock import ManualClock
 from coordinator.features.tasks.model import FINAL_STATES
 from coordinator.features.tasks.settings import PoolSettings, TaskSettings
@@ -29,10 +31,16 @@ class MachineDriver:
         self.stored: dict[str, Task] = {}
         self.assigned: list[TaskAssignment] = []
         self.last = Turn()
+        self.committed: dict[str, str] = {}
+        """The result in each task's journal, if it has one."""
+        self.sealing: list[Task] = []
+        self.holds_seals = False
+        """Whether seals wait for `complete_seals`. Otherwise they complete at once."""
         self.restart()
 
     def restart(self, **options: Any) -> None:
         """Recover a new machine from storage."""
+        self.sealing.clear()
         self.machine = DispatchMachine(self.settings, POOL, random.Random(1), **options)
         for _, task in sorted(self.stored.items()):
             if task.state not in FINAL_STATES:
@@ -49,7 +57,21 @@ class MachineDriver:
         self.last = self.machine.table.take_turn()
         self.stored |= {task_id: copy(task) for task_id, task in self.last.changed.items()}
         self.assigned += [each for frame in self.last.frames.values() for each in frame.assignments]
+        self.sealing += self.last.seals
+        if not self.holds_seals:
+            self.complete_seals()
         return result
+
+    def complete_seals(self) -> None:
+        """Report the outcome of each journal that is being sealed. This leaves `last` unchanged."""
+        last = self.last
+        while self.sealing:
+            task = self.sealing.pop(0)
+            head = JournalHead(state=task.closing_state, error=task.error, submitted_unix_ms=task.submitted_unix_ms)
+            if task.id in self.committed:
+                head.state, head.result = TASK_STATE_SUCCEEDED, self.committed[task.id]
+            self.turn(partial(self.machine.on_sealed, task.id, head))
+        self.last = last
 
     def wait(self, seconds: float) -> None:
         self.clock.advance(seconds)

@@ -15,11 +15,13 @@ from coordinator.common.model.errors import CoordinatorError, NotPrimary, Outcom
 from coordinator.common.rpc.errors import error_of_detail
 from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import TaskSettings
-from tests.support.fake_state import FakeHost, FakeShard, Rows
+from tests.support.fake_state import FakeHost, FakeShard, LocalState, Rows
 from tests.support.waiting import WAIT_S
 from worker_agent.state.embedded import EmbeddedStore
 from worker_agent.tasks.dispatcher import queries
 from worker_agent.tasks.dispatcher.driver import Attachment, Dispatcher
+from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.journal.writer import JournalWriter
 
 POOL, PARTITION = "default", "default.0"
 SCHEMA = '{"type": "object", "properties": {"n": {"type": "integer"}}, "additionalProperties": false}'
@@ -75,6 +77,8 @@ class LocalPool:
         self.shard = FakeShard(Rows())
         self.host = FakeHost(self.shard)
         self._clock = clock or SystemClock()
+        self.state = LocalState(self.host)
+        self.journals = Journals(self.state.send, self._clock)
         self._dispatchers: list[Dispatcher] = []
         self._executors: list[asyncio.Task[None]] = []
 
@@ -95,7 +99,9 @@ class LocalPool:
     async def dispatcher(self, take_over: bool = False) -> Dispatcher:
         """Return the current dispatcher. With `take_over`, start a new one without telling the old one."""
         if take_over or not self._dispatchers or self._dispatchers[-1].failure:
-            self._dispatchers.append(Dispatcher(PARTITION, 1, self.config, self.store(), self, self._clock))
+            self._dispatchers.append(
+                Dispatcher(PARTITION, 1, self.config, self.store(), self, self.journals, self._clock)
+            )
         dispatcher = self._dispatchers[-1]
         await dispatcher.ready()
         return dispatcher
@@ -131,6 +137,18 @@ class LocalPool:
             if response.errors:
                 raise error_of_detail(response.errors[task_id])
             return response.tasks[0]
+
+    def writer(self, assignment: TaskAssignment) -> JournalWriter:
+        """Return the journal writer of an attempt whose lease never ends."""
+        return JournalWriter(
+            self.journals,
+            assignment,
+            self.config.tasks.history_bytes_max,
+            may_be_rewound=False,
+            has_lease=lambda: True,
+            on_output=lambda: None,
+            on_failure=lambda _: None,
+        )
 
     def executor(self, instance_id: str = "w1", slots: int = 1, names: tuple[str, ...] = ()) -> ScriptedExecutor:
         """Attach an executor."""

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from copy import deepcopy
+from typing import Any
 
 from grpc import aio
 
@@ -16,9 +17,10 @@ from coordinator.common.model import HASH_SPACE, key_hash
 from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPrimary
 from coordinator.common.rpc.channels import server_options
 from coordinator.common.runtime.grpc_errors import ErrorInterceptor
+from tests.support.waiting import WAIT_S
 from worker_agent.state.interface import Elsewhere, Endpoint, HostedShard
 from worker_agent.state.operations import NO_HINT, Started
-from worker_agent.state.routing import ShardHint
+from worker_agent.state.routing import Scope, ShardHint
 from worker_agent.state.service import StateService
 from worker_agent.storage.interface import Reader, StateItem, UserSize
 
@@ -202,6 +204,22 @@ class FakeHost:
         for future in waiting:
             if not future.done():
                 future.set_result(None)
+
+
+class LocalState:
+    """The real StateCore on a host, without a network."""
+
+    def __init__(self, host: FakeHost, settings: StateSettings | None = None) -> None:
+        self.core = StateService(host, settings or StateSettings(), "w1", None).core
+
+    async def send(self, request: state_pb2.ReadRequest | state_pb2.ScanRequest | state_pb2.WriteRequest) -> Any:
+        """Serve a request as the state client would."""
+        scope = Scope(asyncio.get_running_loop().time() + WAIT_S)
+        if isinstance(request, state_pb2.ReadRequest):
+            return await self.core.read(request, scope)
+        if isinstance(request, state_pb2.ScanRequest):
+            return await self.core.scan(request, scope)
+        return await self.core.write(request, scope)
 
 
 class FakeWorker:

@@ -9,7 +9,6 @@ import aio_pika
 import pytest
 
 from coordinator.api.v1 import task_pb2
-from coordinator.api.v1.dispatch_pb2 import ExecutorFrame, StepCheckpoint
 from coordinator.common.model.errors import BackendUnavailable, NotPrimary, OutcomeUnknown, TaskNotFound
 from coordinator.features.tasks.settings import QueueSettings, TaskSettings
 from tests.support.brokers import ENCODED_PASSWORD, PASSWORD, Broker, RedisServer
@@ -115,12 +114,11 @@ async def test_dead_letter_survives_a_restart_and_is_replayed(pool: LocalPool) -
     assert (await pool.wait(task_id)).state == task_pb2.TASK_STATE_SUCCEEDED
 
 
-async def test_new_dispatcher_keeps_attempts_steps_and_order(pool: LocalPool) -> None:
+async def test_new_dispatcher_keeps_attempts_and_order(pool: LocalPool) -> None:
     """It also fences the previous dispatcher, which is still connected."""
     task_ids = await submit(pool, *(submission("chat", "P1", user="ann") for _ in range(3)))
     executor = pool.executor(slots=3)
     first = await executor.take()
-    executor.send(ExecutorFrame(steps=[StepCheckpoint(task_id=first.task_id, attempt=1, name="ask", value="1")]))
     task_ids += await submit(pool, submission("chat", "P1", user="ann"))
     old = await pool.dispatcher()
     await pool.dispatcher(take_over=True)
@@ -128,7 +126,7 @@ async def test_new_dispatcher_keeps_attempts_steps_and_order(pool: LocalPool) ->
         await old.cancel(task_ids[1])
     executor.finish(first, "FAILED")
     retry = await executor.take()
-    assert (retry.task_id, retry.attempt, dict(retry.steps)) == (first.task_id, 2, {"ask": "1"})
+    assert (retry.task_id, retry.attempt) == (first.task_id, 2)
     executor.finish(retry)
     assert await run(executor, 3) == task_ids[1:]
 

@@ -81,12 +81,10 @@ def test_heartbeats_keep_a_long_attempt_alive(pool: MachineDriver) -> None:
 
 @pytest.mark.parametrize("failover", [False, True])
 def test_a_dead_instances_task_is_retried_after_its_lease(pool: MachineDriver, failover: bool) -> None:
-    """The task stays visible, keeps its checkpoints, and ignores the old attempt's late result."""
+    """The task stays visible, and ignores the old attempt's late result."""
     pool.attach("w1")
-    task, frame = pool.submit(), ExecutorFrame()
+    task = pool.submit()
     first = pool.assigned.pop()
-    frame.steps.add(task_id=task, attempt=1, name="ask", value="7")
-    pool.send("w1", frame)
     pool.turn(lambda: pool.machine.on_disconnect("w1"))
     if failover:
         pool.wait(9)
@@ -97,7 +95,7 @@ def test_a_dead_instances_task_is_retried_after_its_lease(pool: MachineDriver, f
     assert "w1 is disconnected" in pool.reason(task)
     pool.wait(3)
     pool.wait(2)
-    assert (pool.holder(task), dict(pool.assigned[0].steps)) == ("w2", {"ask": "7"})
+    assert (pool.holder(task), pool.assigned[0].attempt) == ("w2", 2)
     pool.attach("w1")
     pool.send("w1", result_frame(first))
     assert pool.last.frames["w1"].revoked

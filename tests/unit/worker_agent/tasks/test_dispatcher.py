@@ -9,19 +9,20 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1 import state_pb2
-from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
-from coordinator.api.v1.task_pb2 import ListTasksRequest, TaskOutput
+from coordinator.api.v1.dispatch_pb2 import AttemptRef, ExecutorFrame
+from coordinator.api.v1.task_pb2 import JournalEntry, ListTasksRequest, TaskOutput
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import BackendUnavailable, InvalidRequest, OutcomeUnknown, TaskNotFound
-from coordinator.features.tasks.model import marker_key, partition_key
+from coordinator.features.tasks.model import partition_key
 from coordinator.features.tasks.settings import QueueSettings, TaskSettings
 from tests.support.dispatcher import CATALOG, PARTITION, LocalPool, submission
 from worker_agent.state import bulk, writes
 from worker_agent.state.embedded import EmbeddedStore
 from worker_agent.tasks.dispatcher import queries
 from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, FAILED, RUNNING, SUCCEEDED, WAITING
+from worker_agent.tasks.journal.layout import HEAD
 
 
 @pytest.fixture
@@ -74,7 +75,7 @@ async def test_dead_letters_are_listed_replayed_and_dropped(pool: LocalPool) -> 
     executor = pool.executor()
     first, second = [(await pool.submit(submission(user=user, attempts_max=1))).id for user in ("ann", "bob")]
     for _ in range(2):
-        executor.finish(await executor.take(), "FAILED", error="secret", log="secret")
+        executor.finish(await executor.take(), "FAILED", error="secret")
     await pool.wait(second)
     await pool.restart()
     assert await listed(pool, states=[FAILED]) == [second, first]
@@ -120,17 +121,18 @@ async def test_uncommitted_submissions_do_not_displace_listed_tasks(pool: LocalP
 
 
 async def test_output_is_streamed_once_and_can_be_resumed(pool: LocalPool) -> None:
-    """Resent output is ignored, and a late reader gets the stored output."""
+    """A repeated notification repeats no output, and a late reader gets the stored output."""
     executor, task = pool.executor(), await pool.submit(submission())
-    assignment, frame = await executor.take(), ExecutorFrame()
+    writer = pool.writer(assignment := await executor.take())
     stream = queries.stream_task(await pool.dispatcher(), task.id, TaskOutput())
     for index in (1, 2):
-        frame.output.add(task_id=task.id, attempt=1, index=index, value=str(index))
-        executor.send(frame)
+        await writer.append([JournalEntry(kind="output", value=str(index))])
+        await writer.flush()
+        executor.send(ExecutorFrame(emitted=[AttemptRef(task_id=task.id, attempt=1)] * 2))
         assert [each.index for each in (await anext(stream)).output] == [index]
-    executor.finish(assignment)
+    executor.finish(assignment, outputs=2)
     assert [(list(each.output), each.task.state) async for each in stream] == [([], SUCCEEDED)]
-    late = queries.stream_task(await pool.dispatcher(), task.id, TaskOutput(attempt=1, index=1))
+    late = queries.stream_task(await pool.dispatcher(), task.id, TaskOutput(index=1))
     assert [output.value async for each in late for output in each.output] == ["2"]
 
 
@@ -168,14 +170,14 @@ async def test_an_offline_store_affects_only_its_queue() -> None:
 
 
 async def test_reserved_keys_are_hidden_but_backed_up(pool: LocalPool) -> None:
-    """The State API reaches neither queues nor completion markers; an export has both."""
+    """The State API reaches neither queues nor journals; an export has both."""
     await pool.submit(submission())
-    marker, rows, user = marker_key("id", 1), pool.shard.rows, EmbeddedStore(pool.host, "ann")
-    await user.commit({"history": b"", marker: b""})
+    head, rows, user = f"{HEAD}id", pool.shard.rows, EmbeddedStore(pool.host, "ann")
+    await user.commit({"history": b"", head: b""})
     page = writes.scan(state_pb2.ScanRequest(user="ann", limit=1), rows)
     assert ([item.key for item in page.items], page.next_key) == (["history"], "")
     with pytest.raises(InvalidRequest, match="reserved"):
-        writes.check_read(state_pb2.ReadRequest(user="ann", keys=[marker]))
+        writes.check_read(state_pb2.ReadRequest(user="ann", keys=[head]))
     with pytest.raises(InvalidRequest, match="reserved"):
         writes.check_write(state_pb2.WriteRequest(user=partition_key(PARTITION), include_hidden=True), StateSettings())
     assert bulk.list_users(state_pb2.ListUsersRequest(), rows, HASH_SPACE).users == ["ann"]
