@@ -142,7 +142,7 @@ def test_a_long_task_replays_all_its_steps(client: ClusterClient, steps: int, si
     handle = client.tasks.submit("long", {"steps": steps, "size_bytes": size_bytes}, user=user)
     assert handle.result(5 * WAIT_S) == steps * size_bytes
     assert [step.attempt for step in handle.steps()] == [1] * steps
-    assert client.state.describe(user).keys == 1
+    assert client.state.describe_user(user).keys == 1
 
 
 def test_steps_and_logs_of_a_running_task_follow_a_split(
@@ -151,7 +151,7 @@ def test_steps_and_logs_of_a_running_task_follow_a_split(
     """The commands show them while it runs, and its commit reaches the new shard."""
     handle = client.tasks.submit("count", effects.arguments, user="split")
     wait_until(lambda: list(handle.logs()), "the log has a line")
-    wait_until(lambda: client.shards.split(client.state.describe("split").shard_id), "the shard splits")
+    wait_until(lambda: client.shards.split(client.state.describe_user("split").shard_id), "the shard splits")
     assert run(["--config", str(cluster.config_path), "tasks", "show", handle.id]) == 0
     assert "first" in capsys.readouterr().out
     effects.resume()
