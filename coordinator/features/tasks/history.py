@@ -34,7 +34,8 @@ class Step:
         """Convert an entry of kind step or failure."""
         result, error = json.loads(entry.value), ""
         if entry.kind == "failure":
-            result, error = None, f"{result['type']}: {result['message']}".removesuffix(": ")
+            error = f"{result['type']}: {result['message']}".removesuffix(": ")
+            result = None
         return cls(stage, entry.attempt, entry.name, result, error, entry.started_unix_ms, entry.finished_unix_ms)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import closing
 from copy import copy
 from unittest.mock import AsyncMock, Mock
@@ -22,6 +22,7 @@ from coordinator.features.tasks import router as router_module
 from coordinator.features.tasks.cli.tasks import tasks
 from coordinator.features.tasks.client import AsyncTaskHandle, TaskHandle
 from coordinator.features.tasks.history import OutputDecoder
+from coordinator.features.tasks.model import STATES
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.ui.rendering import create_environment, output_event
 from worker_agent.tasks.gateway.openapi import openapi_document
@@ -161,9 +162,9 @@ def test_show_works_without_the_journal(router: FakeRouter, cli: Cli) -> None:
     assert "running" in text
 
 
-@pytest.mark.parametrize(("state", "text"), [("CANCELLED", "is being cancelled"), ("FAILED", "ending as failed")])
+@pytest.mark.parametrize(("state", "text"), [("cancelled", "is being cancelled"), ("failed", "ending as failed")])
 def test_cancel_reports_a_sealing_task(router: FakeRouter, cli: Cli, state: str, text: str) -> None:
-    router.records["a"].MergeFrom(Task(state="TASK_STATE_SEALING", closing_state=f"TASK_STATE_{state}"))
+    router.records["a"].MergeFrom(Task(state=STATES["sealing"], closing_state=STATES[state]))
     assert text in cli("cancel a")
 
 
@@ -181,6 +182,8 @@ async def test_the_gateway_pages_across_stages(router: FakeRouter) -> None:
 
 
 async def test_the_timeline_has_step_times_and_logs(router: FakeRouter) -> None:
+    """The record no longer lists the attempt that ran the step."""
+    del router.records["a"].attempts[0]
     router.add("a", "step", '"<b>"')
     router.add("a", "line", "<script>", attempt=2)
     environment, view = create_environment(), Mock(now_ms=5_000)
@@ -190,3 +193,18 @@ async def test_the_timeline_has_step_times_and_logs(router: FakeRouter) -> None:
     text = "".join(template.blocks["content"](template.new_context(variables)))
     for expected in ("Step ask", "2.5s", "&lt;b&gt;", "<pre>&lt;script&gt;</pre>"):
         assert expected in text
+
+
+def test_following_a_result_reports_retractions(router: FakeRouter, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    task = Task(state=task_pb2.TASK_STATE_SUCCEEDED, result='"whole"')
+
+    async def stream(task_id: str) -> AsyncIterator[task_pb2.StreamTaskResponse]:
+        output = [TaskOutput(index=1, value='"half"'), TaskOutput(index=2, retracted=[1])]
+        yield task_pb2.StreamTaskResponse(output=output, task=task)
+
+    monkeypatch.setattr(router, "stream", stream)
+    monkeypatch.setattr(router, "wait", AsyncMock(return_value=task))
+    first, note, last = cli("result a --follow").splitlines()
+    assert (first, last) == ("half", "whole")
+    assert note.startswith("retracted")
+    assert note.endswith('"half"')
