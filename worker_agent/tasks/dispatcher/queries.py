@@ -114,7 +114,7 @@ async def read_journal(dispatcher: Dispatcher, request: task_pb2.ReadJournalRequ
 
 async def task_states(dispatcher: Dispatcher, task_ids: Sequence[str]) -> dict[str, task_pb2.TaskState.ValueType]:
     """Return the states of the tasks that exist. Raises BackendUnavailable if one may be in an offline store."""
-    states = {}
+    states: dict[str, task_pb2.TaskState.ValueType] = {}
     for start in range(0, len(task_ids), PAGE_ROWS):
         page = await _find(dispatcher, task_ids[start : start + PAGE_ROWS])
         states |= {task.id: task.state for task in page.values()}

@@ -69,7 +69,7 @@ class Stream(Protocol):
     waits: Waits
 
     def holds(self, attempt: Attempt) -> bool: ...
-    def send(self, report: Report) -> None: ...
+    def send(self, attempt: Attempt, report: Report) -> None: ...
     def send_status(self) -> None: ...
 
 
@@ -99,7 +99,7 @@ class Attempt:
             services.settings.history_bytes_max,
             may_be_rewound=services.settings.queues.backend(model.CLASSES[assignment.priority].queue) == "redis",
             has_lease=lambda: stream.holds(self),
-            on_output=lambda: stream.send(AttemptRef(task_id=assignment.task_id, attempt=assignment.attempt)),
+            on_output=lambda: stream.send(self, AttemptRef(task_id=assignment.task_id, attempt=assignment.attempt)),
             on_failure=lambda error: self._stop_with(_result_of(error)),
         )
         self._lines = LineLimiter(self._journal.add_line)
@@ -150,7 +150,7 @@ class Attempt:
         result.outputs, result.submitted_unix_ms = self._journal.head.outputs, self._journal.head.submitted_unix_ms
         result.tokens = self.quotas.tokens_charged
         self._result = result
-        self._stream.send(result)
+        self._stream.send(self, result)
 
     async def _result_of_run(self) -> AttemptResult:
         try:

@@ -93,9 +93,10 @@ class DispatcherStream:
         for attempt in self.held.values():
             attempt.stop(outcome, reason)
 
-    def send(self, report: Report) -> None:
+    def send(self, attempt: Attempt, report: Report) -> None:
         """Queue a report for the next frame."""
-        if self._outbox is not None and (report.task_id, report.attempt) in self.held:
+        # A revoked attempt can share its number with a newer one, if the broker has lost the task's record.
+        if self._outbox is not None and self.held.get(attempt.key) is attempt:
             self._outbox.append(report)
             self._wake.set()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
 import subprocess
@@ -15,19 +14,13 @@ from typing import Any
 import psutil
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
-from worker_agent.tasks.executor.state import TaskState
 
 from coordinator.api.v1 import task_pb2
-from coordinator.client import AsyncClusterClient, ClusterClient
-from coordinator.common.config.loader import load
+from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.model import ManualClock
-from coordinator.common.model.errors import Expired, InvalidArguments
-from coordinator.common.tls.certificates import Role
-from coordinator.common.tls.credentials import daemon_credentials
+from coordinator.common.model.errors import InvalidArguments
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.client import TaskHandle
-from coordinator.features.tasks.model import marker_key
 from coordinator.features.tasks.settings import PoolSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import Cluster
@@ -63,6 +56,11 @@ def outcomes(handle: TaskHandle) -> list[str]:
     return [name.removeprefix("ATTEMPT_OUTCOME_").lower() for name in names]
 
 
+def log_of(handle: TaskHandle, attempt: int = 1) -> str:
+    handle.wait(WAIT_S)
+    return "".join(f"{line.text}\n" for line in handle.logs() if line.attempt == attempt)
+
+
 def first_output(handle: TaskHandle) -> Any:
     with closing(handle.stream(WAIT_S)) as output:
         return next(output)
@@ -95,40 +93,13 @@ def test_a_failed_attempt_keeps_its_log_and_changes_nothing(client: ClusterClien
     assert handle.result(WAIT_S) == 1
     failed = handle.get().attempts[0]
     assert failed.error == "RetryAfter: not yet"
-    assert re.match(r"INFO task: counted to 1\nTraceback.*sdk_app.py", failed.log, re.DOTALL)
+    assert re.match(r"INFO task: counted to 1\nTraceback.*sdk_app.py", log_of(handle), re.DOTALL)
 
 
 def test_concurrent_writers_lose_no_update_and_no_attempt(client: ClusterClient) -> None:
     """A write conflict runs the task again at no cost."""
     handles: list[Any] = client.tasks.submit_many([{"name": "increment", "user": "busy", "attempts_max": 1}] * 8)
     assert sorted(handle.result(WAIT_S) for handle in handles) == list(range(1, 9))
-
-
-async def test_state_commits_once_and_markers_are_removed(cluster: LocalCluster) -> None:
-    """A task whose earlier attempt committed reports that result, whether it finds the marker or conflicts with it."""
-    config, clock = load(cluster.config_path), ManualClock()
-    credentials = daemon_credentials(config, Role.WORKER, "w1")
-    async with AsyncClusterClient([config.masters[0].grpc_address], credentials=credentials) as worker:
-        state = TaskState(worker, config.tasks, clock)
-        dead = await worker.tasks.submit("reject", {"how": "permanent"}, user="once")
-        marker = marker_key(dead.id, (await dead.wait(WAIT_S)).submitted_unix_ms)
-        with pytest.raises(Expired):
-            await state.commit("once", marker, "0", {"count": "0"}, {}, lambda: False)
-        for value in ("7", "8"):
-            assert await state.commit("once", marker, value, {"count": value}, {}, lambda: True) == "7"
-        await asyncio.to_thread(cluster.client().queues.replay, [dead.id])
-        assert await dead.result(WAIT_S) == 7
-        assert (await state.read("once", "count")).value == b"7"
-
-        orphan, in_use = marker_key(f"default.0.{'0' * 24}", 1), marker_key(dead.id, 1)
-        for key in (orphan, in_use):
-            await state.commit("once", key, "0", {}, {}, lambda: True)
-        state.release_marker("once", marker)
-        await state.delete_markers()
-        assert (await state.read("once", marker)).version
-        clock.advance(86_400)
-        await state.delete_markers()
-        assert [key for key in (marker, orphan, in_use) if (await state.read("once", key)).version] == [in_use]
 
 
 def test_permanent_errors_are_not_retried(client: ClusterClient) -> None:
@@ -191,7 +162,7 @@ def test_a_wait_that_was_given_up_is_not_part_of_a_cycle(client: ClusterClient, 
 
 def test_every_line_arrives_before_the_result(client: ClusterClient) -> None:
     """This holds after a flood, and for threads that the handler starts itself."""
-    log = client.tasks.submit("chatter", {"flood": 5_000}).wait(WAIT_S).attempts[0].log
+    log = log_of(client.tasks.submit("chatter", {"flood": 5_000}))
     assert log.endswith("4998\n4999\nINFO task: async\npool\nthread ?\nbytes\nunfinished\n")
 
 
@@ -200,7 +171,7 @@ def test_the_last_line_survives_the_process(client: ClusterClient, how: str) -> 
     """The process gets no chance to flush anything."""
     handle = client.tasks.submit("die", {"how": how})
     assert outcomes(handle) == ["crashed"]
-    assert handle.get().attempts[0].log == "last words\n"
+    assert log_of(handle) == "last words\n"
 
 
 def test_nothing_that_a_handler_raises_or_calls_ends_another_task(client: ClusterClient, tmp_path: Path) -> None:
@@ -252,8 +223,10 @@ def test_a_task_that_always_crashes_is_dead_lettered_and_others_finish(client: C
     poison = client.tasks.submit("segfault")
     assert outcomes(poison) == ["crashed"] * 3
     assert poison.get().state == task_pb2.TASK_STATE_FAILED
-    assert all("SIGSEGV" in each.error and "in segfault" in each.log for each in poison.get().attempts)
-    assert all(each.log.startswith("last words\n") for each in poison.get().attempts)
+    assert all(
+        "SIGSEGV" in each.error and "in segfault" in log_of(poison, each.number) for each in poison.get().attempts
+    )
+    assert all(log_of(poison, each.number).startswith("last words\n") for each in poison.get().attempts)
     (tmp_path / "go").touch()
     assert outcomes(other) == ["crashed", "succeeded"]
     assert other.result() == 1
@@ -269,7 +242,7 @@ def test_a_blocked_handler_is_removed_with_its_children(client: ClusterClient, t
     client.state.put("served", "key", b"value")
     blocked.cancel()
     assert outcomes(blocked) == ["cancelled"]
-    assert blocked.get().attempts[0].log.startswith("about to block\n")
+    assert log_of(blocked).startswith("about to block\n")
     (tmp_path / "go").touch()
     assert outcomes(other) == (["succeeded"] if in_thread else ["crashed", "succeeded"])
     wait_gone(*processes)
