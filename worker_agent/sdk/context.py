@@ -176,7 +176,7 @@ class Context(_TaskInfo):
         """Return a random UUID, and the same one in a replay. Concurrent branches must pass distinct names."""
         return await self._draw(name, UUID, uuid4)
 
-    async def _draw(self, name: str, kind: type[T], function: Callable[[], T]) -> T:
+    async def _draw(self, name: str, kind: type, function: Callable[[], T]) -> T:
         async def draw() -> T:
             return function()
 

@@ -25,6 +25,7 @@ from worker_agent.sdk.invoke import current_caller
 from worker_agent.sdk.output import Output, Position, to_ranges
 from worker_agent.sdk.payloads import ResultType
 from worker_agent.sdk.runtime import Append, JournalEntry, ReadJournal, Runtime, StartStep
+from worker_agent.sdk.survival import Survival, Survived
 
 STEP_BYTES_MAX = 1 << 20
 APPEND_BYTES = 2 << 20
@@ -52,8 +53,6 @@ class _Scope:
     """The path of the innermost step. It differs from `path` in a cache loader."""
     occurrences: Counter[str] = field(default_factory=Counter)
     opaque_callers: dict[str, object] = field(default_factory=dict)
-    failures: dict[object, list[JournalEntry]] = field(default_factory=dict)
-    """By caller. They are recorded once it is clear that the caller survived them."""
     throttles: list[Throttled] = field(default_factory=list)
     output: list[int] = field(default_factory=list)
 
@@ -91,6 +90,7 @@ class Replay:
         self._recorded_reads: defaultdict[str, set[str]] = defaultdict(set)
         self._reads: dict[str, str] = {}
         self._unsent_reads: list[str] = []
+        self._survival = Survival()
         self._output = Output()
         self._positions = WeakKeyDictionary[Any, Position]({self._root.owner: Position(0, is_main=True)})
 
@@ -148,6 +148,7 @@ class Replay:
                 )
             )
         path = scope.next_path(identity.digest)
+        survived = self._survival.begin(caller, scope, owns_scope=caller is scope.owner)
         await self._load()
         self.check()
         if recorded := self._unused.pop(path, None):
@@ -165,7 +166,7 @@ class Replay:
         elif identity.is_checked and caller is self._root.owner:
             self._check_determinism(identity.name)
         step = _Scope(caller, scope, identity.name, path, step=path)
-        return await self._execute(step, function, result_type, bytes_max)
+        return await self._execute(step, survived, function, result_type, bytes_max)
 
     async def run_loader(self, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
         """Run code that a retry may skip, in a scope of its own so that this does not renumber the calls after it."""
@@ -185,8 +186,9 @@ class Replay:
     async def child_key(self, call_digest: str) -> str:
         """Return a key for a child task that is the same in every attempt."""
         self.check()
-        path = self._scope.next_path(call_digest)
-        await self._append(self._take_failures(self._scope, current_caller()))
+        scope, caller = self._scope, current_caller()
+        path = scope.next_path(call_digest)
+        await self._append(self._survival.take(self._survival.begin(caller, scope, owns_scope=caller is scope.owner)))
         return digest(path)
 
     async def finish(self, is_retry: bool) -> list[str]:
@@ -194,12 +196,17 @@ class Replay:
         if is_retry:  # An earlier attempt may have emitted something, even if this one did not.
             await self._load()
         self._output.retract_unclaimed()
-        await self._append([entry for entries in self._root.failures.values() for entry in entries])
+        await self._append(self._survival.end(self._root))
         names = (each.entry.name for path, each in self._unused.items() if path.rpartition("/")[0] in self._entered)
         return list(dict.fromkeys(names))[:UNUSED_NAMES_MAX]
 
     async def _execute(
-        self, step: _Scope, function: Callable[[], Awaitable[Any]], result_type: ResultType, bytes_max: int
+        self,
+        step: _Scope,
+        survived: Survived,
+        function: Callable[[], Awaitable[Any]],
+        result_type: ResultType,
+        bytes_max: int,
     ) -> Any:
         self._may_differ = True
         self._output.restart_step(step.path)
@@ -222,9 +229,12 @@ class Replay:
             text, value = result_type.store(value, f"the result of step {step.name!r}", bytes_max)
         except (Exception, asyncio.CancelledError) as error:
             # A replay runs a cancelled step again. Its entry only shows that the call is not a new one.
-            scope.failures.setdefault(step.owner, []).append(entry("failure", store_failure(error)))
+            self._survival.fail(step.owner, scope, entry("failure", store_failure(error)))
             raise
-        await self._append([*self._take_failures(scope, step.owner), entry("step", text)])
+        finally:
+            self._survival.end(step)  # The step's own outcome stands for the failures inside it.
+            self._survival.touch(step.owner)
+        await self._append([*self._survival.take(survived), entry("step", text)])
         return value
 
     @contextmanager
@@ -273,9 +283,6 @@ class Replay:
         for scope in self._scope.chain():
             if scope.step:
                 scope.output += indexes
-
-    def _take_failures(self, scope: _Scope, caller: object) -> list[JournalEntry]:
-        return [entry for each in reversed(list(scope.chain())) for entry in each.failures.pop(caller, ())]
 
     def _compare_read(self, key: str) -> None:
         if self._recorded_reads.get(key, set()) - {self._reads[key]}:

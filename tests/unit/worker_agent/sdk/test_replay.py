@@ -130,6 +130,25 @@ async def test_a_failure_that_ends_the_attempt_is_tried_again_and_its_output_ret
     assert [each.value for each in tester._tasks["t"].output].count('"first 1"') == 1
 
 
+@pytest.mark.parametrize("goes_on", [False, True])
+async def test_a_branchs_failure_is_recorded_only_if_the_handler_goes_on_with_it(goes_on: bool) -> None:
+    async def handler(ctx: Context) -> Any:
+        async def flaky() -> None:
+            crash_once(ctx)
+
+        async def sibling() -> None:
+            for _ in range(3):
+                await ctx.step("sibling", asyncio.sleep, 0)
+
+        outcome, _ = await asyncio.gather(ctx.step("flaky", flaky), sibling(), return_exceptions=True)
+        if goes_on:
+            await asyncio.gather(ctx.step("report", lambda: repr(outcome)))
+        crash_once(ctx)
+        return isinstance(outcome, Crash)
+
+    assert await retried(serve(handler)) == goes_on
+
+
 async def test_a_step_runs_again_on_changed_state() -> None:
     async def handler(ctx: Context) -> str:
         reply = await ctx.step("ask", str.upper, await ctx.state.get("history", "nothing"))
@@ -250,7 +269,8 @@ async def test_results_have_the_annotated_type_and_bytes_are_standard_base64() -
 
     async def handler(ctx: Context) -> Any:
         assert await ctx.step("plan", make_plan) == plan
-        assert await ctx.step("plain", lambda: (1, BINARY)) == [1, "+//+"]
+        plain: object = await ctx.step("plain", lambda: (1, BINARY))
+        assert plain == [1, "+//+"]
         crash_once(ctx)
         return plan
 
