@@ -55,14 +55,15 @@ async def test_a_call_keeps_its_wire_format_and_undecodable_text(peer: Peer) -> 
 
 
 @pytest.mark.parametrize(
-    ("method", "arguments"), [("__init__", []), ("ping", []), ("emit", []), ("emit", [1]), ("emit", ["a", "b"])]
+    ("method", "arguments"),
+    [("__init__", []), ("ping", []), ("read_state", []), ("read_state", [1]), ("read_state", ["a", "b"])],
 )
 async def test_an_invalid_call_is_refused(peer: Peer, method: str, arguments: list[object]) -> None:
     """The caller gets an error, and the connection stays usable."""
     peer.send(0, method, arguments)
     assert (await peer.receive())[:2] == [0, "raise"]
-    peer.send(1, "emit", ["a"])
-    assert await peer.receive() == [1, "return", "Emit(value='a')"]
+    peer.send(1, "read_state", ["a"])
+    assert await peer.receive() == [1, "return", "ReadState(key='a')"]
 
 
 @pytest.mark.parametrize(
