@@ -18,7 +18,17 @@ from tests.support.kubernetes_api import KubernetesApi, run_kubernetes_api
 from tests.support.postgres import POSTGRES, PostgresServer, running_postgres
 from tests.support.programs import require_chromium, require_program
 from tools.benchmarks.state.redis_cluster import REDIS
-from tools.dev.debian_package import CONSUL
+from tools.dev.debian_package import CONSUL, Package
+
+FAKETIME = Package(
+    "libfaketime",
+    "faketime",
+    "0.9.10",
+    "bookworm",
+    program="faketime",
+    version_argument="--version",
+    libraries=("libfaketime",),
+)
 
 
 @pytest.fixture(scope="session")
@@ -46,6 +56,12 @@ def agent(tmp_path: Path, consul_binary: Path) -> Iterator[ConsulAgent]:
     """Run a Consul agent for one test."""
     with ConsulAgent(tmp_path / "consul", binary=consul_binary) as running:
         yield running
+
+
+@pytest.fixture(scope="session")
+def faketime() -> Path:
+    """Return libfaketime, which shifts a process's wall clock without affecting its other clocks."""
+    return min(require_program(FAKETIME).parents[1].glob("lib/**/faketime/libfaketime.so.1"))
 
 
 @pytest.fixture(scope="session")

@@ -16,22 +16,9 @@ from coordinator.core.raft import RaftNode
 from coordinator.dev.local_cluster import LocalCluster
 from tests.integration.coordinator.core.raft.test_raft_metrics import metrics_of
 from tests.support.cluster import Cluster
-from tests.support.programs import require_program
 from tests.support.raft_cluster import IDS, RaftCluster, until
 from tests.support.raft_machine import MACHINE, command, times
 from tests.support.waiting import wait_until
-from tools.dev.debian_package import Package
-
-FAKETIME = Package(
-    "libfaketime",
-    "faketime",
-    "0.9.10",
-    "bookworm",
-    program="faketime",
-    version_argument="--version",
-    libraries=("libfaketime",),
-)
-
 
 AHEAD = r"is (9\.[89]\d*|10(\.[01])?) s ahead of"
 """Matches a skew of 10 s, within the measurement error of half a round trip on a busy machine."""
@@ -88,12 +75,6 @@ async def test_a_leader_whose_clock_steps_transfers_leadership(
 def _known(node: RaftNode) -> int:
     stats = node.stats()
     return stats.clocks.status.known if stats is not None else 0
-
-
-@pytest.fixture(scope="module")
-def faketime() -> Path:
-    """Return libfaketime, which shifts a process's wall clock without affecting its other clocks."""
-    return min(require_program(FAKETIME).parents[1].glob("lib/**/faketime/libfaketime.so.1"))
 
 
 @pytest.fixture

@@ -1,0 +1,64 @@
+"""What an operator sees of a skewed worker and of a Redis that loses records."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from coordinator.api.v1 import task_pb2
+from coordinator.cli import main
+from coordinator.common.config.environment import CONFIG_VARIABLE
+from coordinator.common.config.settings import ClusterConfig
+from tests.support.brokers import RedisServer
+from tests.support.cluster import Cluster
+from tests.support.waiting import wait_until
+from tools.dev.environment import ROOT
+
+
+@pytest.mark.full
+def test_a_skewed_worker_and_a_flushed_broker(
+    tmp_path: Path,
+    faketime: Path,
+    redis: RedisServer,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """The only worker starts two hours ahead, and only it knows the broker's URL."""
+
+    def change(config: ClusterConfig) -> ClusterConfig:
+        return replace(config, placement=replace(config.placement, shards=1, replicas=1))
+
+    def cli(command: str) -> str:
+        main.run(command.split())
+        return " ".join(capsys.readouterr().out.split())
+
+    with Cluster(tmp_path / "cluster", masters=1, workers=1, change=change) as cluster:
+        monkeypatch.setenv(CONFIG_VARIABLE, str(cluster.config_path))
+        cluster.start(["m1"])
+        with monkeypatch.context() as environment:
+            environment.setenv("PYTHONPATH", str(ROOT))
+            environment.setenv("CLUSTER__TASKS__QUEUES__HIGH", redis.url)
+            environment.setenv("LD_PRELOAD", str(faketime))
+            environment.setenv("FAKETIME", "+2h")
+            environment.setenv("FAKETIME_DONT_FAKE_MONOTONIC", "1")
+            cluster.restart_with("w1", "--app", "tests.support.task_api_app:app")
+        with cluster.client() as client:
+            wait_until(lambda: sum(bool(pool.slots) for pool in client.pools.list()) == 2, "both pools have slots")
+            gate = tmp_path / "gate"
+            handle = client.tasks.submit("hold", {"path": str(gate)}, deadline_s=0.2)
+            assert abs(handle.get().submitted_unix_ms / 1000 - time.time()) < 60
+            assert handle.wait().state == task_pb2.TASK_STATE_EXPIRED
+            gate.touch()
+            assert cli("queues replay --all --expired") == "replayed 1 task"
+            assert handle.wait().state == task_pb2.TASK_STATE_SUCCEEDED
+        wait_until(lambda: "worker w1 is 7200 s ahead" in cli("status"), "the status shows the skew")
+        redis.call("CONFIG", "SET", "appendonly", "no")
+        report = cli("doctor")
+        assert "has appendonly no" in report
+        assert "hunter2" not in report
+        redis.call("FLUSHALL")
+        wait_until(lambda: "lost task records of default.0" in cli("status"), "the status shows the loss")
+        assert cli("events --kind broker").count("lost task records") == 1
