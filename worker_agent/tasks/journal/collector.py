@@ -13,7 +13,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeAlias
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
@@ -31,7 +31,7 @@ from worker_agent.storage.interface import Reader, StateItem
 from worker_agent.tasks.journal.layout import DONE, HEAD, OPEN, ROWS
 from worker_agent.tasks.journal.store import Journals
 
-State = task_pb2.TaskState.ValueType
+State: TypeAlias = task_pb2.TaskState.ValueType
 
 INTERVAL_S_MAX = 60.0
 PAGE_ROWS = 200

@@ -223,10 +223,9 @@ def test_a_task_that_always_crashes_is_dead_lettered_and_others_finish(client: C
     poison = client.tasks.submit("segfault")
     assert outcomes(poison) == ["crashed"] * 3
     assert poison.get().state == task_pb2.TASK_STATE_FAILED
-    assert all(
-        "SIGSEGV" in each.error and "in segfault" in log_of(poison, each.number) for each in poison.get().attempts
-    )
-    assert all(log_of(poison, each.number).startswith("last words\n") for each in poison.get().attempts)
+    for attempt in poison.get().attempts:
+        assert "SIGSEGV" in attempt.error
+        assert re.match("last words\n.*in segfault", log_of(poison, attempt.number), re.DOTALL)
     (tmp_path / "go").touch()
     assert outcomes(other) == ["crashed", "succeeded"]
     assert other.result() == 1
