@@ -10,7 +10,7 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 
 
-@pytest.mark.parametrize("arguments", ["hi", [1], {"a": b"x"}, {"a": float("nan")}, {"a": "\ud800"}])
+@pytest.mark.parametrize("arguments", ["hi", [1], {"a": object()}, {"a": float("nan")}, {"a": "\ud800"}])
 async def test_arguments_must_be_a_json_object(arguments: Any) -> None:
     """Each gets a typed error that names the task."""
     async with AsyncClusterClient(["m1:1"]) as cluster:
