@@ -2,7 +2,8 @@
 
 A journal goes once it is older than `result_ttl_s` and its record has expired. While a shard's journals exceed
 `history_bytes_max`, younger ones go too, from the users who have the most. If that is not enough, those users cannot
-start new journals. A journal always stays while its task, or the task that called it, can run again.
+start new journals. A journal always stays while its task, or the task that called it, can run again, and the budget
+takes none within `LEASES_KEPT` leases of its end.
 
 The collector reads the local rows without a lease. Deleting a head is conditional, and other rows go only after it.
 """
@@ -37,6 +38,8 @@ INTERVAL_S_MAX = 60.0
 PAGE_ROWS = 200
 BUDGET_SHARE = 0.9
 """Collection under pressure stops at this share of the budget."""
+LEASES_KEPT = 6
+"""Until then a journal must fence a first attempt whose write is late, or whose record a broker brings back."""
 JOURNAL_OVERHEAD_BYTES = 200
 """The keys of a journal's head and index row."""
 NO_RECORD = task_pb2.TASK_STATE_UNSPECIFIED
@@ -132,7 +135,9 @@ class Collector:
 
     async def _collect_owner(self, shard: HostedShard, owner: str, excess_bytes: int) -> None:
         """Delete a user's expired journals, and younger ones, oldest first, until `excess_bytes` are gone."""
-        expired_ms = self._journals.clock.wall_ms() - round(1000 * self._settings.result_ttl_s)
+        now_ms = self._journals.clock.wall_ms()
+        expired_ms = now_ms - round(1000 * self._settings.result_ttl_s)
+        young_ms = max(expired_ms, now_ms - round(1000 * LEASES_KEPT * self._settings.lease_s))
         after = ""
         # Looking at one key first keeps a pass cheap for the many users who have nothing to collect.
         oldest = _reader(shard).scan(owner, "", DONE, 1)
@@ -140,7 +145,8 @@ class Collector:
             return
         while items := _reader(shard).scan(owner, after + "\0", DONE, PAGE_ROWS):
             page, after = list(map(_Finished.parse, items)), items[-1].key
-            if not (due := [each for each in page if excess_bytes > 0 or each.finished_ms <= expired_ms]):
+            latest_ms = young_ms if excess_bytes > 0 else expired_ms
+            if not (due := [each for each in page if each.finished_ms <= latest_ms]):
                 return
             heads = {each: head async for each, head in _heads(shard, owner, due)}
             states = await self._queues.states(

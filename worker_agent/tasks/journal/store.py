@@ -66,7 +66,9 @@ class Journals:
             include_hidden=True,
         )
         batches = (JournalBatch.FromString(item.value) for item in (await self.send(scan)).items)
-        return [entry for batch in batches for entry in batch.entries if entry.index > after]
+        page = [entry for batch in batches for entry in batch.entries if entry.index > after]
+        # The collector deletes a long log in several writes, from its start. What it has left must not hide the gap.
+        return page if log == layout.RETRACTIONS or not page or page[0].index == after + 1 else []
 
     def prepare(
         self,
@@ -138,8 +140,7 @@ class Journals:
             new = copy(old) if fence else new_head(task)
             new.state, new.error = task.closing_state, task.error
             new.run_unix_ms = max(new.run_unix_ms, task.run_unix_ms)
-            if not fence and not task.attempts:  # Nothing has run, so there is nothing to fence.
-                return new
+            # Written even without a known attempt: a rewound record hides one, whose commit may be on its way.
             with suppress(VersionConflict):
                 await self.send(self.prepare(address, old, fence, new))
                 return new

@@ -1,0 +1,98 @@
+"""Faults at every message between a task's queue record and its journal.
+
+In every run the task ends, its state changes apply once if it succeeded and otherwise not at all, its result is the
+committed one, no recorded step runs again, its output has no gap or duplicate, and its journal is collected at last.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+
+import pytest
+
+from tests.sim.journal.world import BROKER_EVENTS, DELAYS_S, PROCESS_EVENTS, Fault, Scenario, World
+from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, SUCCEEDED
+
+SCENARIOS = {
+    "turn": Scenario(),
+    "retry": Scenario(fails_once=True, is_on_redis=True),
+    "last_attempt": Scenario(has_steps=False, attempts_max=1),
+    "last_attempt_on_redis": Scenario(has_steps=False, attempts_max=1, is_on_redis=True),
+    "replay": Scenario(fails_once=True, attempts_max=1, is_keyed=True, is_replayed=True),
+    "cancel": Scenario(first_event="cancel", is_on_redis=True),
+    "requeue": Scenario(first_event="lose record", fails_once=True, is_on_redis=True),
+}
+SAMPLED_RUNS = 20
+PAIRS = 1000
+each_scenario = pytest.mark.parametrize("scenario", SCENARIOS.values(), ids=list(SCENARIOS))
+
+
+def play(scenario: Scenario, *faults: Fault) -> World:
+    world = World(scenario, faults)
+    try:
+        world.play()
+    except AssertionError as error:
+        labels = [world.messages[fault.message : fault.message + 1] for fault in faults]
+        error.add_note(f"play({scenario}, *{faults}) at {labels}")
+        raise
+    return world
+
+
+def faults_at(scenario: Scenario, messages: Iterable[int]) -> list[Fault]:
+    events = ("", *PROCESS_EVENTS, *(BROKER_EVENTS if scenario.is_on_redis else ()))
+    return [Fault(message, fate, event) for message in messages for fate in DELAYS_S for event in events]
+
+
+def all_faults(scenario: Scenario) -> list[Fault]:
+    return faults_at(scenario, range(len(play(scenario).messages)))
+
+
+def test_the_scenarios_contain_every_exchange() -> None:
+    """Otherwise the sweeps would prove less than they claim."""
+    seen = {label for scenario in SCENARIOS.values() for label in play(scenario).messages}
+    for label in ("record", "open", "append", "commit", "report", "seal", "states", "collect", "requeue"):
+        assert {label, f"{label} reply"} <= seen
+
+
+@pytest.mark.parametrize("event", ["kill executor", "freeze executor"])
+def test_a_last_attempt_that_dies_after_its_commit_has_succeeded(event: str) -> None:
+    """The seal finds the outcome, so the task does not become a dead letter."""
+    scenario = SCENARIOS["last_attempt"]
+    world = play(scenario, Fault(play(scenario).messages.index("commit reply"), "lost", event))
+    assert world.outcome and (world.outcome.state, len(world.outcome.attempts)) == (SUCCEEDED, 1)
+
+
+def test_a_late_commit_does_not_follow_the_cancellation_of_a_rewound_task() -> None:
+    """The record shows no attempt and there is no journal yet, but the seal must still be written."""
+    scenario = SCENARIOS["last_attempt_on_redis"]
+    world = play(scenario, Fault(play(scenario).messages.index("commit"), "very late", "rewind and cancel"))
+    assert world.outcome and world.outcome.state == CANCELLED
+
+
+@each_scenario
+def test_a_sample_of_faults(scenario: Scenario) -> None:
+    """The campaign runs all of them."""
+    for fault in random.Random(1).sample(all_faults(scenario), SAMPLED_RUNS):
+        play(scenario, fault)
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(1200)
+@each_scenario
+def test_every_fault_at_every_message(scenario: Scenario) -> None:
+    """Each fate of the message is combined with each event."""
+    for fault in all_faults(scenario):
+        play(scenario, fault)
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(1200)
+@each_scenario
+def test_pairs_of_faults(scenario: Scenario) -> None:
+    """The second fault also meets the messages of the recovery from the first."""
+    rng = random.Random(1)
+    for first in rng.choices(all_faults(scenario), k=PAIRS // 10):
+        later = faults_at(scenario, range(first.message + 1, len(play(scenario, first).messages)))
+        for second in rng.sample(later, min(10, len(later))):
+            play(scenario, first, second)
