@@ -60,14 +60,16 @@ def test_a_last_attempt_that_dies_after_its_commit_has_succeeded(event: str) -> 
     """The seal finds the outcome, so the task does not become a dead letter."""
     scenario = SCENARIOS["last_attempt"]
     world = play(scenario, Fault(play(scenario).messages.index("commit reply"), "lost", event))
-    assert world.outcome and (world.outcome.state, len(world.outcome.attempts)) == (SUCCEEDED, 1)
+    assert world.outcome
+    assert (world.outcome.state, len(world.outcome.attempts)) == (SUCCEEDED, 1)
 
 
 def test_a_late_commit_does_not_follow_the_cancellation_of_a_rewound_task() -> None:
     """The record shows no attempt and there is no journal yet, but the seal must still be written."""
     scenario = SCENARIOS["last_attempt_on_redis"]
     world = play(scenario, Fault(play(scenario).messages.index("commit"), "very late", "rewind and cancel"))
-    assert world.outcome and world.outcome.state == CANCELLED
+    assert world.outcome
+    assert world.outcome.state == CANCELLED
 
 
 @each_scenario

@@ -164,7 +164,7 @@ class World(logging.Handler):
         seeded = random.Random(1)
         logging.getLogger("worker_agent").addHandler(self)
         with (
-            mock.patch.object(brokers, "make_store", lambda *_: Store(self, self.records)),
+            mock.patch.object(brokers, "make_store", side_effect=lambda *_: Store(self, self.records)),
             mock.patch.multiple(random, Random=lambda: seeded, uniform=seeded.uniform),
         ):
             try:

@@ -14,6 +14,7 @@ from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import HASH_SPACE, WallMs, key_hash
 from coordinator.common.model.errors import CorruptData
 from tests.support.chunk_rows import Row, unpack_rows
+from worker_agent.storage.buffer import WriteBuffer
 from worker_agent.storage.files import StoreInUse, sidecar_path
 from worker_agent.storage.interface import CopyChunk, LogRecord, Reader, StateItem, Store, UserSize
 from worker_agent.storage.split_merge import merge_stores, split_store
@@ -82,6 +83,27 @@ def keep() -> Iterator[Keep]:
 @pytest.fixture
 def store(tmp_path: Path, keep: Keep) -> ShardStore:
     return keep(create_store(tmp_path / "shard-7.db", *SHARD))
+
+
+@pytest.mark.parametrize("is_buffered", [False, True])
+def test_keys_and_sizes_of_a_range(store: ShardStore, is_buffered: bool) -> None:
+    """They count bytes, and reflect added, replaced and deleted rows wherever those are."""
+    write(store, "ann", {"a": b"1", "b": b"22", "é": b"", "\U0010ffff/1": b"333", "\U0010ffff/2": b"4"})
+    write(store, "bob", {"a": b"1"})
+    changes = {"a": None, "b": b"55555", "c": b"6", "d": None, "\U0010ffff/1": None, "\U0010ffff/3": b"7"}
+    reader: Reader = store.reader()
+    if is_buffered:
+        buffer = WriteBuffer(store)
+        buffer.append([record(3, "ann", changes)])
+        assert buffer.apply(3)
+        reader = buffer.reader()
+    else:
+        write(store, "ann", changes)
+    assert reader.size_before("ann", "\U0010ffff") == UserSize(3, 10)
+    assert reader.size_before("eve", "z") == UserSize()
+    assert reader.keys("ann", 2) == ["b", "c"]
+    assert reader.keys("ann", 1, "\U0010ffff/") == ["\U0010ffff/2"]
+    assert reader.keys("ann", 9, "\U0010ffff/") == ["\U0010ffff/2", "\U0010ffff/3"]
 
 
 def test_the_store_implements_the_interface(store: ShardStore) -> None:
