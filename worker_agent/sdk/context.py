@@ -159,14 +159,24 @@ class Context(_TaskInfo):
         The result comes back as the function's annotated return type, or else as plain JSON, in every attempt.
 
         Raises:
-            InvalidRequest: The result cannot be stored, or concurrent calls cannot be told apart.
+            InvalidRequest: The result cannot be stored, the arguments changed, or concurrent calls look the same.
             NonDeterministic: An earlier attempt made this call with other arguments.
         """
         _check_name(name)
         if not callable(function):
             raise InvalidRequest(f"step {name!r} got a {type(function).__name__}; pass a function, then its arguments")
         identity = identify(name, function, args, kwargs)
-        return await self._replay.step(identity, partial(invoke, function, *args, **kwargs), ResultType.of(function))
+
+        async def call() -> Any:
+            value = await invoke(function, *args, **kwargs)
+            if identify(name, function, args, kwargs).digest != identity.digest:
+                raise InvalidRequest(
+                    f"the arguments of step {name!r} changed while it ran, which a replay would not repeat; "
+                    "return the new value instead, or pass a copy"
+                )
+            return value
+
+        return await self._replay.step(identity, call, ResultType.of(function))
 
     async def now(self, name: str = "ctx.now") -> datetime:
         """Return the time in UTC, and the same time in a replay. Concurrent branches must pass distinct names."""
@@ -202,7 +212,8 @@ class Context(_TaskInfo):
     ) -> str:
         """Submit a child task or pipeline, by default for the same user, and return its id.
 
-        A later attempt that submits the same name, user and arguments gets the same child.
+        A later attempt that submits the same name, user and arguments gets the same child. Like a step's, its
+        arguments must not change between attempts unless the state has, or this raises NonDeterministic.
         """
         user = self.user if user is None else user
         text = encode(dict(arguments or {}), f"the arguments of {name!r}", self._payload_bytes_max)
@@ -214,6 +225,7 @@ class Context(_TaskInfo):
             from opentelemetry import propagate
 
             propagate.inject(trace_context)
+        identity = Identity(f"ctx.submit {name}", digest(["ctx.submit", name, user, json.loads(text)]), is_checked=True)
         submission = Submission(
             name=str(name),
             arguments=text,
@@ -222,7 +234,7 @@ class Context(_TaskInfo):
             delay_s=float(delay_s),
             deadline_s=float(deadline_s),
             timeout_s=float(timeout_s),
-            idempotency_key=await self._replay.child_key(digest(["ctx.submit", name, user, json.loads(text)])),
+            idempotency_key=await self._replay.child_key(identity),
             parent_id=self.task_id,
             trace_context=trace_context,
         )

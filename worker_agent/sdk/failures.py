@@ -6,6 +6,8 @@ import contextlib
 import json
 from typing import Any
 
+from pydantic_core import PydanticCustomError, ValidationError
+
 from coordinator.features.tasks.payloads import to_json
 
 PART_CHARS_MAX = 8_000
@@ -35,6 +37,15 @@ def _describe(error: BaseException, parts_max: int) -> dict[str, Any]:
         "args": list(error.args) if _is_plain(list(error.args)) else [message],
         "attributes": dict([item for item in attributes.items() if _is_plain(list(item))][:parts_max]),
     }
+    if isinstance(error, ValidationError):
+        fields["title"] = error.title
+        fields["errors"] = [
+            {
+                name: value if name == "loc" or _is_plain(value) else str(value)[:PART_CHARS_MAX]
+                for name, value in each.items()
+            }
+            for each in error.errors()[:parts_max]
+        ]
     if isinstance(error, BaseExceptionGroup):
         members = error.exceptions[: max(1, parts_max)]
         fields["members"] = [_describe(each, parts_max // len(members)) for each in members]
@@ -42,6 +53,9 @@ def _describe(error: BaseException, parts_max: int) -> dict[str, Any]:
 
 
 def _restore(fields: dict[str, Any]) -> Exception | None:
+    if "errors" in fields:  # This class has its own constructor, and cannot be subclassed.
+        details: list[Any] = [_validation_detail(**each) for each in fields["errors"]]
+        return ValidationError.from_exception_data(fields["title"], details)
     classes, args = _exception_classes(), fields["args"]
     if "members" in fields:
         args = [fields["message"].rpartition(" (")[0], [_restore(each) for each in fields["members"]]]
@@ -54,6 +68,14 @@ def _restore(fields: dict[str, Any]) -> Exception | None:
             members = {"__str__": lambda _: fields["message"], "__module__": __name__}
             return _create(type(fields["type"], (classes[name],), members), args, fields["attributes"])
     return None
+
+
+def _validation_detail(**error: Any) -> dict[str, Any]:
+    """Keep a built-in error type where possible, so that the message, which a prompt may quote, stays the same."""
+    detail = {"type": error["type"], "loc": tuple(error["loc"]), "input": error["input"]}
+    if "url" in error and isinstance(context := error.get("ctx", {}), dict):
+        return detail | {"ctx": context} if context else detail
+    return detail | {"type": PydanticCustomError(error["type"], error["msg"])}
 
 
 def _create(kind: type[Exception], args: list[Any], attributes: dict[str, Any]) -> Exception:

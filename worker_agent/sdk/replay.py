@@ -22,6 +22,7 @@ from worker_agent.sdk.errors import NonDeterministic, Throttled, current_throttl
 from worker_agent.sdk.failures import restore_failure, store_failure
 from worker_agent.sdk.identity import Identity, digest
 from worker_agent.sdk.invoke import current_caller
+from worker_agent.sdk.order import CompletionOrder
 from worker_agent.sdk.output import Output, Position, to_ranges
 from worker_agent.sdk.payloads import ResultType
 from worker_agent.sdk.runtime import Append, JournalEntry, ReadJournal, Runtime, StartStep
@@ -31,6 +32,7 @@ STEP_BYTES_MAX = 1 << 20
 APPEND_BYTES = 2 << 20
 """Entries beyond this size go into another request."""
 UNUSED_NAMES_MAX = 20
+CANCELLATION_MARGIN_S = 1.0
 
 
 class _Recorded(NamedTuple):
@@ -38,6 +40,8 @@ class _Recorded(NamedTuple):
     number: int
     """Its place in the journal."""
     output: list[list[int]]
+    saved_s: float
+    """The total duration of the entries up to this one, which a replay does not spend."""
 
 
 @dataclass(eq=False)
@@ -86,6 +90,8 @@ class Replay:
         self._last_by_name: dict[str, int] = {}
         """The number of the last entry that the handler's own task recorded outside other steps."""
         self._last_used = -1
+        self._saved_s = 0.0
+        self._orders: dict[str, CompletionOrder] = {}
         self._may_differ = False
         self._recorded_reads: defaultdict[str, set[str]] = defaultdict(set)
         self._reads: dict[str, str] = {}
@@ -152,6 +158,7 @@ class Replay:
         await self._load()
         self.check()
         if recorded := self._unused.pop(path, None):
+            await self._orders[scope.path].wait(recorded.number)
             self._last_used = max(self._last_used, recorded.number)
             entry = recorded.entry
             failure = restore_failure(entry.value) if entry.kind == "failure" else None
@@ -163,6 +170,8 @@ class Replay:
                 if failure is not None:
                     raise failure
                 return self._decode(entry, result_type)
+            # The handler cancelled this call and went on, as after a timeout. Let it do so again.
+            await asyncio.sleep(recorded.saved_s + CANCELLATION_MARGIN_S)
         elif identity.is_checked and caller is self._root.owner:
             self._check_determinism(identity.name)
         step = _Scope(caller, scope, identity.name, path, step=path)
@@ -183,13 +192,13 @@ class Replay:
         self._add_output([self._output.emit(self._position(), self._scope.step, value)])
         await self._append([])
 
-    async def child_key(self, call_digest: str) -> str:
-        """Return a key for a child task that is the same in every attempt."""
-        self.check()
-        scope, caller = self._scope, current_caller()
-        path = scope.next_path(call_digest)
-        await self._append(self._survival.take(self._survival.begin(caller, scope, owns_scope=caller is scope.owner)))
-        return digest(path)
+    async def child_key(self, identity: Identity) -> str:
+        """Record a child task before it is submitted, and return a key for it that is the same in every attempt."""
+
+        async def key() -> str:
+            return digest(self._scope.path)
+
+        return str(await self.step(identity, key, ResultType()))
 
     async def finish(self, is_retry: bool) -> list[str]:
         """Complete the journal after the handler has returned. Return the names of the steps that it did not use."""
@@ -228,7 +237,6 @@ class Replay:
                 self.check()
             text, value = result_type.store(value, f"the result of step {step.name!r}", bytes_max)
         except (Exception, asyncio.CancelledError) as error:
-            # A replay runs a cancelled step again. Its entry only shows that the call is not a new one.
             self._survival.fail(step.owner, scope, entry("failure", store_failure(error)))
             raise
         finally:
@@ -300,6 +308,10 @@ class Replay:
                 entries += page
             for number, entry in enumerate(entries):
                 self._index(number, entry)
+            by_scope = defaultdict(list)
+            for path, recorded in self._unused.items():
+                by_scope[path.rpartition("/")[0]].append(recorded.number)
+            self._orders = {path: CompletionOrder(numbers) for path, numbers in by_scope.items()}
             for key in self._reads:
                 self._compare_read(key)
             self._is_loaded = True
@@ -308,8 +320,9 @@ class Replay:
         if entry.kind == "read":
             self._recorded_reads[entry.key].add(json.loads(entry.value))
         elif entry.kind in ("step", "failure"):
+            self._saved_s += max(0, entry.finished_unix_ms - entry.started_unix_ms) / 1000
             path, is_main, output = json.loads(entry.key)
-            self._unused[path] = _Recorded(entry, number, output)
+            self._unused[path] = _Recorded(entry, number, output, self._saved_s)
             if is_main and path.count("/") == 1:
                 self._last_by_name[entry.name] = number
         else:

@@ -13,7 +13,7 @@ from datetime import date
 from typing import Any
 
 import pytest
-from pydantic import BaseModel, SecretStr
+from pydantic import BaseModel, SecretStr, ValidationError
 
 from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed
 from coordinator.features.tasks.client import _submission
@@ -371,3 +371,69 @@ async def test_the_tester_exposes_non_determinism_unless_told_not_to(handler: Ca
     with pytest.raises(NonDeterministic):
         await run(serve(handler))
     await run(serve(handler, replay=False))
+
+
+async def echo_after(value: str, delay_s: float) -> str:
+    await asyncio.sleep(delay_s)
+    return value
+
+
+async def test_a_child_with_other_arguments_is_refused() -> None:
+    """Otherwise a retry would pay a second time."""
+
+    async def handler(ctx: Context) -> None:
+        await ctx.submit("draw", {"order": secrets.token_hex()})
+        crash_once(ctx)
+
+    tester = serve(handler)
+    with pytest.raises(NonDeterministic, match=r"ctx\.submit draw"):
+        await retried(tester)
+    assert len(tester.children) == 1
+
+
+async def test_a_survived_timeout_happens_again() -> None:
+    """The retry keeps to the fallback, although the first choice would now answer in time."""
+    delays_s = [60, 0, 0]
+
+    async def quote() -> str:
+        return await echo_after("first choice", delays_s.pop(0))
+
+    async def handler(ctx: Context) -> str:
+        try:
+            offer = await asyncio.wait_for(ctx.step("quote", quote), 0.02)
+        except TimeoutError:
+            offer = await ctx.step("fallback", echo_after, "fallback", 0)
+        crash_once(ctx)
+        return offer
+
+    assert await retried(serve(handler)) == "fallback"
+
+
+async def test_recorded_calls_return_in_their_original_order() -> None:
+    """The calls are made in the opposite order."""
+    orders = []
+
+    async def handler(ctx: Context) -> None:
+        calls = [asyncio.create_task(ctx.step("tool", echo_after, str(n), n / 100)) for n in (3, 2, 1, 0)]
+        orders.append([await each for each in asyncio.as_completed(calls)])
+        crash_once(ctx)
+
+    await retried(serve(handler))
+    assert orders == [orders[0]] * 3
+    assert orders[0][0] == "0"
+
+
+async def test_a_step_may_not_change_its_arguments() -> None:
+    """A replay would lose the change."""
+    with pytest.raises(InvalidRequest, match="changed while it ran"):
+        await run(serve(lambda ctx: ctx.step("add", list.append, ["hi"], "reply")))
+
+
+@pytest.mark.parametrize("value", [{}, {"data": 1}, {"data": object()}])
+def test_a_validation_error_keeps_its_class_and_details(value: dict[str, Any]) -> None:
+    """A handler may catch it and ask the model to repair its answer."""
+    with pytest.raises(ValidationError) as raised:
+        Attachment.model_validate(value)
+    restored = restore_failure(store_failure(raised.value))
+    assert isinstance(restored, ValidationError)
+    assert restored.errors(include_input=False) == raised.value.errors(include_input=False)
