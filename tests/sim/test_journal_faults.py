@@ -64,6 +64,14 @@ def test_a_last_attempt_that_dies_after_its_commit_has_succeeded(event: str) -> 
     assert (world.outcome.state, len(world.outcome.attempts)) == (SUCCEEDED, 1)
 
 
+def test_a_task_that_is_rewound_after_its_commit_does_not_run_again() -> None:
+    """Its record is back at the first attempt, which must look for a journal all the same."""
+    scenario = Scenario(is_on_redis=True)
+    world = play(scenario, Fault(play(scenario).messages.index("report reply"), "on time", "rewind fully"))
+    assert world.outcome
+    assert (world.outcome.state, world.outcome.result) == (SUCCEEDED, "1")
+
+
 def test_a_late_commit_does_not_follow_the_cancellation_of_a_rewound_task() -> None:
     """The record shows no attempt and there is no journal yet, but the seal must still be written."""
     scenario = SCENARIOS["last_attempt_on_redis"]
