@@ -31,7 +31,6 @@ BATCH_BYTES = 2 << 20
 LIST_TASKS_DEFAULT = 100
 LIST_TASKS_MAX = 10_000
 """Total size of one task's step names and results."""
-LOG_CHARS_MAX = 8_192
 ERROR_CHARS_MAX = 1_024
 
 FINAL_STATES = frozenset(
