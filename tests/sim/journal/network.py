@@ -62,18 +62,20 @@ class Network:
         """Run `work` in another process. A request that is late still runs after its caller has given up."""
         reply: asyncio.Future[T | CoordinatorError] = asyncio.get_running_loop().create_future()
 
+        def resolve(outcome: T | CoordinatorError) -> None:
+            if not reply.done():
+                reply.set_result(outcome)
+
         async def serve() -> None:
             outcome: T | CoordinatorError
             try:
                 outcome = await work()
             except CoordinatorError as error:
                 outcome = error
-            self.after(self.transit_s(label and f"{label} reply"), lambda: reply.done() or reply.set_result(outcome))
+            self.after(self.transit_s(label and f"{label} reply"), lambda: resolve(outcome))
 
         self.after(self.transit_s(label), lambda: target.spawn(serve))
-        timer = asyncio.get_running_loop().call_later(
-            CALL_TIMEOUT_S, lambda: reply.done() or reply.set_result(TimedOut(f"no reply to {label}"))
-        )
+        timer = asyncio.get_running_loop().call_later(CALL_TIMEOUT_S, lambda: resolve(TimedOut(f"no reply to {label}")))
         try:
             outcome = await reply
         finally:
