@@ -11,12 +11,12 @@ import pytest
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.consul_agent import ConsulAgent
 from coordinator.dev.local_cluster import LocalCluster
-from tests.support import brokers
-from tests.support.brokers import RABBITMQ, RabbitServer, RedisCluster, RedisServer
 from tests.support.cluster import Cluster
-from tests.support.kubernetes_api import KubernetesApi, run_kubernetes_api
-from tests.support.postgres import PostgresServer, running_postgres
-from tests.support.programs import require_chromium, require_program
+from tests.support.servers import brokers
+from tests.support.servers.brokers import RABBITMQ, RabbitServer, RedisCluster, RedisServer
+from tests.support.servers.kubernetes_api import KubernetesApi, run_kubernetes_api
+from tests.support.servers.postgres import PostgresServer, running_postgres
+from tests.support.servers.programs import require_chromium, require_program
 from tools.benchmarks.state.redis_cluster import REDIS
 from tools.dev.debian_package import CONSUL, POSTGRES, Package
 

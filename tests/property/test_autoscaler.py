@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordinator.features.scaling.autoscaling.limits import Fleet
-from tests.support.scaled_pool import ScaledPool
+from tests.support.drivers.scaled_pool import ScaledPool
 
 LOADS = st.sampled_from([None, 0, 1]) | st.floats(0, 2_000)
 METRICS = st.dictionaries(

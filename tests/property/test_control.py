@@ -9,7 +9,7 @@ from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.common.model import Monotonic
 from coordinator.core.control.assignment import AssignmentIndex, build_assignment
 from coordinator.core.control.timers import Timers
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.machine import MachineDriver
 
 WORKERS = ("w1", "w2", "w3", "w4")
 names = st.sampled_from(WORKERS)

@@ -16,7 +16,7 @@ from coordinator.core.machine.state import Change
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged
 from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
-from tests.support.cron_harness import START_MS, CronHarness, every_second, report_of
+from tests.support.drivers.cron import START_MS, CronHarness, every_second, report_of
 
 SCHEDULES = ("* * * * * *", "*/1 * * * * *", "0-59 * * * * *", "@every 1s")
 """Equivalent schedules."""

@@ -12,8 +12,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import FINAL_STATES
-from tests.support.dispatch_machine import MachineDriver
-from tests.support.dispatcher import hello, result_frame
+from tests.support.drivers.dispatch_machine import MachineDriver
+from tests.support.drivers.dispatcher import hello, result_frame
 from worker_agent.tasks.dispatcher.lifecycle import RUNNING, SUCCEEDED
 
 SLOTS = 2

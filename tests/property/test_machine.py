@@ -15,7 +15,7 @@ from coordinator.core.machine.state import State
 from coordinator.core.machine.validate import validate, validate_step
 from coordinator.features.cron.machine.tables import LAUNCH_TIMES, LAUNCHES, LaunchChanged
 from coordinator.features.cron.model import LaunchState
-from tests.support.machine_driver import START_MS
+from tests.support.drivers.machine import START_MS
 
 NAMES = ["a", "b", "c", "d"]
 names = st.sampled_from(NAMES)

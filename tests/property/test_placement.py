@@ -15,7 +15,7 @@ from coordinator.core.placement import PlannedMove, Planner, Ring, RingMember
 from coordinator.core.placement.shares import band_around, fair_shares
 from coordinator.features.cron.machine.tables import JOBS
 from coordinator.features.cron.placement import place_jobs
-from tests.support.placement_cluster import (
+from tests.support.fakes.placement import (
     NOW_MS,
     assigned,
     check_plan,

@@ -23,8 +23,8 @@ from coordinator.core.raft.protocol.entry import is_command, payload_of, stamp, 
 from coordinator.core.raft.storage.files import ADVICE, SNAPSHOT_NAME
 from coordinator.core.raft.storage.journal import Entry, Journal
 from coordinator.core.raft.storage.snapshot import Snapshot, SnapshotStore, encode_file
-from tests.support.raft_machine import MACHINE, applied, command
-from tests.support.raft_network import InlineExecutor
+from tests.support.raft.machine import MACHINE, applied, command
+from tests.support.raft.network import InlineExecutor
 
 OWNER = "test/m1"
 SEGMENT_BYTES = 2_000

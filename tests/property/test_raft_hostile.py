@@ -37,8 +37,8 @@ from coordinator.core.raft.transport.frames import (
     parse,
     to_message,
 )
-from tests.support.raft_machine import applied, command
-from tests.support.raft_network import network
+from tests.support.raft.machine import applied, command
+from tests.support.raft.network import network
 
 SETTINGS = settings(
     max_examples=120,

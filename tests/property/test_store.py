@@ -13,7 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import HASH_SPACE, WallMs
-from tests.support.model_store import ModelStore, merge_models, split_model
+from tests.support.fakes.store import ModelStore, merge_models, split_model
 from worker_agent.storage.codec import CURSOR_END
 from worker_agent.storage.interface import LogRecord
 from worker_agent.storage.split_merge import merge_stores, split_store

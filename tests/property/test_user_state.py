@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from coordinator.api.v1 import state_pb2
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import CoordinatorError, Refused, VersionConflict
-from tests.support.fake_state import Rows
+from tests.support.fakes.state import Rows
 from worker_agent.state.writes import (
     Accept,
     AlreadyApplied,

@@ -51,7 +51,7 @@ from tests.sim.raft.disk import Disk, installed
 from tests.sim.raft.faults import Plan
 from tests.sim.raft.world import Mutation, run_seed
 from tests.sim.seeds import SeedFailed
-from tests.support.raft_network import network
+from tests.support.raft.network import network
 
 
 class CutOnOverlap(WatchedJournal):

@@ -15,8 +15,8 @@ from pysyncobj import FAIL_REASON
 
 from coordinator.common.config.settings import RaftSettings
 from tests.sim.seeds import tiered
-from tests.support.raft_machine import applied, times
-from tests.support.raft_network import Network, network
+from tests.support.raft.machine import applied, times
+from tests.support.raft.network import Network, network
 
 TURNS = 400
 IDS = ("m1", "m2", "m3")

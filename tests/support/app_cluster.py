@@ -2,7 +2,7 @@
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with app_cluster(tmp_path_factory.mktemp("cluster"), "tests.support.sdk_app:app") as running:
+    with app_cluster(tmp_path_factory.mktemp("cluster"), "tests.support.apps.sdk:app") as running:
         yield running
 """
 

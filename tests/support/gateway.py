@@ -22,7 +22,7 @@ def gateway_cluster(directory: Path, *workers: dict[str, Any]) -> Iterator[Local
             placement=replace(config.placement, shards=4, replicas=1),
             tasks=replace(config.tasks, lease_s=3),
             workers=tuple(
-                replace(worker, app="tests.support.gateway_app:app", **settings)
+                replace(worker, app="tests.support.apps.gateway:app", **settings)
                 for worker, settings in zip(config.workers, workers, strict=True)
             ),
         )

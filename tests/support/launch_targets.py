@@ -50,7 +50,7 @@ NOT_CALLABLE = 1
 
 
 def tell_sink() -> None:
-    """Append `begin` and `effect` lines to the file named by $SINK; see tests/support/cron_chaos.py."""
+    """Append `begin` and `effect` lines to the file named by $SINK; see tests/support/faults/cron_chaos.py."""
     with open(os.environ["SINK"], "ab", buffering=0) as sink:
         for verb in ("begin", "effect"):
             sink.write(f"{verb} {os.environ['LAUNCH_TOKEN']} {os.environ['LAUNCH_WORKER']}\n".encode())

@@ -1,7 +1,7 @@
 """The shard storage interfaces and their data types.
 
 A `Store` is used by one thread at a time, while its `Reader` is used concurrently on the event loop. store.py
-implements them on disk, and tests/support/model_store.py in memory for simulations.
+implements them on disk, and tests/support/fakes/store.py in memory for simulations.
 """
 
 from __future__ import annotations

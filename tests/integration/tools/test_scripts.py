@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from coordinator.windows import counters
-from tests.support.programs import require_program
+from tests.support.servers.programs import require_program
 from tests.support.waiting import WAIT_S
 from tools.dev.conda_package import CondaPackage
 from tools.dev.environment import ROOT

@@ -29,7 +29,7 @@ from coordinator.common.config.settings import (
     WorkerSettings,
 )
 from coordinator.common.model.errors import CoordinatorError
-from tests.support.fake_leader import FakeMaster, FakeSession
+from tests.support.fakes.leader import FakeMaster, FakeSession
 from tests.support.waiting import WAIT_S
 from worker_agent.agent import WorkerAgent
 from worker_agent.session.assignments import decode

@@ -28,8 +28,8 @@ from coordinator.common.model.keys import JOURNAL_PREFIX
 from coordinator.features.tasks.model import FINAL_STATES
 from coordinator.features.tasks.settings import QueueSettings, TaskSettings
 from tests.sim.journal.network import AttachCall, Network, Process
-from tests.support.dispatcher import PARTITION, POOL, hello, submission
-from tests.support.fake_state import FakeHost, FakeShard, LocalState, Rows
+from tests.support.drivers.dispatcher import PARTITION, POOL, hello, submission
+from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent import App, Context
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner

@@ -3,7 +3,7 @@
 Rows are registers (table 1) and the requests that wrote them (table 2). A register is a user's only key. As Store
 specifies, applied and copied rows become durable only with the next synced write, so a crash may keep or lose them.
 
-`ModelBacked` gives the same interface to tests/support/model_store.py, which matches the real store but is slower.
+`ModelBacked` gives the same interface to tests/support/fakes/store.py, which matches the real store but is slower.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from coordinator.api.v1 import replication_pb2
-from tests.support.model_store import ModelStore
+from tests.support.fakes.store import ModelStore
 from worker_agent.storage.interface import CopyChunk, Digest, LogRecord, StoreFull, StorePosition
 from worker_agent.storage.store import StoreSettings
 

@@ -17,7 +17,7 @@ from coordinator.common.model import Monotonic, WallMs
 from coordinator.common.model.errors import CoordinatorError, NotPrimary, OutcomeUnknown
 from tests.sim.replica.net import Stream
 from tests.sim.replica.store import ModelBacked, SimStore, payload_of
-from tests.support.replica_driver import perform
+from tests.support.drivers.replica import perform
 from worker_agent.replication.idle import IdleShards
 from worker_agent.replication.interface import (
     ApplyLog,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordinator.api.v1 import types_pb2
-from tests.support.cron_chaos import Expected, check, read_sink
+from tests.support.faults.cron_chaos import Expected, check, read_sink
 
 NEVER = Expected("tick", never=True)
 AGAIN = Expected("tick", never=False)

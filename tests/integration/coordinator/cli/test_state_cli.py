@@ -14,7 +14,7 @@ from coordinator.cli import main as cli_main
 from coordinator.cli.state import entries_table, value_text
 from coordinator.common.console.table import WIDTH
 from coordinator.common.rpc.state.types import Entry
-from tests.support.fake_cluster import cluster, one_shard
+from tests.support.fakes.cluster import cluster, one_shard
 
 CONFIG = """\
 [masters.m1]

@@ -43,8 +43,8 @@ from coordinator.common.rpc.shard_map import ShardTable
 from coordinator.common.rpc.state import calls as state_calls
 from coordinator.common.rpc.state.calls import Attempts, Deadline
 from coordinator.common.rpc.state.types import Entries, Page
-from tests.support.fake_cluster import cluster, one_shard, promote, two_replicas
-from tests.support.fake_state import FakeHost, FakeShard, Rows
+from tests.support.fakes.cluster import cluster, one_shard, promote, two_replicas
+from tests.support.fakes.state import FakeHost, FakeShard, Rows
 from worker_agent.state.interface import Elsewhere
 
 ANN = "ann"

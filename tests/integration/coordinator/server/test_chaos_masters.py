@@ -21,10 +21,10 @@ import pytest
 
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster
-from tests.support.chaos import Clients, shown_by
 from tests.support.cluster import Cluster
-from tests.support.disk_faults import corrupt_a_log, fill_until_it_ends, start_corrupted
-from tests.support.small_disk import small_disk_or_none
+from tests.support.faults.chaos import Clients, shown_by
+from tests.support.faults.disk import corrupt_a_log, fill_until_it_ends, start_corrupted
+from tests.support.faults.small_disk import small_disk_or_none
 from tests.support.waiting import WAIT_S
 
 CAMPAIGN_S = float(os.environ.get("CHAOS_SECONDS", "600"))

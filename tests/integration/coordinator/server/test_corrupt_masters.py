@@ -15,10 +15,10 @@ from coordinator.client import STALE
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.core.raft.storage.files import ADVICE
 from coordinator.dev.local_cluster import LocalCluster
-from tests.support.chaos import job
 from tests.support.cluster import Cluster
-from tests.support.disk_faults import flip, start, wait_end
-from tests.support.small_disk import fill, small_disk
+from tests.support.faults.chaos import job
+from tests.support.faults.disk import flip, start, wait_end
+from tests.support.faults.small_disk import fill, small_disk
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.full

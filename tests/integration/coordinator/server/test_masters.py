@@ -26,7 +26,7 @@ from coordinator.common.tls import tls
 from coordinator.common.tls.certificates import Role
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster, unique_name
-from tests.support.freezing import freeze
+from tests.support.faults.freezing import freeze
 from tests.support.waiting import WAIT_S, wait_until
 
 SHARDS = PlacementSettings().shards

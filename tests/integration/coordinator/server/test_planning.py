@@ -15,8 +15,8 @@ from coordinator.core.placement.planner import Planner
 from coordinator.features.cron.machine.tables import JOBS
 from coordinator.features.cron.placement import place_jobs
 from coordinator.server.planner_process import DRY_RUNS_MAX, INLINE_ROWS_MAX, PlannerProcess
-from tests.support.control_driver import operations
-from tests.support.placement_cluster import assigned, cluster, named, with_jobs, with_node, worker
+from tests.support.drivers.control import operations
+from tests.support.fakes.placement import assigned, cluster, named, with_jobs, with_node, worker
 from tests.unit.coordinator.core.control.test_balance import SETTINGS, Scene
 
 

@@ -12,8 +12,8 @@ import pytest
 
 from coordinator.client import STALE
 from coordinator.common.config.settings import ClusterConfig
-from tests.support.chaos import job
 from tests.support.cluster import Cluster
+from tests.support.faults.chaos import job
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full

@@ -17,9 +17,9 @@ import pytest
 
 from tests.integration.tools.deploy.hosts import BOOT_S, SYSTEM_PATH, Host, Network, Volume
 from tests.integration.tools.deploy.image import DEPLOY, apply_image
-from tests.support.brokers import RABBITMQ
-from tests.support.programs import PROMETHEUS, require_program
-from tests.support.proxies import NGINX
+from tests.support.servers.brokers import RABBITMQ
+from tests.support.servers.programs import PROMETHEUS, require_program
+from tests.support.servers.proxies import NGINX
 from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.state.redis_cluster import REDIS
 from tools.dev.conda_package import CondaPackage

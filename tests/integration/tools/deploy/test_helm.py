@@ -19,8 +19,8 @@ from coordinator.features.scaling.provisioning.provisioners.kubernetes import Ku
 from tests.integration.tools.deploy.hosts import BOOT_S, Host, Network, Volume
 from tests.integration.tools.deploy.image import DEPLOY, apply_image
 from tests.integration.tools.deploy.load import running_load
-from tests.support.kubernetes_api import KubernetesApi
-from tests.support.programs import require_program
+from tests.support.servers.kubernetes_api import KubernetesApi
+from tests.support.servers.programs import require_program
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.conda_package import CondaPackage
 

@@ -23,7 +23,7 @@ from tests.integration.worker_agent.cron.test_launcher import (
     script,
 )
 from tests.integration.worker_agent.cron.test_launcher_stops import known, stop_of
-from tests.support.small_disk import fill, small_disk
+from tests.support.faults.small_disk import fill, small_disk
 from tests.support.waiting import WAIT_S
 from worker_agent.cron import journal
 from worker_agent.cron import results as launch_ends

@@ -14,7 +14,7 @@ from grpc import aio
 from coordinator.api.v1 import launch_pb2, launch_pb2_grpc, session_pb2, types_pb2
 from coordinator.common.model.clock import monotonic_s
 from tests.integration.worker_agent.test_worker_agent import running, write_config
-from tests.support.fake_leader import FakeMaster, FakeSession
+from tests.support.fakes.leader import FakeMaster, FakeSession
 from tests.support.waiting import WAIT_S
 from worker_agent.process.finder import is_alive, wait_for_exit
 from worker_agent.session import driver

@@ -18,7 +18,7 @@ import pytest
 
 from coordinator.common.model.clock import monotonic_s
 from tests.integration.worker_agent.cron.test_launcher import Desk, find_with_token, script
-from tests.support.freezing import freeze
+from tests.support.faults.freezing import freeze
 from tests.support.waiting import WAIT_S
 from worker_agent.cron.command import token_of
 from worker_agent.process import watchdog, watchdog_main

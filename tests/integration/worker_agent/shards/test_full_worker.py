@@ -16,7 +16,7 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.core.control.shards.stalls import AVOID_S
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
-from tests.support.small_disk import fill, small_disk
+from tests.support.faults.small_disk import fill, small_disk
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full

@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.common.model import HASH_SPACE, ManualClock
 from coordinator.common.model.errors import CorruptData
-from tests.support.commit_loop import commit_loop
+from tests.support.drivers.commit_loop import commit_loop
 from tests.support.waiting import WAIT_S
 from worker_agent.replication.interface import ReadChunk, SeeEpoch, StoreDone, StoreFailed
 from worker_agent.shards.integrity import ScrubStats

@@ -17,7 +17,7 @@ from coordinator.api.v1 import replication_pb2, session_pb2
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import HASH_SPACE, Monotonic, SystemClock
 from coordinator.common.model.errors import CorruptData, OutcomeUnknown
-from tests.support.commit_loop import commit_loop
+from tests.support.drivers.commit_loop import commit_loop
 from tests.support.waiting import WAIT_S
 from worker_agent.replication import core, follower
 from worker_agent.replication.idle import IdleShards

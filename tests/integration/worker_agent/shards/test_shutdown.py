@@ -6,7 +6,7 @@ import asyncio
 from typing import Any, cast
 
 from coordinator.api.v1 import replication_pb2
-from tests.support.replica_driver import PROMISE_S, SHARD, Cluster, Node
+from tests.support.drivers.replica import PROMISE_S, SHARD, Cluster, Node
 from tests.support.waiting import WAIT_S
 from worker_agent.replication.interface import Assigned, SendToPeer, ShardView
 from worker_agent.shards.context import ShardContext

@@ -12,8 +12,8 @@ from coordinator.common.model.errors import Expired, Overloaded
 from coordinator.common.rpc.state import windows
 from coordinator.common.rpc.state.types import Put, Write, Written, response_of
 from tests.integration.worker_agent.state.test_service import get, one_worker, put, scope
-from tests.support.fake_cluster import cluster, one_shard, promote, two_replicas
-from tests.support.fake_state import FakeShard
+from tests.support.fakes.cluster import cluster, one_shard, promote, two_replicas
+from tests.support.fakes.state import FakeShard
 from worker_agent.state import admission
 from worker_agent.state.admission import Admission
 from worker_agent.state.operations import Operations, Outcome

@@ -26,7 +26,7 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.rpc.channels import channel_options
 from coordinator.common.rpc.errors import error_of, error_of_detail
-from tests.support.fake_state import FakeHost, FakeShard, FakeWorker, Rows, fake_workers
+from tests.support.fakes.state import FakeHost, FakeShard, FakeWorker, Rows, fake_workers
 from tests.support.waiting import WAIT_S
 from worker_agent.state import routing
 from worker_agent.state.interface import Elsewhere, Endpoint

@@ -19,8 +19,8 @@ import pytest
 
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
-from tests.support.state_chaos import StateClients
-from tests.support.state_faults import Faults, Operator, small, wait_whole
+from tests.support.faults.state import Faults, Operator, small, wait_whole
+from tests.support.faults.state_chaos import StateClients
 from tests.support.waiting import WAIT_S
 
 CAMPAIGN_S = float(os.environ.get("STATE_CHAOS_SECONDS", "600"))

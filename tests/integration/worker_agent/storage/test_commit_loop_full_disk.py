@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.commit_loop import queued_stores
-from tests.support.small_disk import fill, small_disk
+from tests.support.drivers.commit_loop import queued_stores
+from tests.support.faults.small_disk import fill, small_disk
 from tests.unit.worker_agent.storage.test_commit_loop import crash_image, recovered_keys
 from worker_agent.storage import commit_log
 from worker_agent.storage.interface import StoreFull

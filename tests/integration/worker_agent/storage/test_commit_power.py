@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.worker_agent.storage.test_store_power import Disk, recorded, say
-from tests.support.commit_loop import QueuedStore, queued_stores
+from tests.support.drivers.commit_loop import QueuedStore, queued_stores
 from tests.unit.worker_agent.storage.test_commit_loop import recovered_keys
 from worker_agent.replication.interface import TruncateLog
 from worker_agent.storage.commit_log import COMMIT_LOG_NAME

@@ -23,8 +23,8 @@ from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.client import TaskHandle
 from coordinator.features.tasks.model import DEFAULT_SLOTS
 from coordinator.features.tasks.settings import PoolSettings, TaskSettings
-from tests.support.brokers import START_TIMEOUT_S, Broker
 from tests.support.cluster import Cluster
+from tests.support.servers.brokers import START_TIMEOUT_S, Broker
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
@@ -155,7 +155,7 @@ def test_accepted_tasks_finish_exactly_once(
             config,
             placement=replace(config.placement, shards=4),
             tasks=TaskSettings(lease_s=3, backoff_s=0.05, pools=(pool,)),
-            workers=tuple(replace(worker, app="tests.support.journal_agent:app") for worker in config.workers),
+            workers=tuple(replace(worker, app="tests.support.apps.journal_agent:app") for worker in config.workers),
         )
 
     with Cluster(tmp_path / "cluster", masters=1, workers=4, change=configure) as cluster:

@@ -12,8 +12,8 @@ from coordinator.api.v1 import task_pb2
 from coordinator.common.model import SystemClock
 from coordinator.common.model.errors import BackendUnavailable, NotPrimary, OutcomeUnknown, TaskNotFound
 from coordinator.features.tasks.settings import QueueSettings, TaskSettings
-from tests.support.brokers import ENCODED_PASSWORD, PASSWORD, Broker, RedisCluster, RedisServer
-from tests.support.dispatcher import CATALOG, LocalPool, ScriptedExecutor, submission
+from tests.support.drivers.dispatcher import CATALOG, LocalPool, ScriptedExecutor, submission
+from tests.support.servers.brokers import ENCODED_PASSWORD, PASSWORD, Broker, RedisCluster, RedisServer
 from tests.support.waiting import eventually
 from worker_agent.tasks.backends.brokers import check_settings
 from worker_agent.tasks.dispatcher.queues import Phase

@@ -15,7 +15,15 @@ import pytest
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P1 as P1
 from coordinator.common.model.errors import BackendUnavailable, NotPrimary
-from tests.support.brokers import ACK_TIMEOUT_S, PASSWORD, RabbitServer, RedisCluster, RedisServer, frozen, running
+from tests.support.servers.brokers import (
+    ACK_TIMEOUT_S,
+    PASSWORD,
+    RabbitServer,
+    RedisCluster,
+    RedisServer,
+    frozen,
+    running,
+)
 from worker_agent.tasks.backends.brokers import make_backlog, make_store
 from worker_agent.tasks.backends.interface import Backlog, RecordStore
 

@@ -24,12 +24,12 @@ from coordinator.features.tasks.client import TaskHandle
 from coordinator.features.tasks.settings import PoolSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import Cluster
-from tests.support.freezing import freeze
+from tests.support.faults.freezing import freeze
 from tests.support.waiting import WAIT_S, wait_until
 from tests.unit.worker_agent.sdk.test_sdk import guide_examples
 from worker_agent.process.finder import is_alive
 
-APP = "tests.support.sdk_app:app"
+APP = "tests.support.apps.sdk:app"
 MEMORY_BYTES_MAX = 200 << 20
 
 
@@ -38,7 +38,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     directory = tmp_path_factory.mktemp("cluster")
     (directory / "my_agent.py").write_text(guide_examples()[0])
     (directory / "both.py").write_text(
-        "import my_agent\nfrom tests.support.sdk_app import app\napp.handlers |= my_agent.app.handlers"
+        "import my_agent\nfrom tests.support.apps.sdk import app\napp.handlers |= my_agent.app.handlers"
     )
     with app_cluster(directory, "both:app", workers=1, handler_memory_bytes_max=MEMORY_BYTES_MAX) as running:
         yield running
@@ -93,7 +93,7 @@ def test_a_failed_attempt_keeps_its_log_and_changes_nothing(client: ClusterClien
     assert handle.result(WAIT_S) == 1
     failed = handle.get().attempts[0]
     assert failed.error == "RetryAfter: not yet"
-    assert re.match(r"INFO task: counted to 1\nTraceback.*sdk_app.py", log_of(handle), re.DOTALL)
+    assert re.match(r"INFO task: counted to 1\nTraceback.*sdk.py", log_of(handle), re.DOTALL)
 
 
 def test_concurrent_writers_lose_no_update_and_no_attempt(client: ClusterClient) -> None:
@@ -311,7 +311,7 @@ def test_conversations_survive_the_death_of_the_dispatchers_worker(tmp_path: Pat
 def test_a_failed_startup_hook_is_retried_and_pools_get_their_processes(tmp_path: Path) -> None:
     """The worker serves only the selected pools, one of them in its own process."""
     (tmp_path / "flaky.py").write_text(
-        "from tests.support.sdk_app import *\n"
+        "from tests.support.apps.sdk import *\n"
         "app.task(process_id, name='own', pool='own')\n"
         "app.pool('own', processes=1)\n"
         "@app.on_startup\n"

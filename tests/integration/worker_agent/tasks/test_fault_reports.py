@@ -12,8 +12,8 @@ from coordinator.api.v1 import task_pb2
 from coordinator.cli import main
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.settings import ClusterConfig
-from tests.support.brokers import RedisServer
 from tests.support.cluster import Cluster
+from tests.support.servers.brokers import RedisServer
 from tests.support.waiting import wait_until
 from tools.dev.environment import ROOT
 
@@ -44,7 +44,7 @@ def test_a_skewed_worker_and_a_flushed_broker(
             environment.setenv("LD_PRELOAD", str(faketime))
             environment.setenv("FAKETIME", "+2h")
             environment.setenv("FAKETIME_DONT_FAKE_MONOTONIC", "1")
-            cluster.restart_with("w1", "--app", "tests.support.task_api_app:app")
+            cluster.restart_with("w1", "--app", "tests.support.apps.task_api:app")
         with cluster.client() as client:
             wait_until(lambda: sum(bool(pool.slots) for pool in client.pools.list()) == 2, "both pools have slots")
             gate = tmp_path / "gate"

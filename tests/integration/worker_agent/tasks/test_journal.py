@@ -21,11 +21,11 @@ from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.client import TaskHandle
 from coordinator.features.tasks.settings import QueueSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
-from tests.support.brokers import RedisServer
-from tests.support.freezing import frozen
+from tests.support.faults.freezing import frozen
+from tests.support.servers.brokers import RedisServer
 from tests.support.waiting import WAIT_S, wait_until
 
-APP = "tests.support.replay_app:app"
+APP = "tests.support.apps.replay:app"
 
 
 class Effects:

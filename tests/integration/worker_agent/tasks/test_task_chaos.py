@@ -37,7 +37,7 @@ async def test_every_task_finishes_once(backend: str, tmp_path: Path, request: p
             config,
             placement=replace(config.placement, shards=3, replicas=2),
             tasks=TaskSettings(lease_s=4, backoff_s=0.1, queues=queues, pools=(PoolSettings("sum", partitions=2),)),
-            workers=tuple(replace(each, app="tests.support.failover_app:app") for each in config.workers),
+            workers=tuple(replace(each, app="tests.support.apps.failover:app") for each in config.workers),
         )
 
     with Cluster(tmp_path / "cluster", masters=1, workers=4, change=configure) as cluster:

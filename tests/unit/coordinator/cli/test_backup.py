@@ -45,7 +45,7 @@ from coordinator.core.raft.storage.snapshot import decode_file
 from coordinator.features.cron.machine.pause import OPEN
 from coordinator.features.cron.machine.tables import LAUNCHES
 from coordinator.server.rpc.masters import ClusterMasters
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.machine import MachineDriver
 from tests.unit.coordinator.features.cron.test_machine_launches import cluster, commit, finish
 
 NONCE = "0123456789abcdef"

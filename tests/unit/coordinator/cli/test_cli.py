@@ -40,7 +40,7 @@ from coordinator.features.cron.cli.job_file import load_jobs, parse_jobs
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.features.cron.settings import CronSettings
-from tests.support.fake_session import FakeSession
+from tests.support.fakes.session import FakeSession
 from tools.dev.environment import ROOT
 
 EVERY_OPTION = CronJobSpec(

@@ -18,7 +18,7 @@ from coordinator.common.console.formatting import local_time
 from coordinator.dev.errors import LocalError
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.model import CronJobSpec, RetryPolicy
-from tests.support.fake_session import FakeSession
+from tests.support.fakes.session import FakeSession
 
 BEGAN_MS = 1_711_825_200_000
 BEGAN = local_time(BEGAN_MS)

@@ -18,8 +18,8 @@ from coordinator.core.machine.state import State
 from coordinator.core.machine.validate import validate
 from coordinator.features.cron.machine.tables import JOBS, JobChanged
 from coordinator.features.cron.model import CronJob, CronJobSpec
-from tests.support.control_driver import heartbeat
-from tests.support.machine_driver import START_MS, MachineDriver
+from tests.support.drivers.control import heartbeat
+from tests.support.drivers.machine import START_MS, MachineDriver
 from tests.unit.coordinator.core.control.test_leader import Scene
 
 JOB = CronJob(CronJobSpec("job", "* * * * *"))

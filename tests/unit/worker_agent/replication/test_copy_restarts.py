@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.common.model import Monotonic
 from tests.sim.replica.store import SimStore
-from tests.support.replica_driver import TIMES, Cluster, Node
+from tests.support.drivers.replica import TIMES, Cluster, Node
 from worker_agent.replication.interface import BeginCopy, PeerMessage
 from worker_agent.replication.streams import CHUNK_TIMEOUT_FACTOR
 

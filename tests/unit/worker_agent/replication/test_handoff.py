@@ -7,7 +7,7 @@ import pytest
 
 from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import CorruptData, NotPrimary
-from tests.support.replica_driver import PROMISE_S, TIMES, Cluster, Node
+from tests.support.drivers.replica import PROMISE_S, TIMES, Cluster, Node
 from worker_agent.replication.handoff import QUIET_S
 from worker_agent.replication.interface import ApplyLog, PeerMessage, PrepareEpoch, Progress, SeeEpoch, StoreFailed
 

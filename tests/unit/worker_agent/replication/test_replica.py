@@ -11,7 +11,7 @@ from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import CorruptData, NotPrimary, OutcomeUnknown, Overloaded
 from tests.sim.replica.store import SimStore, payload_of
-from tests.support.replica_driver import PROMISE_S, SHARD, TIMES, Cluster, Node
+from tests.support.drivers.replica import PROMISE_S, SHARD, TIMES, Cluster, Node
 from worker_agent.replication import follower as replica_follower
 from worker_agent.replication import in_flight
 from worker_agent.replication.follower import COPY_CHUNKS_MAX

@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import Monotonic
-from tests.support.replica_driver import SHARD, Cluster
+from tests.support.drivers.replica import SHARD, Cluster
 from worker_agent.replication.interface import BeginCopy, PeerMessage
 from worker_agent.replication.messages import fill_chunk
 from worker_agent.storage.interface import CopyChunk, StoreFull

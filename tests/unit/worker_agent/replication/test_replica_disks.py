@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from coordinator.common.model.errors import OutcomeUnknown
 from tests.sim.replica.store import SimStore
-from tests.support.replica_driver import PROMISE_S, TIMES, Cluster
+from tests.support.drivers.replica import PROMISE_S, TIMES, Cluster
 from worker_agent.replication.core import WRITE_PROBE_INTERVAL_S
 from worker_agent.replication.interface import ReadChunk, ReplicaRole, ReportReplica
 from worker_agent.storage.interface import StoreFull

@@ -11,7 +11,7 @@ from coordinator.api.v1 import replication_pb2, state_pb2
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import HASH_SPACE, WallMs
 from coordinator.common.model.errors import InvalidRequest, Refused, VersionConflict
-from tests.support.fake_state import Rows
+from tests.support.fakes.state import Rows
 from worker_agent.state.writes import (
     MUTATIONS_MAX,
     READ_BYTES_MAX,

@@ -14,7 +14,7 @@ import pytest
 
 from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.errors import CorruptData
-from tests.support.commit_loop import commit_loop, queued_stores
+from tests.support.drivers.commit_loop import commit_loop, queued_stores
 from tests.unit.worker_agent.storage.test_store import record, scrub
 from tests.unit.worker_agent.storage.test_store_corruption import failure, flip, small
 from worker_agent.replication.interface import (

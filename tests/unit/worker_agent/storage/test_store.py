@@ -13,7 +13,7 @@ import pytest
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import HASH_SPACE, WallMs, key_hash
 from coordinator.common.model.errors import CorruptData
-from tests.support.chunk_rows import Row, unpack_rows
+from tests.support.fakes.chunk_rows import Row, unpack_rows
 from worker_agent.storage.buffer import WriteBuffer
 from worker_agent.storage.files import StoreInUse, sidecar_path
 from worker_agent.storage.interface import CopyChunk, LogRecord, Reader, StateItem, Store, UserSize

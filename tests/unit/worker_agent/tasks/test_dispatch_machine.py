@@ -11,8 +11,8 @@ from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
 from coordinator.common.model import errors
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.tasks.model import CLASSES, parse_priority
-from tests.support.dispatch_machine import MachineDriver
-from tests.support.dispatcher import hello, result_frame
+from tests.support.drivers.dispatch_machine import MachineDriver
+from tests.support.drivers.dispatcher import hello, result_frame
 from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, EXPIRED, FAILED, RUNNING, SUCCEEDED, WAITING
 
 

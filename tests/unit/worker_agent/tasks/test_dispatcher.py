@@ -17,7 +17,7 @@ from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import BackendUnavailable, InvalidRequest, OutcomeUnknown, TaskNotFound
 from coordinator.features.tasks.model import partition_key
 from coordinator.features.tasks.settings import QueueSettings, TaskSettings
-from tests.support.dispatcher import CATALOG, PARTITION, LocalPool, submission
+from tests.support.drivers.dispatcher import CATALOG, PARTITION, LocalPool, submission
 from worker_agent.state import bulk, writes
 from worker_agent.state.embedded import EmbeddedStore
 from worker_agent.tasks.dispatcher import queries

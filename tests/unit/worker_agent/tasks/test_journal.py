@@ -24,7 +24,7 @@ from coordinator.common.model.errors import (
     Unreachable,
 )
 from coordinator.features.tasks.settings import TaskSettings
-from tests.support.fake_state import FakeHost, FakeShard, LocalState, Rows
+from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent.state import bulk, writes
 from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, EXPIRED, FAILED, RUNNING, SUCCEEDED, WAITING
 from worker_agent.tasks.journal import collector, lines

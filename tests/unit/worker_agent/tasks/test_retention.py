@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coordinator.common.model.clock import ManualClock
 from coordinator.features.tasks.settings import TaskSettings
-from tests.support.dispatcher import CATALOG, LocalPool, submission
+from tests.support.drivers.dispatcher import CATALOG, LocalPool, submission
 from worker_agent.session.cluster_clock import ClusterClock
 from worker_agent.tasks.dispatcher import queries
 from worker_agent.tasks.dispatcher.lifecycle import EXPIRED, FAILED, SUCCEEDED, WAITING

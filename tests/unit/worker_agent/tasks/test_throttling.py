@@ -11,7 +11,7 @@ from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.monitoring.samples import Sample
 from coordinator.features.quotas.policy import TIERS
-from tests.support.dispatch_machine import MachineDriver
+from tests.support.drivers.dispatch_machine import MachineDriver
 from tools.benchmarks.quota.replay import SLA_S, Replay, Request
 from worker_agent import App, BlockingContext, Throttled
 from worker_agent.sdk.testing import AppTester

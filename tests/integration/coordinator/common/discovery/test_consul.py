@@ -15,7 +15,7 @@ from coordinator.common.discovery.consul import ConsulDiscovery
 from coordinator.common.discovery.interface import MasterAddress
 from coordinator.dev.consul_agent import ConsulAgent
 from coordinator.dev.ports import free_ports
-from tests.support.consul import MASTERS, asked, discovery_at, health_process, health_server, master, worker
+from tests.support.servers.consul import MASTERS, asked, discovery_at, health_process, health_server, master, worker
 from tests.support.waiting import WAIT_S, eventually
 
 

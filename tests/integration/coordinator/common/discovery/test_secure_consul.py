@@ -24,7 +24,7 @@ from coordinator.dev.consul_agent import ConsulAgent, consul_get
 from coordinator.dev.errors import LocalError
 from coordinator.dev.ports import free_ports
 from tests.support.cluster import Cluster
-from tests.support.consul import discovery_at, health_server, worker
+from tests.support.servers.consul import discovery_at, health_server, worker
 from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.full

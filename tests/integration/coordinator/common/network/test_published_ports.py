@@ -31,9 +31,9 @@ from coordinator.common.tls.provision import ensure_cluster
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.ports import free_ports
 from tests.support.app_cluster import EXAMPLE_APP
-from tests.support.brokers import frozen
 from tests.support.cluster import RELAXED_RAFT
-from tests.support.programs import require_program
+from tests.support.servers.brokers import frozen
+from tests.support.servers.programs import require_program
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.conda_package import CondaPackage
 

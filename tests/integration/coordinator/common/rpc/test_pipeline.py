@@ -28,8 +28,8 @@ from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.state.pipeline import OPERATION_BYTES_MAX, Pipeline
 from coordinator.common.rpc.workers import WorkerLinks
 from tests.support.dials import refusing_server
-from tests.support.fake_cluster import one_shard
-from tests.support.fake_state import FakeShard, FakeWorker, fake_workers
+from tests.support.fakes.cluster import one_shard
+from tests.support.fakes.state import FakeShard, FakeWorker, fake_workers
 from tests.support.waiting import WAIT_S, wait_until
 
 USERS = itertools.count()

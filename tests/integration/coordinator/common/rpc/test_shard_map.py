@@ -11,7 +11,7 @@ from coordinator.common.rpc import shard_map, table_cache
 from coordinator.common.rpc.digests import SHARD_MAP
 from coordinator.common.rpc.masters import Masters
 from coordinator.common.rpc.shard_map import ShardMap
-from tests.support.scripted_masters import ScriptedMaster, always, masters
+from tests.support.fakes.masters import ScriptedMaster, always, masters
 
 TIMEOUT_S = 30.0
 FOREVER_S = 3_600.0

@@ -35,7 +35,7 @@ from coordinator.common.tls.provision import ensure
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
-from tests.support.peer_port import hello
+from tests.support.raft.peer_port import hello
 from tests.support.waiting import WAIT_S, wait_until
 
 NOW = datetime.datetime.now(datetime.UTC)

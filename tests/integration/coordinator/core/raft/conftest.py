@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from tests.support.raft_cluster import RaftCluster, cluster
+from tests.support.raft.cluster import RaftCluster, cluster
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -16,8 +16,8 @@ from coordinator.core.raft import RaftNode
 from coordinator.dev.local_cluster import LocalCluster
 from tests.integration.coordinator.core.raft.test_raft_metrics import metrics_of
 from tests.support.cluster import Cluster
-from tests.support.raft_cluster import IDS, RaftCluster, until
-from tests.support.raft_machine import MACHINE, command, times
+from tests.support.raft.cluster import IDS, RaftCluster, until
+from tests.support.raft.machine import MACHINE, command, times
 from tests.support.waiting import wait_until
 
 AHEAD = r"is (9\.[89]\d*|10(\.[01])?) s ahead of"

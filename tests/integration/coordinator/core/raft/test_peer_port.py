@@ -15,8 +15,8 @@ from tests.integration.coordinator.core.raft.test_raft_cluster import (
     hello,
     until_cut,
 )
-from tests.support.raft_cluster import RaftCluster
-from tests.support.raft_machine import command
+from tests.support.raft.cluster import RaftCluster
+from tests.support.raft.machine import command
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

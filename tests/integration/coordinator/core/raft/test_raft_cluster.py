@@ -31,8 +31,8 @@ from coordinator.core.raft import ApplyFailed, Machine
 from coordinator.core.raft.storage.files import DiskFailed
 from coordinator.core.raft.transport.frames import FRAME_BYTES_MAX, pack
 from tests.support.cluster import RELAXED_RAFT
-from tests.support.raft_cluster import CLUSTER_NAME, cluster, until
-from tests.support.raft_machine import POISON, applied, command, times
+from tests.support.raft.cluster import CLUSTER_NAME, cluster, until
+from tests.support.raft.machine import POISON, applied, command, times
 from tests.support.waiting import WAIT_S
 
 

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from coordinator.dev.ports import free_ports
-from tests.support.freezing import freeze
-from tests.support.raft_cluster import IDS, until
+from tests.support.faults.freezing import freeze
+from tests.support.raft.cluster import IDS, until
 from tests.support.waiting import WAIT_S
 from tools.dev.environment import ROOT
 
@@ -51,7 +51,7 @@ class Processes:
         """Start a master on its data directory."""
         spec = json.dumps({"id": id, "directory": str(self.directory / id), "ports": self.ports})
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "tests.support.raft_process", spec, cwd=ROOT, limit=1 << 22,
+            sys.executable, "-m", "tests.support.raft.process", spec, cwd=ROOT, limit=1 << 22,
             stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
         )  # fmt: skip
         master = self.masters[id] = Master(process)

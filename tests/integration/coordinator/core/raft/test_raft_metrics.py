@@ -14,8 +14,8 @@ from coordinator.core.raft.stats import DurationHistogram, message_type
 from coordinator.server.telemetry import raft_metrics
 from coordinator.server.telemetry.raft_metrics import RaftMetrics
 from tests.support.cluster import RELAXED_RAFT
-from tests.support.raft_cluster import cluster, until
-from tests.support.raft_machine import command
+from tests.support.raft.cluster import cluster, until
+from tests.support.raft.machine import command
 
 
 def metrics_of(raft: RaftNode) -> dict[str, float]:

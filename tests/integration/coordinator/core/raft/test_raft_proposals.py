@@ -9,8 +9,8 @@ import pytest
 
 from coordinator.common.model.errors import NotLeader, OutcomeUnknown, Refused
 from tests.support.cluster import unique_name
-from tests.support.raft_cluster import RaftCluster, until
-from tests.support.raft_machine import applied, command
+from tests.support.raft.cluster import RaftCluster, until
+from tests.support.raft.machine import applied, command
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

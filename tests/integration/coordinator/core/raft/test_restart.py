@@ -10,7 +10,7 @@ import pytest
 from coordinator.api.v1 import command_pb2
 from coordinator.core.raft import RaftNode
 from coordinator.core.raft.protocol import engine
-from tests.support.raft_cluster import cluster, until
+from tests.support.raft.cluster import cluster, until
 
 WRITES = 50
 

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.full
 
 def configure(config: ClusterConfig) -> ClusterConfig:
     first, second = config.workers
-    workers = (replace(first, app="tests.support.gateway_app:app", gateway_tls=True), second)
+    workers = (replace(first, app="tests.support.apps.gateway:app", gateway_tls=True), second)
     return replace(config, placement=replace(config.placement, shards=4), workers=workers)
 
 

@@ -25,7 +25,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
-from tests.support.cron_chaos import Expected, check, command, read_sink, stats
+from tests.support.faults.cron_chaos import Expected, check, command, read_sink, stats
 from tests.support.waiting import WAIT_S
 
 CAMPAIGN_S = float(os.environ.get("CRON_CHAOS_SECONDS", "600"))

@@ -15,7 +15,7 @@ from coordinator.api.v1 import types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from tests.support.cluster import Cluster
-from tests.support.cron_chaos import command, read_sink
+from tests.support.faults.cron_chaos import command, read_sink
 from tests.support.waiting import WAIT_S, wait_until
 
 JOBS = 40

@@ -11,7 +11,7 @@ import pytest
 
 from coordinator.features.monitoring.expression import parse
 from coordinator.features.monitoring.registry import prometheus_name
-from tests.support.programs import PROMETHEUS, require_program
+from tests.support.servers.programs import PROMETHEUS, require_program
 
 
 @pytest.mark.full

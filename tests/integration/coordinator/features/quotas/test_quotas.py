@@ -38,7 +38,7 @@ def running(directory: Path, size: int) -> Iterator[LocalCluster]:
             config,
             placement=replace(config.placement, shards=1, replicas=size),
             tasks=replace(config.tasks, pools=(PoolSettings("provider", partitions=2),)),
-            workers=(replace(config.workers[0], app="tests.support.quota_app:app"), *config.workers[1:]),
+            workers=(replace(config.workers[0], app="tests.support.apps.quota:app"), *config.workers[1:]),
         )
 
     with Cluster(directory, masters=size, workers=size, change=configure) as cluster:

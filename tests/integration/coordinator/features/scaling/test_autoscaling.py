@@ -24,7 +24,7 @@ from coordinator.features.tasks.client import TaskHandle
 from tests.integration.coordinator.dev.test_quickstart import Running
 from tests.integration.coordinator.features.tasks.test_task_api import Cli
 from tests.support.cluster import Cluster
-from tests.support.freezing import freeze
+from tests.support.faults.freezing import freeze
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
@@ -78,7 +78,7 @@ def start_pool(directory: Path, settings: PoolScalingSettings, masters: int = 1)
             config,
             placement=replace(config.placement, shards=1, replicas=1),
             scaling=ScalingSettings((settings,)),
-            provisioner=replace(config.provisioner, app="tests.support.scaling_app:app"),
+            provisioner=replace(config.provisioner, app="tests.support.apps.scaling:app"),
         )
 
     with (

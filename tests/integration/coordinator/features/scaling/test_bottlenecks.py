@@ -25,12 +25,12 @@ from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.features.tasks.model import DEFAULT_POOL
 from tests.integration.coordinator.features.tasks.test_task_api import Cli
+from tests.support.apps.pressure import CPU_CORES_LIMIT, MEMORY_BYTES_LIMIT
 from tests.support.cluster import Cluster
-from tests.support.pressure_app import CPU_CORES_LIMIT, MEMORY_BYTES_LIMIT
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
-APP = "tests.support.pressure_app:app"
+APP = "tests.support.apps.pressure:app"
 WHILE_BUSY = ("busy_slots >= 2", "cpu_cores > 0")
 WORKERS = (WorkerSettings(id="w1", app=APP),)
 DECLARE_LIMITS = f"""

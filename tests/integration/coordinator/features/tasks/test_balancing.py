@@ -21,7 +21,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
 from coordinator.features.tasks.balancing.settings import HealthSettings
 from coordinator.features.tasks.settings import PoolSettings
-from tests.support import routing_app
+from tests.support.apps import routing as routing_app
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT

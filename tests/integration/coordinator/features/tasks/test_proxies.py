@@ -15,8 +15,8 @@ from coordinator.cli.drain import DrainMonitor
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.gateway import gateway_address, gateway_cluster
-from tests.support.programs import require_program
-from tests.support.proxies import HAPROXY, NGINX, TRAEFIK, Proxy
+from tests.support.servers.programs import require_program
+from tests.support.servers.proxies import HAPROXY, NGINX, TRAEFIK, Proxy
 from tests.support.waiting import WAIT_S, eventually, wait_until
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(10 * WAIT_S)]  # The first run downloads the proxies.

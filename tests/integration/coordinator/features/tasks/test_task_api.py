@@ -40,7 +40,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with Cluster(directory, masters=1, workers=3, change=change) as cluster, pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(ROOT))
         patch.setenv(CONFIG_VARIABLE, str(cluster.config_path))
-        cluster.restart_with("w3", "--app", "tests.support.task_api_app:app", "--stateless")
+        cluster.restart_with("w3", "--app", "tests.support.apps.task_api:app", "--stateless")
         cluster.start()
         cluster.wait_ready()
         yield cluster

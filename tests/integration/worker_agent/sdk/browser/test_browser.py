@@ -19,8 +19,8 @@ from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError
 from tests.support.app_cluster import app_cluster
-from tests.support.freezing import freeze
-from tests.support.raft_cluster import until
+from tests.support.faults.freezing import freeze
+from tests.support.raft.cluster import until
 from tests.support.waiting import WAIT_S
 from worker_agent import App, BlockingContext
 from worker_agent.sdk.browser.pool import BrowserPool

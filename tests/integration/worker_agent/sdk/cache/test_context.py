@@ -14,7 +14,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from tests.integration.worker_agent.sdk.cache.app import app
 from tests.support.app_cluster import app_cluster
-from tests.support.brokers import RedisServer
+from tests.support.servers.brokers import RedisServer
 from tests.support.waiting import WAIT_S
 from worker_agent import App, Context
 from worker_agent.sdk.cache.tiered import STALE_S_MAX

@@ -15,10 +15,10 @@ import pytest
 from coordinator.common.config.sdk import CacheSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.clock import ManualClock
-from tests.support.brokers import RedisServer
-from tests.support.freezing import freeze
-from tests.support.postgres import PostgresServer
-from tests.support.raft_cluster import until
+from tests.support.faults.freezing import freeze
+from tests.support.raft.cluster import until
+from tests.support.servers.brokers import RedisServer
+from tests.support.servers.postgres import PostgresServer
 from worker_agent.sdk import metrics
 from worker_agent.sdk.cache.stores import DiskStore
 from worker_agent.sdk.cache.tiered import STALE_S_MAX, TieredCache

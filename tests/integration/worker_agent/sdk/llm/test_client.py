@@ -14,7 +14,7 @@ from aiohttp import web
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError, InvalidRequest
-from tests.support.llm import EMAIL, TOKENS, Provider, app, events, failure, smtp_server
+from tests.support.servers.llm import EMAIL, TOKENS, Provider, app, events, failure, smtp_server
 from worker_agent import App, PermanentError, RetryAfter, Throttled
 from worker_agent.examples import chat, mail
 from worker_agent.sdk import metrics

@@ -9,7 +9,7 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from tests.support.app_cluster import app_cluster
-from tests.support.llm import TOKENS, Provider, failure
+from tests.support.servers.llm import TOKENS, Provider, failure
 from tests.support.waiting import WAIT_S, wait_until
 
 HI = {"request": {"messages": "hi"}}
@@ -35,7 +35,7 @@ def client(provider: Provider, tmp_path_factory: pytest.TempPathFactory) -> Iter
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("CLUSTER__LLM__API_KEY", "sk-secret")
-        with app_cluster(tmp_path_factory.mktemp("llm"), "tests.support.llm:app", change=configure) as cluster:
+        with app_cluster(tmp_path_factory.mktemp("llm"), "tests.support.servers.llm:app", change=configure) as cluster:
             yield cluster.client()
 
 

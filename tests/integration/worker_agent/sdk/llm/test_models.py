@@ -12,7 +12,7 @@ import pytest
 
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
-from tests.support.llm import EMAIL, app, smtp_server
+from tests.support.servers.llm import EMAIL, app, smtp_server
 from tests.support.waiting import WAIT_S
 from tools.dev import models
 from worker_agent.sdk import metrics

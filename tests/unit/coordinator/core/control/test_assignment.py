@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.core.control.assignment import AssignmentIndex, build_assignment, is_urgent
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.machine import MachineDriver
 
 
 def make_machine() -> MachineDriver:

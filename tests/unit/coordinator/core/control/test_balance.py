@@ -14,8 +14,8 @@ from coordinator.core.control.planning import InlinePlanning
 from coordinator.core.control.shards.balance import DEBOUNCE_S, SETTLE_QUIET_S, SETTLE_S_MAX, WAITING_S, BalanceControl
 from coordinator.core.control.shards.stalls import AVOID_S, Stalls
 from coordinator.core.placement.planner import Planner
-from tests.support.control_driver import ControlDriver, heartbeat, only, operations
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.control import ControlDriver, heartbeat, only, operations
+from tests.support.drivers.machine import MachineDriver
 
 SETTINGS = PlacementSettings(shards=8, tokens_per_weight=32, repair_delay_s=30.0, move_cooldown_s=60.0, moves_max=2)
 

@@ -32,8 +32,8 @@ from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.cron.scheduler.controller import REPORT_BATCH_S
 from coordinator.features.cron.settings import CronSettings
-from tests.support.control_driver import ControlDriver, heartbeat, hello, only, operations, welcomes
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.control import ControlDriver, heartbeat, hello, only, operations, welcomes
+from tests.support.drivers.machine import MachineDriver
 
 LOOP = CronJobSpec(id="loop", schedule="0 5 * * *", command=("true",), environment=(("Z", "1"), ("A", "2")))
 CONFIG = ClusterConfig(placement=PlacementSettings(shards=4, tokens_per_weight=32), cron=CronSettings(jobs=(LOOP,)))

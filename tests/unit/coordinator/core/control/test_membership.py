@@ -22,8 +22,8 @@ from coordinator.core.control.interface import (
 )
 from coordinator.core.control.membership import Membership
 from coordinator.core.control.shards.reports import FailoverHints
-from tests.support.control_driver import ControlDriver, grants, heartbeat, hello, only, operations, welcomes
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.control import ControlDriver, grants, heartbeat, hello, only, operations, welcomes
+from tests.support.drivers.machine import MachineDriver
 
 SETTINGS = SessionSettings(heartbeat_s=0.5, session_lease_s=10.0, suspect_s=1.5, lease_margin=1.25)
 LEASE_S = SETTINGS.session_lease_s * SETTINGS.lease_margin

@@ -12,8 +12,8 @@ from coordinator.core.control.interface import ReplicasReported, SessionOpened
 from coordinator.core.control.shards.moves import QUICK_RETURN_S, MoveControl
 from coordinator.core.control.shards.reports import Reports
 from coordinator.core.control.shards.stalls import AVOID_S, Stalls
-from tests.support.control_driver import ControlDriver, hello, operations, report
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.control import ControlDriver, hello, operations, report
+from tests.support.drivers.machine import MachineDriver
 
 ACCEPTED = session_pb2.REPLICA_PROGRESS_ACCEPTED
 SERVING = session_pb2.REPLICA_PROGRESS_SERVING

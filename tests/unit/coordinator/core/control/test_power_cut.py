@@ -12,8 +12,8 @@ from coordinator.common.model import NodeState, Shard
 from coordinator.core.control.interface import SessionOpened
 from coordinator.core.control.leader import LeaderControl
 from coordinator.features.cron.settings import CronSettings
-from tests.support.control_driver import ControlDriver, heartbeat, hello, report
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.control import ControlDriver, heartbeat, hello, report
+from tests.support.drivers.machine import MachineDriver
 
 ACCEPTED = session_pb2.REPLICA_PROGRESS_ACCEPTED
 LOST = session_pb2.REPLICA_PROGRESS_LOST

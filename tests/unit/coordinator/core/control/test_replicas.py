@@ -8,8 +8,8 @@ from coordinator.common.model.errors import NoLeader
 from coordinator.core.control.interface import Applied, Propose, ReplicasReported
 from coordinator.core.control.shards.replicas import BATCH_DELAY_S, BATCH_INTERVAL_S, SUCCESSOR_POLL_S, ReplicaControl
 from coordinator.core.control.shards.reports import FailoverHints
-from tests.support.control_driver import ControlDriver, only, operations, report
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.control import ControlDriver, only, operations, report
+from tests.support.drivers.machine import MachineDriver
 
 ACCEPTED = session_pb2.REPLICA_PROGRESS_ACCEPTED
 LOST = session_pb2.REPLICA_PROGRESS_LOST

@@ -16,9 +16,9 @@ from coordinator.core.control.shards.split_merge import BACKOFF_S, SPLIT_MERGE_B
 from coordinator.core.control.shards.stats import StatsTracker
 from coordinator.core.placement.plan import Exclusions
 from coordinator.core.placement.planner import Planner
-from tests.support.control_driver import ControlDriver, only, operations, report
-from tests.support.machine_driver import MachineDriver
-from tests.support.placement_cluster import NOW_MS, assigned, cluster, named, worker
+from tests.support.drivers.control import ControlDriver, only, operations, report
+from tests.support.drivers.machine import MachineDriver
+from tests.support.fakes.placement import NOW_MS, assigned, cluster, named, worker
 
 SETTINGS = PlacementSettings(shards=2, users_max=100, merge_below_users=40, merge_after_s=60.0)
 

@@ -20,9 +20,9 @@ from coordinator.core.control.shards.throttle import (
 )
 from coordinator.core.placement.plan import PlannedMove, within_budgets
 from coordinator.core.placement.planner import Planner
-from tests.support.control_driver import operations
-from tests.support.machine_driver import MachineDriver
-from tests.support.placement_cluster import assigned, cluster, named
+from tests.support.drivers.control import operations
+from tests.support.drivers.machine import MachineDriver
+from tests.support.fakes.placement import assigned, cluster, named
 from tests.unit.coordinator.core.control.test_balance import SETTINGS, Scene
 from worker_agent.state.write_times import PERIOD_S, WriteTimes
 

@@ -17,7 +17,7 @@ from coordinator.core.machine.state import Change, State
 from coordinator.core.machine.validate import validate
 from coordinator.features.cron.machine.tables import JOBS
 from tests.property.test_machine import beginning, commands, with_epoch
-from tests.support.machine_driver import START_MS, MachineDriver
+from tests.support.drivers.machine import START_MS, MachineDriver
 
 
 def apply_job(

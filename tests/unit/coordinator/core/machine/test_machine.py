@@ -22,7 +22,7 @@ from coordinator.core.machine.state import State
 from coordinator.core.machine.validate import validate
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES, LAUNCHES_PRUNED_AT_ONCE_MAX
 from coordinator.features.cron.model import LaunchState
-from tests.support.machine_driver import START_MS, MachineDriver
+from tests.support.drivers.machine import START_MS, MachineDriver
 from tools.dev.environment import ROOT
 
 BALANCE = types_pb2.MOVE_KIND_BALANCE

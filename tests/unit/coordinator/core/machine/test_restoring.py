@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.api.v1.command_pb2 import FinishRestore, RecoverShard
 from coordinator.api.v1.types_pb2 import ShardCopy
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.machine import MachineDriver
 
 
 def recover(driver: MachineDriver, *copies: ShardCopy, backup_id: str = "") -> None:

@@ -9,7 +9,7 @@ from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import MoveKind, MovePhase
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.core.placement.planner import Planner
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.machine import MachineDriver
 
 STRICT = command_pb2.LossRules(quarantine_workers=3, quarantine_window_ms=60_000)
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import MoveKind, NodeState
 from coordinator.core.placement import Planner
-from tests.support.placement_cluster import (
+from tests.support.fakes.placement import (
     NOW_MS,
     assigned,
     cluster,

@@ -15,7 +15,7 @@ from coordinator.core.placement.plan import Exclusions
 from coordinator.core.placement.projection import ring_member
 from coordinator.core.placement.ring import shard_position
 from coordinator.features.cron.status import drain_problems
-from tests.support.placement_cluster import (
+from tests.support.fakes.placement import (
     NOW_MS,
     assigned,
     check_plan,

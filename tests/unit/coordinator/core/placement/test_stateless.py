@@ -4,7 +4,7 @@ from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.core.placement.planner import Planner
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.machine import MachineDriver
 
 
 def start_stateless(driver: MachineDriver, name: str) -> None:

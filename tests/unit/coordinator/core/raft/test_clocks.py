@@ -13,8 +13,8 @@ from coordinator.common.model import ManualClock
 from coordinator.core.raft.protocol.clock_guard import REFUSAL_TIMEOUTS
 from coordinator.core.raft.protocol.clocks import EXACT, SAMPLE_TTL_S, Clocks, ClockStatus, Interval, evaluate_clock
 from coordinator.core.raft.transport.frames import pack, parse, to_frame, to_message
-from tests.support.raft_machine import applied, times
-from tests.support.raft_network import STEP_S, Network, network
+from tests.support.raft.machine import applied, times
+from tests.support.raft.network import STEP_S, Network, network
 
 SETTINGS = RaftSettings()
 

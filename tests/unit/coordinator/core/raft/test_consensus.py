@@ -17,8 +17,8 @@ from coordinator.core.raft.protocol.entry import stamp
 from coordinator.core.raft.protocol.replication import COMMIT_NOTIFY_DELAY_S
 from coordinator.core.raft.storage.journal import Journal
 from coordinator.core.raft.transport.frames import Message, ProtocolViolation, parse, to_message
-from tests.support.raft_machine import POISON, applied, command, times
-from tests.support.raft_network import Network, network
+from tests.support.raft.machine import POISON, applied, command, times
+from tests.support.raft.network import Network, network
 
 
 def followers(net: Network, leader: str) -> list[str]:

@@ -12,8 +12,8 @@ from coordinator.common.config.settings import RaftSettings
 from coordinator.core.raft.protocol.elections import LEASE_SHARE, Protections
 from coordinator.core.raft.transport.frames import parse, to_message
 from tests.sim.seeds import tiered
-from tests.support.raft_machine import applied
-from tests.support.raft_network import Network, network
+from tests.support.raft.machine import applied
+from tests.support.raft.network import Network, network
 
 SETTINGS = RaftSettings()
 LEASE_S = LEASE_SHARE * SETTINGS.election_timeout_s_min

@@ -14,7 +14,7 @@ from coordinator.common.model.errors import CoordinatorError, InvalidRequest, No
 from coordinator.core.raft.protocol.consensus import Consensus
 from coordinator.core.raft.protocol.engine import Callback
 from coordinator.core.raft.protocol.proposals import Proposals, error_of
-from tests.support.raft_machine import command
+from tests.support.raft.machine import command
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from coordinator.core.machine.state import State
 from coordinator.core.raft import Machine
 from coordinator.core.raft.storage.journal import Entry
 from coordinator.core.raft.storage.snapshot import CHUNK_BYTES, Snapshot, SnapshotStore, decode_file, encode_file
-from tests.support.raft_machine import MACHINE
+from tests.support.raft.machine import MACHINE
 
 pytestmark = pytest.mark.windows
 

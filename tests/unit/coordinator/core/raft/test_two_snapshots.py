@@ -9,8 +9,8 @@ import pytest
 from coordinator.common.config.settings import RaftSettings
 from coordinator.common.model.errors import CorruptData
 from coordinator.core.raft.storage import journal
-from tests.support.raft_machine import applied
-from tests.support.raft_network import InlineExecutor, Network, network
+from tests.support.raft.machine import applied
+from tests.support.raft.network import InlineExecutor, Network, network
 from tests.unit.coordinator.core.raft.test_snapshot import LateExecutor
 
 SETTINGS = RaftSettings(snapshot_entries=15)

@@ -23,9 +23,9 @@ from coordinator.core.raft.protocol.entry import NO_OP, stamp
 from coordinator.core.raft.protocol.voters import Membership
 from coordinator.core.raft.storage.identity import Identity
 from tests.sim.seeds import tiered
-from tests.support import raft_network
-from tests.support.raft_machine import MACHINE, applied, command
-from tests.support.raft_network import Network, network
+from tests.support.raft import network as raft_network
+from tests.support.raft.machine import MACHINE, applied, command
+from tests.support.raft.network import Network, network
 
 THREE = ("m1", "m2", "m3")
 FIVE = ("m1", "m2", "m3", "m4", "m5")

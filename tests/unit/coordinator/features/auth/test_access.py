@@ -18,7 +18,7 @@ from coordinator.common.tls import audit, certificates
 from coordinator.common.tls.certificates import Identity, Role
 from coordinator.common.tls.policy import Policy, parse_peer
 from coordinator.features.auth.access.machine import build_policy
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.machine import MachineDriver
 
 NOW = datetime.datetime.now(datetime.UTC).replace(microsecond=123_000)
 NOW_MS = round(NOW.timestamp() * 1_000)

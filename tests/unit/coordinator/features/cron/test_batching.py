@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.features.cron.model import CronJobSpec, LaunchState, OverlapPolicy
 from coordinator.features.cron.scheduler.controller import REPORT_BATCH_S
-from tests.support.cron_harness import CronHarness, every_second, report_of
+from tests.support.drivers.cron import CronHarness, every_second, report_of
 
 
 def batching_harness(*specs: CronJobSpec) -> CronHarness:

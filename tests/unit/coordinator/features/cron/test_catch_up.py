@@ -20,7 +20,7 @@ from coordinator.features.cron.schedule.parser import Every, compile_schedule
 from coordinator.features.cron.scheduler.catch_up import TimeCounter, make_plan
 from coordinator.features.cron.scheduler.catch_up_plans import TIMES_PER_TURN
 from coordinator.features.cron.scheduler.throttle import StartThrottle
-from tests.support.cron_harness import START_MS, CronHarness
+from tests.support.drivers.cron import START_MS, CronHarness
 
 ONE_AT_A_TIME = (OverlapPolicy.SKIP, OverlapPolicy.QUEUE, OverlapPolicy.CANCEL_PREVIOUS)
 

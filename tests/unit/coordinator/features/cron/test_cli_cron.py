@@ -21,7 +21,7 @@ from coordinator.features.cron.cli.formatting import job_text, jobs_text, launch
 from coordinator.features.cron.cli.job_file import load_jobs
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.model import CronJobSpec
-from tests.support.fake_session import FakeSession
+from tests.support.fakes.session import FakeSession
 from tools.dev.environment import ROOT
 
 NOW_MS = 1_711_825_200_000

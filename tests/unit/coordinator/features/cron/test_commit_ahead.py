@@ -11,7 +11,7 @@ from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.features.cron.actions import StopLaunch
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.model import LaunchState, OverlapPolicy, RetryPolicy
-from tests.support.cron_harness import START_MS, CronHarness, every_second, report_of
+from tests.support.drivers.cron import START_MS, CronHarness, every_second, report_of
 
 AHEAD_S = 0.5
 

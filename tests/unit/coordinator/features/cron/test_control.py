@@ -12,7 +12,7 @@ from coordinator.features.cron.actions import SendLaunch
 from coordinator.features.cron.launches.tracker import RETRY_S
 from coordinator.features.cron.machine.tables import JOBS
 from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, LaunchState, OverlapPolicy, RetryPolicy
-from tests.support.cron_harness import START_MS, CronHarness, every_second, report_of
+from tests.support.drivers.cron import START_MS, CronHarness, every_second, report_of
 
 MINUTELY = CronJobSpec(id="minutely", schedule="* * * * *", command=("true",))
 

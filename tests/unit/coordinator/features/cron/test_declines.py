@@ -13,7 +13,7 @@ from coordinator.features.cron.launches.open_launches import StarvedLaunches, so
 from coordinator.features.cron.launches.worker_slots import SLOTS_ASSUMED, WorkerSlots
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.features.cron.model import CronJobSpec, LaunchState, OverlapPolicy, RetryPolicy
-from tests.support.cron_harness import CronHarness, report_of
+from tests.support.drivers.cron import CronHarness, report_of
 from tests.unit.coordinator.features.cron.test_retries import attempts, minutely, ordered
 
 

@@ -11,7 +11,7 @@ from coordinator.core.placement import Planner
 from coordinator.features.cron.machine.tables import JOBS
 from coordinator.features.cron.model import CronJob, CronJobSpec
 from coordinator.features.cron.placement import place_jobs
-from tests.support.placement_cluster import NOW_MS, cluster, named, with_job_decisions, with_jobs, with_node, worker
+from tests.support.fakes.placement import NOW_MS, cluster, named, with_job_decisions, with_jobs, with_node, worker
 
 PLANNER = Planner(PlacementSettings())
 

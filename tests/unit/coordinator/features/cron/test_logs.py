@@ -18,7 +18,7 @@ from coordinator.common.rpc.workers import WorkerLinks
 from coordinator.features.cron import output_reader
 from coordinator.features.cron.cli.logs import Printer, find_launch
 from coordinator.features.cron.output_reader import RunOutputReader, worker_of
-from tests.support.fake_session import FakeSession
+from tests.support.fakes.session import FakeSession
 
 PIECES = (
     launch_pb2.ReadOutputResponse(attempt=2),

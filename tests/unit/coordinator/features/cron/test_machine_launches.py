@@ -10,7 +10,7 @@ from coordinator.core.machine.machine import BATCH_COMMANDS_MAX
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.features.cron.model import Launch, LaunchState
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.machine import MachineDriver
 
 FAILED = types_pb2.LAUNCH_STATE_FAILED
 

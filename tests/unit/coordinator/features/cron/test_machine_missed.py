@@ -14,7 +14,7 @@ from coordinator.features.cron.machine.launches import RECORDS_MAX
 from coordinator.features.cron.machine.skipped import SKIPPED_INTERVALS_MAX
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES
 from coordinator.features.cron.model import CronJob, LaunchState, SkippedInterval
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.machine import MachineDriver
 
 MINUTELY, OTHER = "* * * * *", "*/2 * * * *"
 STALE = command_pb2.REFUSAL_CODE_STALE

@@ -25,7 +25,7 @@ from coordinator.features.cron.scheduler.skip_recorder import (
     TIMES_PER_STEP,
     skip_records,
 )
-from tests.support.cron_harness import START_MS, CronHarness, every_second
+from tests.support.drivers.cron import START_MS, CronHarness, every_second
 
 WEEK_S = 7 * 86_400
 

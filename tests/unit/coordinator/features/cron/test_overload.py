@@ -4,7 +4,7 @@ import pytest
 
 from coordinator.features.cron.model import LaunchState
 from coordinator.features.cron.scheduler.controller import DECISIONS_IN_FLIGHT_MAX
-from tests.support.cron_harness import CronHarness, every_second
+from tests.support.drivers.cron import CronHarness, every_second
 
 
 def test_a_burst_waits_at_the_leader() -> None:

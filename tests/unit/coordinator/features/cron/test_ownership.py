@@ -5,8 +5,8 @@ from coordinator.common.config.settings import PlacementSettings
 from coordinator.core.control.interface import Action
 from coordinator.features.cron.machine.tables import JOBS
 from coordinator.features.cron.ownership import OwnershipControl
-from tests.support.control_driver import ControlDriver, operations
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.control import ControlDriver, operations
+from tests.support.drivers.machine import MachineDriver
 
 
 class Scene(ControlDriver):

@@ -9,7 +9,7 @@ import pytest
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, LaunchState, OverlapPolicy, RetryPolicy
-from tests.support.cron_harness import START_MS, CronHarness, every_second, report_of
+from tests.support.drivers.cron import START_MS, CronHarness, every_second, report_of
 
 CANCEL = OverlapPolicy.CANCEL_PREVIOUS
 ONE_AT_A_TIME = (OverlapPolicy.SKIP, OverlapPolicy.QUEUE, CANCEL)

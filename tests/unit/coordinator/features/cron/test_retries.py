@@ -9,7 +9,7 @@ from coordinator.common.model import WallMs
 from coordinator.features.cron.actions import StopLaunch
 from coordinator.features.cron.launches.retries import retry_delay_ms
 from coordinator.features.cron.model import CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
-from tests.support.cron_harness import START_MS, CronHarness, report_of
+from tests.support.drivers.cron import START_MS, CronHarness, report_of
 
 
 def minutely(**fields: object) -> CronJobSpec:

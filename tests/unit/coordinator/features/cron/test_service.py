@@ -21,8 +21,8 @@ from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.cron.service import CronService
 from coordinator.features.cron.settings import CronSettings
-from tests.support.cron_harness import START_MS, CronHarness
-from tests.support.machine_driver import late_enough
+from tests.support.drivers.cron import START_MS, CronHarness
+from tests.support.drivers.machine import late_enough
 
 CALL = cast(Call, SimpleNamespace(auth_context=dict))
 """A call on a plaintext port: it has no caller identity."""

@@ -17,8 +17,8 @@ from coordinator.common.model import NodeState
 from coordinator.features.monitoring.expression import parse
 from coordinator.features.monitoring.registry import CLUSTER, Subject
 from coordinator.features.monitoring.samples import USER_HASHES_MAX, ActiveUsers, Sample, count_users
-from tests.support.dispatch_machine import MachineDriver
-from tests.support.dispatcher import PARTITION, POOL
+from tests.support.drivers.dispatch_machine import MachineDriver
+from tests.support.drivers.dispatcher import PARTITION, POOL
 from tools.benchmarks.scaling.leader_cost import VirtualMaster, fleet_state
 from worker_agent.tasks.dispatcher.load import LoadMeter
 

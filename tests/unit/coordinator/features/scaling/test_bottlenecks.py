@@ -32,7 +32,7 @@ from coordinator.features.scaling.bottlenecks.settings import SIGNATURES, Bottle
 from coordinator.features.scaling.provisioning.model import Instance, Phase
 from coordinator.features.scaling.provisioning.status import pool_status
 from coordinator.features.tasks.catalog import INSTANCES
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.machine import MachineDriver
 
 POOL, W1, W2 = Subject("pool", "gpt"), Subject("node", "w1"), Subject("node", "w2")
 THRESHOLDS = {

@@ -13,7 +13,7 @@ from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.cron.status import problems
 from coordinator.features.tasks.catalog import REGISTRATION_BYTES_MAX, build_catalog, loss_problems
 from coordinator.features.tasks.model import BROKER_LOSS_SHOWN_MS
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.machine import MachineDriver
 
 CHAT = {"name": "chat", "pool": "gpt"}
 VOICE = {"name": "voice", "stages": [{"task": "chat"}]}

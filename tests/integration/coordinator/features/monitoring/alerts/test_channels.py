@@ -12,7 +12,7 @@ import pytest
 from coordinator.api.v1.alert_types_pb2 import Notification
 from coordinator.features.monitoring.alerts.delivery import send
 from coordinator.features.monitoring.alerts.messages import resolved_message
-from tests.support.alert_servers import SECRET, Webhook, mail_server
+from tests.support.servers.notifications import SECRET, Webhook, mail_server
 
 FIRING = Notification(rule="hot", severity="critical", title="CRITICAL: hot", body="node/w1: cpu_percent=99")
 SLACK = f"slack://T123/B456/{SECRET}"

@@ -15,8 +15,8 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.monitoring.alerts.settings import AlertSettings, ChannelSettings
-from tests.support.alert_servers import SECRET, Webhook
 from tests.support.cluster import Cluster
+from tests.support.servers.notifications import SECRET, Webhook
 from tests.support.waiting import wait_until
 
 

@@ -19,7 +19,7 @@ from coordinator.dev.ports import free_ports
 from coordinator.features.monitoring.alerts.prometheus import rule_groups
 from tests.support.alert_cases import CASES, CONSTANTS
 from tests.support.app_cluster import app_cluster
-from tests.support.programs import PROMETHEUS, require_program
+from tests.support.servers.programs import PROMETHEUS, require_program
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full

@@ -17,7 +17,7 @@ from coordinator.features.scaling.provisioning.provisioners.interface import (
     make_provisioner,
 )
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
-from tests.support.kubernetes_api import KubernetesApi
+from tests.support.servers.kubernetes_api import KubernetesApi
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.full

@@ -16,7 +16,7 @@ from coordinator.features.monitoring.alerts.rules import BUILT_IN, validate_chan
 from coordinator.features.monitoring.alerts.settings import AlertSettings, ChannelSettings
 from coordinator.features.monitoring.expression import parse
 from tests.support.alert_cases import CASES, CONSTANTS, PAGE, Case
-from tests.support.machine_driver import START_MS, MachineDriver
+from tests.support.drivers.machine import START_MS, MachineDriver
 
 HIGH, CRITICAL = "high_cpu_usage", "critical_cpu_usage"
 WARNING, RESOLVED = f"WARNING: {HIGH} (1 firing)", f"RESOLVED: {HIGH}"

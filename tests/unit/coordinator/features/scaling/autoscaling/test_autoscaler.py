@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.features.scaling.autoscaling.limits import Fleet
 from coordinator.features.scaling.autoscaling.settings import ScalingRule
-from tests.support.scaled_pool import START_MS, ScaledPool
+from tests.support.drivers.scaled_pool import START_MS, ScaledPool
 
 both_policies = pytest.mark.parametrize("policy", ["tracking", "rules"])
 

@@ -16,7 +16,7 @@ from coordinator.features.scaling.autoscaling.model import DECISIONS_KEPT, Decis
 from coordinator.features.scaling.autoscaling.prediction import Predictor, trusted_slots
 from coordinator.features.scaling.autoscaling.requests import plan_scale_out
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule, ScalingSettings
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.machine import MachineDriver
 
 
 def resize(size: int, revision: int | None = None) -> ScalePool:

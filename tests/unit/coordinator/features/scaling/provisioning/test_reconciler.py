@@ -20,7 +20,7 @@ from coordinator.features.auth.enrolment.machine import JOIN_TOKENS
 from coordinator.features.scaling.provisioning.driver import Reconciler
 from coordinator.features.scaling.provisioning.planner import Observation, Plan, PoolPlanner
 from coordinator.features.scaling.provisioning.status import PoolStatus, pool_status, problems
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.machine import MachineDriver
 
 
 class Fleet(MachineDriver):

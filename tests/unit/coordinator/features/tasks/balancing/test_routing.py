@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coordinator.features.tasks.settings import PoolSettings, TaskSettings
-from tests.support.dispatcher import POOL, LocalPool, hello, submission
+from tests.support.drivers.dispatcher import POOL, LocalPool, hello, submission
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import Monotonic
 from tests.sim.replica.store import SimStore, payload_of
-from tests.support.model_store import ModelStore
+from tests.support.fakes.store import ModelStore
 from worker_agent.replication.core import Protections
 from worker_agent.replication.interface import (
     AppendRecords,

@@ -13,7 +13,7 @@ from redis import Redis, RedisError
 
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.ports import free_ports
-from tests.support import freezing
+from tests.support.faults import freezing
 from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.state.redis_cluster import SLOTS, RedisProcess
 from tools.dev.conda_package import CondaPackage

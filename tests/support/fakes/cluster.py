@@ -14,8 +14,8 @@ from coordinator.client import AsyncClusterClient, AsyncStateClient
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.errors import CoordinatorError
-from tests.support.fake_state import FakeHost, FakeShard, FakeWorker, Rows, fake_workers
-from tests.support.scripted_masters import ScriptedMaster, masters
+from tests.support.fakes.masters import ScriptedMaster, masters
+from tests.support.fakes.state import FakeHost, FakeShard, FakeWorker, Rows, fake_workers
 
 
 @dataclass(slots=True)

@@ -14,7 +14,7 @@ from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, Task
 from coordinator.common.model.clock import ManualClock
 from coordinator.features.tasks.model import FINAL_STATES
 from coordinator.features.tasks.settings import PoolSettings, TaskSettings
-from tests.support.dispatcher import CATALOG, PARTITION, POOL, hello, result_frame, submission
+from tests.support.drivers.dispatcher import CATALOG, PARTITION, POOL, hello, result_frame, submission
 from worker_agent.tasks.dispatcher.admission import admit
 from worker_agent.tasks.dispatcher.machine import DispatchMachine
 from worker_agent.tasks.dispatcher.table import Turn

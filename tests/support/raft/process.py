@@ -1,4 +1,4 @@
-"""One RaftNode in its own process, for tests that kill it: `python -m tests.support.raft_process SPEC`.
+"""One RaftNode in its own process, for tests that kill it: `python -m tests.support.raft.process SPEC`.
 
 SPEC is a JSON object with `id`, `directory` and `ports` (by master ID). Each line on standard input gets a reply:
 
@@ -18,7 +18,7 @@ from coordinator.common.config.settings import MasterSettings, RaftSettings
 from coordinator.common.model import SystemClock
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.core.raft import RaftNode
-from tests.support.raft_machine import MACHINE, applied, command
+from tests.support.raft.machine import MACHINE, applied, command
 
 
 def answer(line: str) -> None:

@@ -15,7 +15,7 @@ from coordinator.common.model.errors import CoordinatorError, NotPrimary, Outcom
 from coordinator.common.rpc.errors import error_of_detail
 from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import TaskSettings
-from tests.support.fake_state import FakeHost, FakeShard, LocalState, Rows
+from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from tests.support.waiting import WAIT_S
 from worker_agent.state.embedded import EmbeddedStore
 from worker_agent.tasks.dispatcher import queries

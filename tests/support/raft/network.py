@@ -27,7 +27,7 @@ from coordinator.core.raft.protocol.voters import Membership
 from coordinator.core.raft.storage.journal import Journal
 from coordinator.core.raft.storage.snapshot import SnapshotStore
 from coordinator.core.raft.transport.frames import Message, pack, parse, to_frame, to_message
-from tests.support.raft_machine import MACHINE, command
+from tests.support.raft.machine import MACHINE, command
 
 STEP_S = 0.01
 

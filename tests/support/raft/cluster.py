@@ -12,7 +12,7 @@ from coordinator.common.model import Clock, SystemClock
 from coordinator.core.raft import Machine, RaftNode
 from coordinator.dev.ports import free_ports
 from tests.support.cluster import RELAXED_RAFT
-from tests.support.raft_machine import MACHINE
+from tests.support.raft.machine import MACHINE
 from tests.support.waiting import WAIT_S
 
 IDS = ("m1", "m2", "m3")

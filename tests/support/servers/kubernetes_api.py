@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from coordinator.dev.daemons import last_line
 from coordinator.dev.ports import free_ports
-from tests.support.programs import require_program
+from tests.support.servers.programs import require_program
 from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.raft.etcd import ETCD
 from tools.dev.conda_package import CondaPackage

@@ -17,7 +17,7 @@ import immutables
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model.errors import CorruptData
-from tests.support.chunk_rows import Row, pack_rows, unpack_rows
+from tests.support.fakes.chunk_rows import Row, pack_rows, unpack_rows
 from worker_agent.storage.codec import (
     CURSOR_END,
     ROW_BYTES,

@@ -9,7 +9,7 @@ from coordinator.common.model import Monotonic, WallMs
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.core.control import interface
 from coordinator.core.control.shards.reports import Reports
-from tests.support.machine_driver import MachineDriver
+from tests.support.drivers.machine import MachineDriver
 
 ActionType = TypeVar("ActionType")
 

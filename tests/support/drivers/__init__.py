@@ -1,0 +1,1 @@
+"""Drive one real component step by step, without a cluster."""

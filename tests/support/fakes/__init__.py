@@ -1,0 +1,1 @@
+"""In-memory and scripted stand-ins for parts of the cluster."""

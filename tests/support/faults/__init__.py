@@ -1,0 +1,1 @@
+"""Inject faults into real clusters, and record what their clients see."""

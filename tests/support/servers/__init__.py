@@ -1,0 +1,1 @@
+"""Real third-party servers, and stand-ins for a model provider and notification receivers."""
