@@ -20,6 +20,7 @@ SCENARIOS = {
     "last_attempt": Scenario(has_steps=False, attempts_max=1),
     "last_attempt_on_redis": Scenario(has_steps=False, attempts_max=1, is_on_redis=True),
     "replay": Scenario(fails_once=True, attempts_max=1, is_keyed=True, is_replayed=True),
+    "replay_on_redis": Scenario(fails_once=True, attempts_max=1, is_replayed=True, is_on_redis=True),
     "cancel": Scenario(first_event="cancel", is_on_redis=True),
     "requeue": Scenario(first_event="lose record", fails_once=True, is_on_redis=True),
 }
@@ -78,6 +79,15 @@ def test_a_late_commit_does_not_follow_the_cancellation_of_a_rewound_task() -> N
     world = play(scenario, Fault(play(scenario).messages.index("commit"), "very late", "rewind and cancel"))
     assert world.outcome
     assert world.outcome.state == CANCELLED
+
+
+def test_a_replay_that_the_broker_forgets_still_succeeds() -> None:
+    """The record is a dead letter again, but the journal has the replay's outcome."""
+    scenario = SCENARIOS["replay_on_redis"]
+    messages = play(scenario).messages
+    world = play(scenario, Fault(messages.index("commit reply"), "on time", "forget replay"))
+    assert world.outcome
+    assert world.outcome.state == SUCCEEDED
 
 
 @each_scenario

@@ -97,6 +97,7 @@ class Replay:
         self._reads: dict[str, str] = {}
         self._unsent_reads: list[str] = []
         self._survival = Survival()
+        self._replayed_failures: list[tuple[str, Exception]] = []
         self._output = Output()
         self._positions = WeakKeyDictionary[Any, Position]({self._root.owner: Position(0, is_main=True)})
 
@@ -137,6 +138,19 @@ class Replay:
         if raised := [each for each in self._scope.throttles if each.__traceback__]:
             raise max(raised, key=lambda each: (each.pool, each.delay_s))
 
+    def explain(self, error: BaseException) -> None:
+        """Add a note to an error that ends the attempt, if it comes from a failure that no retry can change."""
+        causes = [error]
+        for each in causes:
+            members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+            linked = (each.__cause__, each.__context__, *members)
+            causes += [cause for cause in linked if cause is not None and cause not in causes]
+        if name := next((name for name, failure in self._replayed_failures if failure in causes), ""):
+            error.add_note(
+                f"(step {name!r} was not tried again, because a later step has already acted on its failure; "
+                "to retry it, do the cleanup inside that step, or catch the error and call the step again)"
+            )
+
     async def step(
         self,
         identity: Identity,
@@ -168,6 +182,7 @@ class Replay:
                 self._add_output(originals)
                 await self._append([])
                 if failure is not None:
+                    self._replayed_failures.append((entry.name, failure))
                     raise failure
                 return self._decode(entry, result_type)
             # The handler cancelled this call and went on, as after a timeout. Let it do so again.

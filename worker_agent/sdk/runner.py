@@ -22,9 +22,9 @@ from worker_agent.sdk.runtime import Invocation, Runtime
 
 
 def describe_error(error: BaseException) -> str:
-    """Return an exception's type and message on one line."""
+    """Return an exception's type, message and notes on one line."""
     try:
-        message = str(error)[: 8 * ERROR_CHARS_MAX]
+        message = " ".join([str(error), *getattr(error, "__notes__", ())])[: 8 * ERROR_CHARS_MAX]
     except BaseException:
         message = "<its __str__ failed>"
     return " ".join(f"{type(error).__name__}: {message}".split()).removesuffix(":")
@@ -79,6 +79,7 @@ class Runner:
                             raise cause from None
                         replay.note_throttle(cause)
                 replay.check()
+                replay.explain(error)
                 raise
             replay.check()
             text = encode(result, "the result", self._resources.settings.payload_bytes_max)

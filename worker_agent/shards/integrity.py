@@ -182,7 +182,7 @@ class StoreIntegrity:
         cursor, failures, problem = b"", 0, "the store is temporarily unreadable"
         while (queue := self._queue()) is not None and failures < FAILURES_MAX:
             try:
-                found = await queue.call(partial(ShardStore.scrub_batch, cursor=cursor))
+                found = await queue.read(partial(ShardStore.scrub_batch, cursor=cursor))
             except CorruptData as error:
                 if queue is self._queue():
                     self.report_corruption(error)
@@ -206,7 +206,7 @@ class StoreIntegrity:
     async def scrub(self, cursor: bytes) -> bytes:
         """Check one batch and return the next cursor, which is empty at the end."""
         self._found_this_round = self._found_this_round and bool(cursor)
-        checked = await self._query(lambda queue: queue.call(lambda store: store.scrub_batch(cursor)))
+        checked = await self._query(lambda queue: queue.read(lambda store: store.scrub_batch(cursor)))
         if checked is None:
             return b""
         next_cursor, size = checked

@@ -92,6 +92,7 @@ class StoreQueue:
         self._chunk_reads: deque[interface.ReadChunk] = deque()
         self._reading: asyncio.Future[StoreDone] | None = None
         self._is_reading_dropped = False
+        self._long_reads: set[asyncio.Future[Any]] = set()
         self._reopen_at: float | None = None
         """Earliest time to reopen. Set while the store rejects writes after a failed fsync."""
         self._reopen_task: asyncio.Task[None] | None = None
@@ -130,6 +131,16 @@ class StoreQueue:
         self.start()
         await asyncio.wait([future])
         return None if future.cancelled() else cast("Result", future.result())
+
+    async def read(self, function: Callable[[ShardStore], Result]) -> Result | None:
+        """Like `call`, for a long read that opens its own connection. Later operations do not wait for it."""
+        if not await self.call(lambda store: True) or self._is_closed or self._reopen_task is not None:
+            return None
+        reading = self._loop.run_in_executor(self._commits.pools.copies, function, self.store)
+        self._long_reads.add(reading)
+        reading.add_done_callback(self._long_reads.discard)
+        result = await asyncio.shield(reading)
+        return None if self._is_closed else result
 
     async def stats(self) -> StoreStats | None:
         """Return size statistics, or None if the query was dropped. An unchanged database is not queried again."""
@@ -311,8 +322,8 @@ class StoreQueue:
 
     async def _reopen(self, failed: StoreFailed) -> None:
         """Reopen the store. Once the old one is closed there is no fallback, so I/O errors are retried indefinitely."""
-        if self._reading is not None:
-            await asyncio.wait([self._reading])
+        if reads := [each for each in (self._reading, *self._long_reads) if each is not None]:
+            await asyncio.wait(reads)
         while not self._is_closed:
             try:
                 await self._loop.run_in_executor(self._pool, copy_wal, self.store.path)
@@ -358,7 +369,7 @@ class StoreQueue:
         """Drop queued operations, wait for running ones, and flush and close the store."""
         self._is_closed = True
         self._drop()
-        if running := [task for task in (self._running, self._reading, self._reopen_task) if task is not None]:
+        if running := [each for each in (self._running, self._reading, self._reopen_task, *self._long_reads) if each]:
             await asyncio.wait(running)
         try:
             if self.buffer.is_dirty:

@@ -1,6 +1,6 @@
 """Scrub a store: read all of its data to detect corruption.
 
-Each call verifies one batch and returns a cursor (codec.py), so writes are never blocked for long.
+Each call verifies one batch in its own read transaction, beside the writes, and returns a cursor (codec.py).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from worker_agent.storage.rows import UserTotals, sum_users
 SCRUB_ROWS = 2_000
 """Rows after which a batch ends."""
 SCRUB_BYTES = 4 << 20
-"""Bytes after which a batch ends; blocks writes for about 10 ms. A batch never ends in the middle of a user."""
+"""Bytes after which a batch ends, which take about 10 ms. A batch never ends in the middle of a user."""
 _TABLE_LOG = 3
 """Cursor tag for the log, used only by the scrub. The cursor's hash field holds a sequence."""
 

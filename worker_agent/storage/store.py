@@ -300,7 +300,7 @@ class ShardStore:
         return self.scrub_batch(cursor)[0]
 
     def scrub_batch(self, cursor: bytes) -> tuple[bytes, int]:
-        """Run `scrub`, and also return the number of bytes verified."""
+        """Run `scrub`, and also return the number of bytes verified. Thread-safe."""
         with translate_errors(self.path):
             with closing(connect_reader(self.path)) as connection:
                 return scrub(connection, self.path, cursor)

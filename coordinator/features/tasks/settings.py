@@ -32,7 +32,7 @@ class QueueSettings:
     high: Annotated[str, BACKEND_URL] = field(default="embedded", repr=False)
     """P2 and P3."""
     normal: Annotated[str, BACKEND_URL] = field(default="embedded", repr=False)
-    """P4 and P5. Users take turns."""
+    """P4 and P5."""
     background: Annotated[str, BACKEND_URL] = field(default="embedded", repr=False)
     """P6. Rate-limited."""
 
@@ -77,7 +77,7 @@ class PoolSettings:
     reserved_slots: Annotated[int, Range(0, 100_000)] = 0
     """Slots per partition that only P0 tasks may use. Other classes always keep at least one slot."""
     waiting_max: Annotated[int, Range(1, 10_000_000)] = 200_000
-    """Unfinished tasks per queue and partition. Further submissions are refused."""
+    """Unfinished tasks per queue and partition. Further submissions are refused. One user can fill 90 % of it."""
     background_per_s: Annotated[float, Range(0.001, 1_000_000)] = 100.0
     """Rate at which the pool starts background tasks."""
 

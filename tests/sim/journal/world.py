@@ -55,7 +55,7 @@ LONG_S = 20.0
 COLLECT_S = 10.0
 DELAYS_S = {"on time": 0, "lost": math.inf, "late": 4.0, "very late": LONG_S}
 PROCESS_EVENTS = ("kill executor", "freeze executor", "kill dispatcher", "freeze dispatcher", "move", "cancel")
-BROKER_EVENTS = ("rewind", "rewind fully", "rewind and cancel", "lose record")
+BROKER_EVENTS = ("rewind", "rewind fully", "rewind and cancel", "forget replay", "lose record")
 
 
 @dataclass(frozen=True)
@@ -302,6 +302,8 @@ class World(logging.Handler):
         if event in BROKER_EVENTS:
             stored = [each for each in self.snapshots if records.OPEN + self._task.id in each] or [dict(self.records)]
             earlier = {} if event == "lose record" else stored[-1 if event == "rewind" else 0]
+            if event == "forget replay":
+                earlier = next((each for each in self.snapshots if records.DEAD + self._task.id in each), earlier)
             self.records.clear()
             self.records.update(earlier)
             self.snapshots.clear()

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
@@ -38,8 +39,9 @@ from worker_agent.tasks.dispatcher.backlog import BacklogPump
 from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch, WatchedStore
 from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.tasks.dispatcher.machine import DispatchMachine
-from worker_agent.tasks.dispatcher.records import DONE, OPEN, PAGE_ROWS, Records
+from worker_agent.tasks.dispatcher.records import DONE, EXPIRED_INDEX, OPEN, PAGE_ROWS, Records
 from worker_agent.tasks.dispatcher.table import Turn
+from worker_agent.tasks.journal.layout import Address
 from worker_agent.tasks.journal.store import Journals
 
 T = TypeVar("T")
@@ -359,6 +361,7 @@ class Dispatcher:
         self.is_loaded = True
         self._started.set()
         _log.info("dispatcher %s started with %d unfinished tasks", self.partition, len(self.machine.table.entries))
+        self._tasks.spawn(self._restore_replays())
         loop, settings = asyncio.get_running_loop(), self._config.tasks
         remote = [store for store in self.records.stores if isinstance(store, WatchedStore)]
         sweep_s = min(PING_S if remote else SWEEP_S_MAX, settings.result_ttl_s / 2, settings.dead_letter_ttl_s / 2)
@@ -478,14 +481,26 @@ class Dispatcher:
 
     async def _seal(self, task: Task) -> None:
         """Seal a task's journal, however long its shard is unavailable, and report the outcome to the machine."""
+        head = await self._call_journal(partial(self.journals.seal, task, lambda: self.read(self._home.confirm())))
+        self._post(_Event(partial(self.machine.on_sealed, task.id, head)))
+
+    async def _restore_replays(self) -> None:
+        """Find replays that only a journal remembers. Whatever rewinds a record also restarts its dispatcher."""
+        task_ids = [*self.machine.table.dead, *await self.records.newest_ids(EXPIRED_INDEX, sys.maxsize)]
+        for start in range(0, len(task_ids), PAGE_ROWS):
+            for task in (await self.records.find(task_ids[start : start + PAGE_ROWS])).values():
+                head, _ = await self._call_journal(partial(self.journals.head, Address.of(task.id, task.user)))
+                if head.run_unix_ms > task.run_unix_ms:
+                    self._post(_Event(partial(self.machine.restore_replay, task.id, head), [task.id]))
+                await asyncio.sleep(0)
+
+    async def _call_journal(self, call: Callable[[], Awaitable[T]]) -> T:
         backoff = Backoff(0.05, 5.0)
         while True:
             with suppress(CoordinatorError):
                 async with self._sealing:
-                    head = await self.journals.seal(task)
-                break
+                    return await call()
             await asyncio.sleep(backoff.next_s())
-        self._post(_Event(partial(self.machine.on_sealed, task.id, head)))
 
     def _on_delivery(self, queue: str, task_ids: list[str]) -> None:
         self._post(_Event(partial(self.machine.table.deliver, queue, task_ids)))

@@ -70,7 +70,7 @@ class LoadMeter:
                     sample.add("tasks_blocked" if is_blocked else "tasks_delayed", lane.size)
                 else:
                     sample.values["oldest_wait_time"] = max(
-                        sample.values["oldest_wait_time"], now_ms - lane.head.due_ms
+                        sample.values["oldest_wait_time"], now_ms - lane.oldest.due_ms
                     )
         for (metric, priority, stage), total, count, elapsed_s in self._arrivals.read(now_s) + self._events.read(now_s):
             for sample in affected(priority, stage):

@@ -49,6 +49,8 @@ FORWARDS_MAX = 100
 DELIVERY_WAIT_MS = 500
 """How long slots are kept for an urgent task that is passing through the broker."""
 BACKGROUND_BURST_S = 0.1
+ROOM_FACTOR = 9
+"""A user may hold this many times the room that is left in a queue or buffer. One user alone can thus fill 90 %."""
 _ERROR_OUTCOMES = {*lifecycle.RETRIED_OUTCOMES, task_pb2.ATTEMPT_OUTCOME_REJECTED}
 
 Report = dispatch_pb2.AttemptRef | dispatch_pb2.AttemptResult
@@ -146,19 +148,45 @@ class DispatchMachine:
             return False
         if entry.queue in self.problems:
             raise BackendUnavailable(f"queue {entry.queue} is unavailable: {self.problems[entry.queue]}")
-        if table.queue_sizes[entry.queue] >= self.pool.waiting_max:
-            raise QueueFull(
-                f"queue {entry.queue} of pool {self.pool.name} is full ({self.pool.waiting_max} tasks); "
-                "try again later or add instances"
-            )
-        if entry.stage:
-            buffer = task.pipeline.definition.stages[task.pipeline.stage].buffer or DEFAULT_STAGE_BUFFER
-            if sum(table.stage_counts[entry.stage, phase] for phase in WAITING_PHASES) >= buffer:
-                raise QueueFull(f"the buffer of pipeline stage {entry.name} is full ({buffer} items); try again later")
+        self._check_room(entry)
         table.add(entry, self._now_ms)
         self._totals[entry.priority].submitted_total += 1
         self._observe("request_rate", entry, 1)
         return True
+
+    def _check_room(self, entry: Entry) -> None:
+        table, position = self.table, entry.task.pipeline
+        limits = [(entry.queue, self.pool.waiting_max, table.queue_sizes[entry.queue])]
+        if entry.stage:
+            buffer = position.definition.stages[position.stage].buffer or DEFAULT_STAGE_BUFFER
+            waiting = sum(table.stage_counts[entry.stage, phase] for phase in WAITING_PHASES)
+            if position.stage and waiting >= buffer:
+                waiting -= self._count_behind_waiters(entry.stage)
+            limits.append((entry.stage, buffer, waiting))
+        for name, limit, size in limits:
+            # Refusing a later stage holds up all users of the stage before it, so only a full buffer does that.
+            if size >= limit or (
+                not position.stage and table.user_sizes[name, entry.user] >= ROOM_FACTOR * (limit - size)
+            ):
+                whom = "" if size >= limit else " for this user"
+                if name == entry.stage:
+                    problem = f"the buffer of pipeline stage {entry.name} is full{whom} ({size} items); try again later"
+                else:
+                    advice = "try again later or add instances"
+                    problem = f"queue {name} of pool {self.pool.name} is full{whom} ({size} tasks); {advice}"
+                raise QueueFull(problem)
+
+    def _count_behind_waiters(self, stage: str) -> int:
+        """Count a stage's items that are in line behind one that awaits a result.
+
+        They do not use the buffer, because the awaited task may have to pass through it.
+        """
+        return sum(
+            self.table.line_length(entry) - 1
+            for instance in self.instances.values()
+            for task_id, _ in instance.waits
+            if (entry := instance.running.get(task_id)) and entry.is_serial and entry.stage == stage
+        )
 
     def cancel(self, task_id: str) -> Task:
         """Cancel a waiting task, or ask for an active one to stop. Raises the error of `not_found`."""
@@ -188,6 +216,16 @@ class DispatchMachine:
                     lifecycle.replay(task, self._now_ms)
                     self.table.add(Entry(task), self._now_ms)
         return count
+
+    def restore_replay(self, task_id: str, head: JournalHead) -> None:
+        """Repeat the replay of a dead letter or expired task if its journal shows one that the record has lost."""
+        if (task := self._finished.get(task_id)) is None or head.run_unix_ms <= task.run_unix_ms:
+            return
+        if self.resolve_dead([task_id], drop=False):
+            task.run_unix_ms = head.run_unix_ms
+            if head.state:
+                lifecycle.begin_sealing(task, lifecycle.FAILED, head.error)
+                self.table.update(self.table.entries[task_id], self._now_ms)
 
     def not_found(self, task_id: str) -> CoordinatorError:
         """Return the error for a task that has no readable record."""
@@ -609,7 +647,7 @@ class DispatchMachine:
                 row.ready -= lane.size
                 row.blocked += lane.size
             else:
-                row.oldest_ready_s = max(row.oldest_ready_s, (now_ms - lane.head.due_ms) / 1000)
+                row.oldest_ready_s = max(row.oldest_ready_s, (now_ms - lane.oldest.due_ms) / 1000)
         if self.is_throttled(now_ms):
             for row in stats.classes:
                 row.blocked, row.ready, row.oldest_ready_s = row.blocked + row.ready, 0, 0

@@ -1,8 +1,8 @@
 """The in-memory index of unfinished tasks, and the order in which ready ones run. Pure.
 
 Ready tasks are grouped into lanes by class, handler and pipeline stage, so that a task that cannot run never blocks one
-that can. The more urgent class goes first. Within a class the oldest task does, except in the normal queue, where lanes
-and users take turns, and users get turns in proportion to their weight (deficit round robin).
+that can. The more urgent class goes first. Within a class users take turns, in proportion to their weight (deficit
+round robin), and a turn goes to the user's oldest task that can run. Tasks without a user count as one user.
 
 Ageing: once a lane is past its SLA and has been passed over `AGEING_CLAIMS` times, it gets one claim ahead of the class
 that passed it. Nothing overtakes P0. A starved class thus gets a fixed share, and an old backlog never outranks all new
@@ -12,18 +12,18 @@ urgent work.
 from __future__ import annotations
 
 import enum
+import heapq
+import itertools
 import sys
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from itertools import islice
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import CLASSES, Priority
 
 AGEING_CLAIMS = 9
-FAIR_QUEUE = "normal"
 
 
 class Phase(enum.IntEnum):
@@ -90,6 +90,21 @@ class Entry:
         return self.record
 
 
+Place = tuple[int, int]
+"""A user's place in the turn order of a class. The lowest goes first."""
+
+
+@dataclass(slots=True, eq=False)
+class _User:
+    """A user who has ready tasks in one class."""
+
+    name: str
+    place: Place
+    lanes: dict[Lane, OrderedDict[Entry, None]] = field(default_factory=dict)
+    claims: float = 0
+    """Claims that its earlier turns have not paid for."""
+
+
 @dataclass(slots=True, eq=False)
 class Lane:
     """The ready tasks with one class, handler and stage. Never empty."""
@@ -97,31 +112,55 @@ class Lane:
     priority: Priority
     name: str
     stage: str
-    is_fair: bool
-    users: OrderedDict[str, OrderedDict[Entry, None]] = field(default_factory=OrderedDict)
-    """In turn order. A lane that is not fair has the single user ""."""
-    claims: dict[str, float] = field(default_factory=dict)
-    """By user: claims that its earlier turns have not paid for."""
-    size: int = 0
+    entries: OrderedDict[Entry, None] = field(default_factory=OrderedDict)
+    """In the order in which they became ready."""
+    users: dict[Place, _User] = field(default_factory=dict)
+    places: list[Place] = field(default_factory=list)
+    """A heap of the keys of `users`. Obsolete items are skipped."""
     last_claim: int = 0
     passed_over: int = 0
     passed_by: int = 0
 
     @property
+    def size(self) -> int:
+        """The number of tasks."""
+        return len(self.entries)
+
+    @property
+    def oldest(self) -> Entry:
+        """The task that has been ready for longest."""
+        return next(iter(self.entries))
+
+    @property
+    def first_user(self) -> _User:
+        """The user whose turn it is."""
+        while self.places[0] not in self.users:
+            heapq.heappop(self.places)
+        return self.users[self.places[0]]
+
+    @property
     def head(self) -> Entry:
         """The next task."""
-        return next(iter(next(iter(self.users.values()))))
+        return next(iter(self.first_user.lanes[self]))
 
     def upcoming(self, count: int) -> list[Entry]:
         """Return approximately the next `count` tasks, starting with the head."""
         each = max(1, count // len(self.users))
-        return [entry for entries in islice(self.users.values(), count) for entry in islice(entries, each)]
+        users = dict.fromkeys([self.first_user, *filter(None, map(self.users.get, self.places[:count]))])
+        return [entry for user in users for entry in itertools.islice(user.lanes[self], each)]
 
-    def rank(self) -> tuple[float, int]:
+    def rank(self) -> tuple[float, Place, int]:
         """Return the sort key; the lowest lane goes first."""
         if self.passed_over >= AGEING_CLAIMS:
-            return self.passed_by - 0.5, self.last_claim
-        return self.priority, self.last_claim if self.is_fair else self.head.sequence
+            return self.passed_by - 0.5, (self.last_claim, 0), 0
+        return self.priority, self.first_user.place, self.head.sequence
+
+    def add_user(self, user: _User) -> None:
+        """Add a user at its current place."""
+        self.users[user.place] = user
+        heapq.heappush(self.places, user.place)
+        if len(self.places) > 2 * len(self.users) + 16:
+            self.places = sorted(self.users)
 
 
 class ReadyQueues:
@@ -129,50 +168,62 @@ class ReadyQueues:
 
     def __init__(self) -> None:
         self.lanes: dict[tuple[Priority, str, str], Lane] = {}
+        self._users: dict[tuple[Priority, str], _User] = {}
         self._claims = 0
+        self._ticks = itertools.count()
 
     def add(self, entry: Entry) -> None:
-        """Append a task to its lane."""
+        """Append a task to those of its user."""
         key = entry.priority, entry.name, entry.stage
         if (lane := self.lanes.get(key)) is None:
-            lane = self.lanes[key] = Lane(*key, is_fair=entry.queue == FAIR_QUEUE, last_claim=self._claims)
-        lane.users.setdefault(entry.user if lane.is_fair else "", OrderedDict())[entry] = None
-        lane.size += 1
+            lane = self.lanes[key] = Lane(*key, last_claim=self._claims)
+        if (user := self._users.get((entry.priority, entry.user))) is None:
+            user = self._users[entry.priority, entry.user] = _User(entry.user, (2 * self._claims, next(self._ticks)))
+        if lane not in user.lanes:
+            user.lanes[lane] = OrderedDict()
+            lane.add_user(user)
+        user.lanes[lane][entry] = lane.entries[entry] = None
 
     def remove(self, entry: Entry) -> None:
         """Remove a task from anywhere in its lane."""
         key = entry.priority, entry.name, entry.stage
-        lane = self.lanes[key]
-        user = entry.user if lane.is_fair else ""
-        del lane.users[user][entry]
-        lane.size -= 1
-        if not lane.users[user]:
-            del lane.users[user]
-            lane.claims.pop(user, None)
-        if not lane.size:
+        lane, user = self.lanes[key], self._users[entry.priority, entry.user]
+        del user.lanes[lane][entry], lane.entries[entry]
+        if not user.lanes[lane]:
+            del user.lanes[lane], lane.users[user.place]
+        if not user.lanes:
+            del self._users[entry.priority, entry.user]
+        if not lane.entries:
             del self.lanes[key]
 
     def move_to_front(self, entry: Entry) -> None:
         """Make a task the head of its lane."""
-        lane = self.lanes[entry.priority, entry.name, entry.stage]
-        user = entry.user if lane.is_fair else ""
-        lane.users.move_to_end(user, last=False)
-        lane.users[user].move_to_end(entry, last=False)
+        lane, user = self.lanes[entry.priority, entry.name, entry.stage], self._users[entry.priority, entry.user]
+        user.lanes[lane].move_to_end(entry, last=False)
+        lane.entries.move_to_end(entry, last=False)
+        _move(user, (-1, -next(self._ticks)))
 
     def record_claim(self, lane: Lane, now_ms: int, user_weight: Callable[[str], float]) -> None:
         """Charge a lane's first user, and age the lanes that were passed over. Call before `remove`."""
         self._claims += 1
         lane.last_claim, lane.passed_over = self._claims, 0
-        if lane.is_fair:
-            user = next(iter(lane.users))
-            lane.claims[user] = lane.claims.get(user, 0) + 1
-            while lane.claims.get(user, 0) >= (weight := user_weight(user)):
-                lane.claims[user] -= weight
-                lane.users.move_to_end(user)
-                user = next(iter(lane.users))
+        user = lane.first_user
+        user.claims += 1
+        while user.claims >= (weight := user_weight(user.name)):
+            user.claims -= weight
+            # The odd number also puts it behind the users who arrive before the next claim.
+            _move(user, (2 * self._claims + 1, next(self._ticks)))
+            user = lane.first_user
         if lane.priority == TASK_PRIORITY_P0:
             return
         for other in self.lanes.values():
-            if other.priority > lane.priority and now_ms - other.head.due_ms > CLASSES[other.priority].sla_s * 1000:
+            if other.priority > lane.priority and now_ms - other.oldest.due_ms > CLASSES[other.priority].sla_s * 1000:
                 other.passed_over += 1
                 other.passed_by = lane.priority
+
+
+def _move(user: _User, place: Place) -> None:
+    previous, user.place = user.place, place
+    for lane in user.lanes:
+        del lane.users[previous]
+        lane.add_user(user)

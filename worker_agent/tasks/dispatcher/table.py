@@ -72,6 +72,8 @@ class TaskTable:
         self.class_counts: Counter[tuple[Priority, Phase | None]] = Counter()
         self.stage_counts: Counter[tuple[str, Phase | None]] = Counter()
         self.queue_sizes: Counter[str] = Counter()
+        self.user_sizes: Counter[tuple[str, str]] = Counter()
+        """By queue and user, the unfinished tasks; by stage and user, the waiting ones."""
         self.published_at_ms: dict[Priority, int] = {}
         self.turn = Turn()
         self._brokered_queues = brokered_queues
@@ -193,6 +195,10 @@ class TaskTable:
         """Return the first task in a serial task's line."""
         return next(iter(self._lines[entry.user, entry.stage]))
 
+    def line_length(self, entry: Entry) -> int:
+        """Count the tasks in a serial task's line."""
+        return len(self._lines[entry.user, entry.stage])
+
     def take_turn(self) -> Turn:
         """Return the output collected so far and start a new turn."""
         turn, self.turn = self.turn, Turn()
@@ -262,9 +268,17 @@ class TaskTable:
         if entry.stage:
             self.stage_counts[entry.stage, entry.phase] -= 1
             self.stage_counts[entry.stage, phase] += 1
+            self._count_user(entry.stage, entry.user, (phase in WAITING_PHASES) - (entry.phase in WAITING_PHASES))
+        self._count_user(entry.queue, entry.user, (phase is not None) - (entry.phase is not None))
         entry.phase = phase
         if phase is Phase.READY:
             self.ready.add(entry)
+
+    def _count_user(self, name: str, user: str, change: int) -> None:
+        if change:
+            self.user_sizes[name, user] += change
+            if not self.user_sizes[name, user]:
+                del self.user_sizes[name, user]
 
     def _ack(self, entry: Entry) -> None:
         self._unacked.remove(entry)

@@ -130,13 +130,21 @@ class Journals:
             with suppress(VersionConflict):
                 return new, (await self.send(self.prepare(address, old, fence, new, assignment=assignment))).version
 
-    async def seal(self, task: Task) -> JournalHead:
-        """Give a journal the task's `closing_state` unless it has an outcome, and return the head that stands."""
+    async def seal(self, task: Task, confirm: Callable[[], Awaitable[object]] | None = None) -> JournalHead:
+        """Give a journal the task's `closing_state` unless it has an outcome, and return the head that stands.
+
+        A journal of a later run means that `task` is out of date, or that its record was rewound. It is sealed only if
+        `confirm` then shows that the caller still owns the record, by not raising.
+        """
         address = Address.of(task.id, task.user)
         while True:
             old, fence = await self.head(address)
             if has_ended(old, task.run_unix_ms):
                 return old
+            if old.run_unix_ms > task.run_unix_ms:
+                if confirm is None:
+                    return old
+                await confirm()
             new = copy(old) if fence else new_head(task)
             new.state, new.error = task.closing_state, task.error
             new.run_unix_ms = max(new.run_unix_ms, task.run_unix_ms)

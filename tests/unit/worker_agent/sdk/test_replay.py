@@ -437,3 +437,26 @@ def test_a_validation_error_keeps_its_class_and_details(value: dict[str, Any]) -
     restored = restore_failure(store_failure(raised.value))
     assert isinstance(restored, ValidationError)
     assert restored.errors(include_input=False) == raised.value.errors(include_input=False)
+
+
+async def test_a_failure_that_was_compensated_is_final_and_says_so() -> None:
+    """Trying the step again could ship an order that has been refunded."""
+    calls = []
+
+    def act(name: str) -> None:
+        calls.append(name)
+        if calls == ["ship"]:
+            raise Crash
+
+    async def order(ctx: Context) -> None:
+        try:
+            await ctx.step("ship", act, "ship")
+        except Crash as error:
+            await ctx.step("refund", act, "refund")
+            raise RuntimeError("refunded") from error
+
+    tester = serve(order)
+    for advice in ("refunded$", "step 'ship' was not tried again"):
+        with pytest.raises(RuntimeError, match=advice):
+            await run(tester)
+    assert calls == ["ship", "refund"]

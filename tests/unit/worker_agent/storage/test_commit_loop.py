@@ -7,6 +7,7 @@ import errno
 import random
 import shutil
 import sqlite3
+import threading
 from contextlib import closing
 from pathlib import Path
 
@@ -15,6 +16,7 @@ import pytest
 from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.errors import CorruptData
 from tests.support.drivers.commit_loop import commit_loop, queued_stores
+from tests.support.waiting import WAIT_S
 from tests.unit.worker_agent.storage.test_store import record, scrub
 from tests.unit.worker_agent.storage.test_store_corruption import failure, flip, small
 from worker_agent.replication.interface import (
@@ -238,3 +240,21 @@ async def test_store_that_cannot_be_flushed(tmp_path: Path) -> None:
     [aside] = tmp_path.glob(f"{SET_ASIDE}*")  # noqa: ASYNC240
     assert await recovered_keys(aside) == ["a"]
     assert await recovered_keys(tmp_path, 2) == ["b"]
+
+
+async def test_writes_do_not_wait_for_a_long_read(tmp_path: Path) -> None:
+    """A scrub reads a whole user at once, whose journals can be hundreds of megabytes."""
+    has_started, may_end = threading.Event(), threading.Event()
+
+    def scrub_slowly(store: ShardStore) -> bytes:
+        has_started.set()
+        assert may_end.wait(WAIT_S)
+        return store.scrub(b"")
+
+    async with queued_stores(tmp_path, 1) as (store,):
+        reading = asyncio.create_task(store.queue.read(scrub_slowly))
+        await asyncio.to_thread(has_started.wait, WAIT_S)
+        await store.write({"a": b"1"})
+        await store.flush()
+        may_end.set()
+        assert await reading

@@ -7,7 +7,9 @@ from typing import Any
 
 import pytest
 
+from coordinator.api.v1.catalog_pb2 import PipelineDefinition, PipelineStage
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
+from coordinator.api.v1.task_pb2 import PipelinePosition
 from coordinator.common.model import errors
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.tasks.model import CLASSES, parse_priority
@@ -149,12 +151,65 @@ def test_ageing_gives_a_starved_class_a_share(pool: MachineDriver, flood: str, p
     assert [order.index(task) for task in starved] == positions
 
 
-def test_users_take_turns_in_the_normal_queue(pool: MachineDriver) -> None:
-    """One user's backlog does not delay the others."""
-    for user in "aaaabbc":
-        pool.submit(priority="P4", user=user)
+@pytest.mark.parametrize("priority", ["", "P0", "P1", "P3", "P4", "P5", "P6"])
+def test_users_take_turns_and_keep_their_own_order(pool: MachineDriver, priority: str) -> None:
+    """One user's backlog does not delay the others, even if it is spread over several handlers."""
+    names = ["work", "work", "second", "work", "second", "work", "work"]
+    ids = [pool.submit(name, priority, user=user) for name, user in zip(names, "aaaabbc", strict=True)]
     pool.attach()
-    assert "".join(pool.stored[pool.finish()].user for _ in range(7)) == "abcabaa"
+    assert [ids.index(pool.finish()) for _ in ids] == [0, 4, 6, 1, 5, 2, 3]
+
+
+def test_a_new_user_gets_the_next_slot(pool: MachineDriver) -> None:
+    """The backlog's age is still reported, because the autoscaler acts on it."""
+    pool.attach()
+    for _ in range(20):
+        pool.submit(user="ann")
+    pool.finish()
+    pool.wait(5)
+    task = pool.submit(user="bob")
+    assert pool.machine.stats(0, pool.clock.wall_ms()).classes[2].oldest_ready_s == 5
+    pool.finish()
+    assert pool.finish() == task
+
+
+def test_new_users_do_not_starve_a_backlog(pool: MachineDriver) -> None:
+    """Each of them passes only the user who has just had a turn."""
+    for _ in range(10):
+        pool.submit(user="ann")
+    pool.attach()
+    users = []
+    for number in range(20):
+        pool.submit(user=f"user-{number}")
+        users.append(pool.stored[pool.finish()].user)
+    assert users.count("ann") >= 5
+
+
+@pytest.mark.parametrize(("name", "limit"), [("work", 100), ("line", 1000)])
+def test_one_user_cannot_fill_a_queue_or_a_pipeline(name: str, limit: int) -> None:
+    """The others are still accepted, also after a failover."""
+    pool = MachineDriver(waiting_max=limit)
+    ids = [pool.submit(name, user="ann") for _ in range(90)]
+    pool.restart()
+    with pytest.raises(errors.QueueFull, match="full for this user"):
+        pool.submit(name, user="ann")
+    pool.turn(lambda: pool.machine.cancel(ids[0]), ids[0])
+    for user in ("ann", "bob", "bob", "eve"):
+        pool.submit(name, user=user)
+
+
+def test_items_behind_a_waiter_leave_room_in_their_stage(pool: MachineDriver) -> None:
+    """Otherwise an item that awaits another item of its pipeline would wait for its own line, and block all users."""
+    stages = [PipelineStage(task="work"), PipelineStage(task="chat", buffer=2)]
+    position = PipelinePosition(definition=PipelineDefinition(name="talk", stages=stages), stage=1)
+    pool.attach()
+    head, *_ = [pool.submit("chat", user="ann", pipeline=position) for _ in range(3)]
+    with pytest.raises(errors.QueueFull):
+        pool.submit("chat", user="bob", pipeline=position)
+    frame = ExecutorFrame()
+    frame.waits.attempts.add(id=head, attempt=1, waits_for=["child"])
+    pool.send("w1", frame)
+    pool.submit("chat", user="bob", pipeline=position)
 
 
 def test_the_background_queue_is_rate_limited() -> None:

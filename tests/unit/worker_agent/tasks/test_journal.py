@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Iterable
 from typing import Any
@@ -17,6 +18,7 @@ from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import (
     InvalidRequest,
+    NotPrimary,
     PayloadTooLarge,
     QuotaExceeded,
     Refused,
@@ -299,3 +301,17 @@ def test_a_long_log_keeps_its_start_and_its_end(count: int) -> None:
     assert stored[:cut] == written[:cut]
     assert stored[cut + 1 :] == [f"[{omitted} lines omitted]", *written[cut + omitted :]]
     assert len("".join(stored)) < lines.HEAD_CHARS + lines.TAIL_CHARS
+
+
+async def test_a_late_seal_does_not_end_a_replay(shard: Shard) -> None:
+    """Only the current dispatcher may seal a later run, which it does if its record was rewound."""
+
+    async def deposed() -> None:
+        raise NotPrimary("deposed")
+
+    await shard.start("t", run_unix_ms=2)
+    stale = Task(id="t", user="ann", run_unix_ms=1, closing_state=FAILED)
+    with pytest.raises(NotPrimary):
+        await shard.journals.seal(stale, deposed)
+    assert not (await shard.journals.seal(stale)).state
+    assert (await shard.journals.seal(stale, lambda: asyncio.sleep(0))).state == FAILED

@@ -122,11 +122,11 @@ def test_tiers_weight_the_fair_queue(pool: MachineDriver) -> None:
 
 
 def test_one_heavy_user_does_not_cost_the_others_their_sla() -> None:
-    """In a synthetic trace, the others miss their SLA only without quotas. The heavy user gets its allowance."""
+    """In a synthetic trace, turns protect nearly all of the others' tasks, and quotas all."""
     rng = Random(1)
     times_s = accumulate(rng.expovariate(5) for _ in range(1_500))
     requests = [Request(at_s, int(rng.expovariate(1 / 1_100)), rng.randrange(20, 400)) for at_s in times_s]
-    assert Replay(requests, has_quotas=False).sla_share(heavy=False) < 0.5
+    assert 0.9 < Replay(requests, has_quotas=False).sla_share(heavy=False) < 1
     replay = Replay(requests, has_quotas=True)
     assert replay.sla_share(heavy=False) == 1
     allowance = replay.burst + replay.tokens_per_min * (requests[-1].at_s + SLA_S) / 60
