@@ -163,10 +163,8 @@ def _run_cluster(directory: Path, app: str | None, workers: int | None, use_cons
             cluster.start([*cluster.master_ids, *worker_ids])
             client = cluster.client(timeout_s=2.0)  # Short, so that the view reports an outage instead of freezing.
             quickstart.wait_serving(cluster, client, worker_ids)
-            with (
-                running_dashboard(cluster, DASHBOARD_PORT) as address,
-                sign_in_link(cluster.client().tokens, address) as link,
-            ):
+            with running_dashboard(cluster, DASHBOARD_PORT) as address:
+                link = sign_in_link(cluster.client().tokens, address)
                 click.echo(_summary(cluster, worker_ids, consul, app, tasks, link))
                 if is_demo:
                     for line in demo.run(client):
@@ -203,7 +201,7 @@ def _summary(
             ),
             *([f"  Consul      {consul.ui_url}"] if consul else []),
             f"  files       {cluster.directory} (cluster.toml, certificates, data, logs)",
-            f"\nOpen the dashboard (this link signs you in as an operator):\n  {link}",
+            f"\nOpen the dashboard (this link signs you in as an operator, once and within 15 minutes):\n  {link}",
             "\nTry next, in another terminal:",
             *(f"  {command} {example}" for example in (submit_example(tasks), *scaling, *EXAMPLES)),
             "\nCtrl-C stops everything.\n",

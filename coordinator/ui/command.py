@@ -6,7 +6,7 @@ import asyncio
 import signal
 import sys
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 
 import click
 import psutil
@@ -27,7 +27,7 @@ def ui(session: Session, listen: str, allow_host: tuple[str, ...], supervised: b
     """Serve the web dashboard until Ctrl-C.
 
     It needs an operator's certificate. Users sign in with a token from `clusterctl tokens create`, and get that token's
-    role. In a terminal, it also prints a link that signs you in as an operator.
+    role. In a terminal, it also prints a link that signs you in as an operator, once and within 15 minutes.
 
     \b
     Examples:
@@ -47,12 +47,9 @@ async def _run(session: Session, listen: str, hosts: Sequence[str], parent: psut
     async with cluster, serve(cluster, listen, hosts, any_port=parent is not None) as address:
         if not is_loopback(address):
             click.echo("warning: the dashboard uses plain HTTP; put it behind a proxy that terminates TLS", err=True)
-        with ExitStack() as stack:
-            if sys.stdout.isatty():  # Anything else may be a log.
-                click.echo(
-                    f"Dashboard: {stack.enter_context(sign_in_link(session.client(ClusterClient).tokens, address))}"
-                )
-            else:
-                click.echo(f"Dashboard: http://{address}/ (sign in with a token from `clusterctl tokens create`)")
-            while parent is None or parent.is_running():  # noqa: ASYNC110  # There is no portable event for this.
-                await asyncio.sleep(1)
+        if sys.stdout.isatty():  # Anything else may be a log.
+            click.echo(f"Dashboard: {sign_in_link(session.client(ClusterClient).tokens, address)}")
+        else:
+            click.echo(f"Dashboard: http://{address}/ (sign in with a token from `clusterctl tokens create`)")
+        while parent is None or parent.is_running():  # noqa: ASYNC110  # There is no portable event for this.
+            await asyncio.sleep(1)

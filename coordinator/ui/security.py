@@ -16,7 +16,9 @@ from cachetools import TTLCache
 from coordinator.common.model.errors import Forbidden, Unauthenticated
 from coordinator.common.tls.authorization import is_allowed
 from coordinator.common.tls.certificates import Role
-from coordinator.features.auth.tokens.model import Token
+from coordinator.features.auth.tokens.client import AsyncTokensClient
+from coordinator.features.auth.tokens.model import SIGN_IN_ROLE, Token
+from coordinator.features.auth.tokens.sign_in import redeem
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 
 API = "/coordinator.api.v1."
@@ -39,7 +41,7 @@ class User:
     """A signed-in browser."""
 
     token: Token
-    authorization: str = field(repr=False)
+    secret: str = field(repr=False)
     csrf_token: str = field(repr=False)
 
     def may(self, method: str) -> bool:
@@ -62,19 +64,27 @@ def check_source(request: web.Request, hosts: Collection[str]) -> None:
 class Sessions:
     """Sessions in memory. Browsers send a cookie to every port of a host, so it holds a random id and no token."""
 
-    def __init__(self, verifier: TokenVerifier) -> None:
+    def __init__(self, verifier: TokenVerifier, tokens: AsyncTokensClient) -> None:
         self._verifier = verifier
+        self._tokens = tokens
         self._users: TTLCache[str, User] = TTLCache(SESSIONS_MAX, SESSION_TTL_S)
 
     async def sign_in(self, request: web.Request, response: web.Response, secret: str) -> None:
-        """Start a session and set its cookie. Raises Unauthenticated."""
-        authorization, session_id = f"Bearer {secret}", secrets.token_urlsafe(32)
+        """Start a session with a token or a sign-in code, and set its cookie. Raises Unauthenticated or Forbidden."""
+        secret, session_id = secret.strip(), secrets.token_urlsafe(32)
         try:
-            token = await self._verifier.authorize(authorization, API + STATUS)
+            if (token := await self._verifier.identify(secret)).role == SIGN_IN_ROLE:
+                secret = await redeem(self._tokens, token, SESSION_TTL_S)
+            token = await self._verifier.authorize(secret, API + STATUS)
         except Unauthenticated:
-            raise Unauthenticated("the token is unknown, expired or revoked") from None
+            raise Unauthenticated(
+                "the token or link is unknown, expired, revoked or already used; "
+                "get a token with `clusterctl tokens create NAME --role operator`"
+            ) from None
+        if token.scope.is_limited:
+            raise Forbidden("the dashboard shows every user's tasks; sign in with a token that has no limits")
         self.sign_out(request)
-        self._users[session_id] = User(token, authorization, secrets.token_urlsafe(32))
+        self._users[session_id] = User(token, secret, secrets.token_urlsafe(32))
         is_secure = request.headers["Origin"].startswith("https:")
         response.set_cookie(_cookie_name(request), session_id, httponly=True, samesite="Lax", secure=is_secure)
 
@@ -90,7 +100,7 @@ class Sessions:
         sent = request.headers.get("X-CSRF-Token", "").encode(errors="replace")
         if request.method == "POST" and not secrets.compare_digest(sent, user.csrf_token.encode()):
             raise Forbidden("the CSRF token is missing or outdated; reload the page")
-        await self._verifier.authorize(user.authorization, API + method)
+        await self._verifier.authorize(user.secret, API + method)
         return user
 
 

@@ -54,7 +54,7 @@ async def serve(
     """
     host, port = split_address(address)
     verifier, cache = TokenVerifier(cluster.tokens.sync, SystemClock()), ReadCache(SystemClock())
-    dashboard = _Dashboard(cluster, cache, Sessions(verifier), [host, *hosts, *LOOPBACK_HOSTS])
+    dashboard = _Dashboard(cluster, cache, Sessions(verifier, cluster.tokens), [host, *hosts, *LOOPBACK_HOSTS])
     runner = web.AppRunner(
         dashboard.application(), access_log=None, handler_cancellation=True, shutdown_timeout=STOP_TIMEOUT_S
     )

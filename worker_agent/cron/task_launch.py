@@ -13,6 +13,7 @@ from contextlib import suppress
 
 from coordinator.api.v1 import session_pb2, task_pb2, types_pb2
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.model.options import parse_json_object
 from coordinator.common.rpc.retry import may_retry
 from coordinator.features.tasks.client import AsyncTaskHandle, AsyncTasksClient
@@ -82,7 +83,7 @@ async def _submit(tasks: AsyncTasksClient, dispatch: session_pb2.LaunchDispatch)
                 deadline_s=spec.timeout_s,
                 timeout_s=spec.timeout_s,
                 attempts_max=1 if spec.retry == types_pb2.RETRY_POLICY_NEVER else 0,
-                idempotency_key=f"cron/{launch.job_id}/{launch.scheduled_at_unix_ms}",
+                idempotency_key=f"{SYSTEM_PREFIX}cron/{launch.job_id}/{launch.scheduled_at_unix_ms}",
             )
         except CoordinatorError as error:
             if not may_retry(error):

@@ -29,6 +29,8 @@ class TaskOptions(TypedDict, total=False):
     """Total number of runs. Default: `tasks.attempts_max`."""
     timeout_s: float
     """Time limit of one attempt. Default: `tasks.timeout_s`."""
+    cross_user: bool
+    """Let it submit and await the tasks of other users, and tasks without a user."""
 
 
 class Pool(NamedTuple):
@@ -147,6 +149,7 @@ class App:
             pool=options.get("pool", model.DEFAULT_POOL),
             priority=model.parse_priority(str(options.get("priority", ""))) or model.DEFAULT_PRIORITY,
             serial=options.get("serial", False),
+            cross_user=options.get("cross_user", False),
             attempts_max=options.get("attempts_max", 0),
             timeout_s=options.get("timeout_s", 0),
         )

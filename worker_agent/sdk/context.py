@@ -213,7 +213,8 @@ class Context(_TaskInfo):
         """Submit a child task or pipeline, by default for the same user, and return its id.
 
         A later attempt that submits the same name, user and arguments gets the same child. Like a step's, its
-        arguments must not change between attempts unless the state has, or this raises NonDeterministic.
+        arguments must not change between attempts unless the state has, or this raises NonDeterministic. Another
+        `user` raises Forbidden, unless this task is declared with `cross_user=True`.
         """
         user = self.user if user is None else user
         text = encode(dict(arguments or {}), f"the arguments of {name!r}", self._payload_bytes_max)
@@ -241,7 +242,13 @@ class Context(_TaskInfo):
         return await self._runtime.call(Submit(submission))
 
     async def result(self, task_id: str) -> Any:
-        """Wait for a task's result without occupying a slot. Raises a TaskError, or WaitCycle."""
+        """Wait for a task's result without occupying a slot.
+
+        Raises:
+            TaskError: It finished without a result.
+            TaskNotFound: It is unknown, or belongs to another user and this task lacks `cross_user=True`.
+            WaitCycle: It waits for this task.
+        """
         check_key(task_id, "task id")
         identity = Identity("ctx.result", digest(["ctx.result", task_id]))
         wait = partial(self._runtime.call, Result(task_id))

@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any, Self, assert_never, cast
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed, UnknownTask
+from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed, TaskNotFound, UnknownTask
+from coordinator.common.model.scope import Scope
 from worker_agent.sdk.app import App
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.errors import NonDeterministic, Throttled
@@ -168,6 +169,11 @@ class _MemoryRuntime:
     """How many steps started but left nothing to replay."""
     has_ended: bool = False
 
+    @property
+    def _scope(self) -> Scope:
+        definition = self.tester._app.handlers[self.invocation.name].definition
+        return Scope.of_handler(self.invocation.user, definition.cross_user)
+
     async def run(self) -> tuple[str, dict[str, str | None], list[str]]:
         try:
             return await self.tester._runner.run(self.invocation, self)
@@ -225,10 +231,13 @@ class _MemoryRuntime:
                 tester.tokens_used[user] += tokens - self.estimates.pop(reservation_id)
                 return request.respond(None)
             case Submit(child):
+                self._scope.check(child.user)
                 task_id = self._child_id(child.idempotency_key)
                 tester.children[task_id] = (child.name, json.loads(child.arguments), child.user)
                 return request.respond(task_id)
             case Result(task_id):
+                if not (known := tester.children.get(task_id)) or not self._scope.covers(known[2], known[0]):
+                    raise TaskNotFound(f"task {task_id} not found")
                 return request.respond(await tester.result(task_id))
             case _:
                 assert_never(request)
@@ -272,5 +281,6 @@ class _Rehearsal(_MemoryRuntime):
             case SettleTokens():
                 return request.respond(None)
             case Submit(child):
+                self._scope.check(child.user)
                 return request.respond(self._child_id(child.idempotency_key))
         return await super()._serve(request)

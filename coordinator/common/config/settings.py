@@ -302,6 +302,8 @@ class WorkerSettings:
     """Address to listen on, if it differs from gateway_address."""
     gateway_tls: bool = False
     """Serve the gateway over HTTPS with the worker's certificate."""
+    gateway_origins: tuple[Annotated[str, ORIGIN], ...] = ()
+    """Origins whose pages may call the gateway from a browser (CORS), such as ["https://app.example.com"]."""
     labels: StringMap = ()
     """Labels that jobs can require, such as { disk = "nvme" }."""
     stateless: bool = False

@@ -106,6 +106,8 @@ def error_of_detail(detail: cluster_pb2.ErrorDetail, status: str = "") -> Coordi
         return NotPrimary(detail.message, detail.primary_id, detail.primary_address, detail.shard_id)
     if detail.code == "Overloaded":
         return errors.Overloaded(detail.message, detail.retry_after_ms / 1_000)
+    if detail.code == "QuotaExceeded":
+        return errors.QuotaExceeded(detail.message, detail.retry_after_ms / 1_000)
     if detail.code == "VersionConflict":
         return VersionConflict(detail.message, detail.key, detail.found_version)
     if detail.code == "Refused" and status in _REASON_BY_STATUS:

@@ -20,7 +20,7 @@ import grpc
 from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2
-from coordinator.common.model.errors import CoordinatorError, NotLeader, NotPrimary, Overloaded, VersionConflict
+from coordinator.common.model.errors import CoordinatorError, NotLeader, NotPrimary, Overloaded, QuotaExceeded, VersionConflict
 from coordinator.common.runtime.grpc_handlers import Context, Continuation, HandlerCache, method_name
 from coordinator.common.runtime.grpc_requests import reject_malformed
 
@@ -51,7 +51,7 @@ def encode_error(error: CoordinatorError) -> cluster_pb2.ErrorDetail:
             detail.primary_id = error.primary_id
             detail.primary_address = error.primary_address
             detail.shard_id = error.shard_id
-        case Overloaded():
+        case Overloaded() | QuotaExceeded():
             detail.retry_after_ms = round(error.retry_after_s * 1_000)
         case VersionConflict():
             detail.key = error.key

@@ -108,17 +108,36 @@ def split_partition(partition: str) -> tuple[str, int]:
     return pool, int(index)
 
 
-def new_task_id(submission: task_pb2.TaskSubmission, pool: str, partitions: int) -> str:
-    """Choose a task's id, and with it the partition. All tasks of one user in a pool share a partition.
+def choose_partition(submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog) -> str:
+    """Return a submission's partition. All tasks of one user in a pool share one. Raises UnknownTask."""
+    pool = find_definition(catalog, submission.name).pool
+    key = submission.user or hashlib.blake2b(_identity(submission)).hexdigest()
+    return f"{pool}.{key_hash(key) % catalog.partitions.get(pool, 1)}"
 
-    An idempotency key determines the id. The key has no record of its own, so it cannot outlive its task.
+
+def new_task_id(submission: task_pb2.TaskSubmission, partition: str, secret: bytes) -> str:
+    """Derive a task's id from its idempotency key or nonce. Nobody can compute it without the cluster's `secret`.
+
+    The idempotency key has no record of its own, so it cannot outlive its task.
     """
-    if submission.idempotency_key:
-        identity = json.dumps([submission.name, submission.user, submission.idempotency_key])
-        token = hashlib.blake2b(identity.encode(), digest_size=12).hexdigest()
-    else:
-        token = secrets.token_hex(12)
-    return f"{pool}.{key_hash(submission.user or token) % partitions}.{token}"
+    return f"{partition}.{hashlib.blake2b(_identity(submission), key=secret, digest_size=12).hexdigest()}"
+
+
+def add_nonce(submission: task_pb2.TaskSubmission) -> None:
+    """Make a submission distinct from all others, unless it has an idempotency key or a nonce."""
+    if not submission.idempotency_key and not submission.nonce:
+        submission.nonce = secrets.token_hex(12)
+
+
+def _identity(submission: task_pb2.TaskSubmission) -> bytes:
+    # With the parent in it, no outside caller can take the place of a child task or a pipeline stage.
+    key = submission.idempotency_key or [submission.nonce]
+    return json.dumps([submission.name, submission.user, submission.parent_id, key]).encode()
+
+
+def submitted_name(task: task_pb2.Task) -> str:
+    """Return the name of a pipeline item's pipeline, or of a plain task."""
+    return task.pipeline.definition.name or task.name
 
 
 def task_partition(task_id: str) -> str:

@@ -1,8 +1,8 @@
 """Route task calls to dispatchers. Used by the client, executors, the gateway and workers that forward calls.
 
-The router chooses a task's id before sending it, so its retries apply once. Each partition has one batch of submissions
-in flight, which keeps them in order; whatever arrives meanwhile forms the next batch. Calls that name a pipeline item
-follow it from stage to stage and report it under the caller's id.
+A task's id derives from its idempotency key or from a nonce that the router adds, so retries apply once. Each partition
+has one batch of submissions in flight, which keeps them in order; whatever arrives meanwhile forms the next batch. Calls
+that name a pipeline item follow it from stage to stage and report it under the caller's id.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ from contextlib import aclosing, suppress
 from copy import copy
 from functools import partial
 from importlib import import_module
-from typing import Any, TypeVar
+from itertools import count
+from typing import Any, NamedTuple, TypeVar
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
-from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
+from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskCredential, TaskSubmission
 from coordinator.common.model import check_key, errors, key_hash
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.errors import CLOSED, error_of_detail, translate_rpc_errors
@@ -33,6 +34,7 @@ from coordinator.features.tasks import catalog_cache, history, model
 T = TypeVar("T")
 Submitted = SubmitOutcome | CoordinatorError
 Waiter = asyncio.Future[Task | CoordinatorError]
+CredentialSource = Callable[[], TaskCredential]
 
 RECONNECT_S = 0.2
 STREAM_CHECK_S = 2.0
@@ -52,6 +54,13 @@ def task_result(task: Task) -> Any:
     raise kinds.get(task.state, errors.TaskFailed)(message)
 
 
+class _Waiters(NamedTuple):
+    """Those who wait for one task with one credential."""
+
+    credential: CredentialSource | None
+    futures: list[Waiter]
+
+
 class TaskRouter:
     """Sends task calls to the right dispatchers, with batching and retries. Bound to one event loop."""
 
@@ -61,8 +70,9 @@ class TaskRouter:
         self._timeout_s = masters.timeout_s
         self._submissions: dict[str, list[tuple[TaskSubmission, asyncio.Future[Submitted]]]] = {}
         """Unsent submissions by partition. A partition has an entry while its sender runs."""
-        self._new_waiters: dict[str, dict[str, list[Waiter]]] = {}
-        """Waiters that have no stream yet, by partition and task id."""
+        self._new_waiters: dict[tuple[str, int], dict[str, _Waiters]] = {}
+        """Waiters that have no stream yet, by partition, stream number and task id."""
+        self._credential: CredentialSource | None = None
         self._pending: set[asyncio.Future[Any]] = set()
         self._background = BackgroundTasks()
 
@@ -74,6 +84,15 @@ class TaskRouter:
         await asyncio.gather(self.catalog.close(), *self._background, return_exceptions=True)
         self._submissions.clear()
         self._new_waiters.clear()
+
+    def on_behalf_of(self, credential: CredentialSource) -> TaskRouter:
+        """Return a view whose calls have only a credential's authority. It shares this router's batches.
+
+        `credential` is called again when a wait reconnects, because a grant is renewed meanwhile.
+        """
+        view = copy(self)
+        view._credential = credential
+        return view
 
     # Submitting
 
@@ -106,22 +125,23 @@ class TaskRouter:
         self, original: TaskSubmission, catalog: catalog_pb2.Catalog, trace_context: dict[str, str]
     ) -> asyncio.Future[Submitted]:
         future = self._new_future()
+        submission = TaskSubmission()
+        submission.CopyFrom(original)
+        model.add_nonce(submission)
         try:
-            pool = model.find_definition(catalog, original.name).pool
             if original.user:
                 check_key(original.user, "user")
+            partition = model.choose_partition(submission, catalog)
             # The dispatcher applies the configured limit. This one keeps a huge task from failing its whole batch.
             if (size := original.ByteSize()) > model.BATCH_BYTES:
                 raise errors.PayloadTooLarge(f"the task has {size} bytes, over tasks.payload_bytes_max; send less")
         except CoordinatorError as error:
             future.set_result(error)
             return future
-        submission = TaskSubmission()
-        submission.CopyFrom(original)
-        submission.id = model.new_task_id(submission, pool, catalog.partitions.get(pool, 1))
+        if self._credential:
+            submission.credential.CopyFrom(self._credential())
         if trace_context and not submission.trace_context:
             submission.trace_context.update(trace_context)
-        partition = model.task_partition(submission.id)
         if partition not in self._submissions:
             self._submissions[partition] = []
             self._background.spawn(self._send_submissions(partition))
@@ -144,7 +164,7 @@ class TaskRouter:
         del self._submissions[partition]
 
     async def _send_batch(self, partition: str, submissions: list[TaskSubmission]) -> list[Submitted]:
-        request = task_pb2.SubmitTasksRequest(tasks=submissions, partition=partition)
+        request = task_pb2.SubmitTasksRequest(tasks=submissions, partition=partition, instance_id=self.catalog.instance_id)
         may_be_applied = False
 
         async def attempt(link: WorkerLink, timeout_s: float) -> task_pb2.SubmitTasksResponse:
@@ -253,7 +273,7 @@ class TaskRouter:
         stage_id = task_id
 
         def open_call(link: WorkerLink) -> Any:
-            return link.tasks.StreamTask(task_pb2.StreamTaskRequest(id=stage_id, after=after, partition=partition))
+            return link.tasks.StreamTask(self._address(task_pb2.StreamTaskRequest(id=stage_id, after=after), partition))
 
         while stage_id:
             partition = model.task_partition(stage_id)
@@ -288,24 +308,31 @@ class TaskRouter:
         if not self._new_waiters:
             asyncio.get_running_loop().call_soon(self._open_wait_streams)
         waiter: Waiter = self._new_future()
-        self._new_waiters.setdefault(partition, {}).setdefault(task_id, []).append(waiter)
+        for number in count():  # A stream answers once per task, so another credential needs another stream.
+            by_task = self._new_waiters.setdefault((partition, number), {})
+            if by_task.setdefault(task_id, _Waiters(self._credential, [])).credential is self._credential:
+                by_task[task_id].futures.append(waiter)
+                break
         if isinstance(outcome := await waiter, CoordinatorError):
             raise outcome
         return outcome
 
     def _open_wait_streams(self) -> None:
-        by_partition, self._new_waiters = self._new_waiters, {}
-        for partition, waiters in by_partition.items():
+        for (partition, _), waiters in self._new_waiters.items():
             for batch in model.batches(waiters.items(), len):
                 reader = self._background.spawn(self._read_results(partition, dict(batch)))
-                _cancel_when_abandoned(reader, (waiter for _, group in batch for waiter in group))
+                _cancel_when_abandoned(reader, (waiter for _, group in batch for waiter in group.futures))
+        self._new_waiters.clear()
 
-    async def _read_results(self, partition: str, waiters: dict[str, list[Waiter]]) -> None:
+    async def _read_results(self, partition: str, waiters: dict[str, _Waiters]) -> None:
         def open_call(link: WorkerLink) -> Any:
-            return link.tasks.WaitTasks(task_pb2.WaitTasksRequest(ids=list(waiters), partition=partition))
+            request = task_pb2.WaitTasksRequest(ids=list(waiters), partition=partition)
+            if any(each.credential for each in waiters.values()):
+                request.credentials.extend((each.credential or TaskCredential)() for each in waiters.values())
+            return link.tasks.WaitTasks(request)
 
         def finish(task_id: str, outcome: Task | CoordinatorError) -> None:
-            for waiter in waiters.pop(task_id, ()):
+            for waiter in waiters.pop(task_id).futures if task_id in waiters else ():
                 _resolve(waiter, outcome)
 
         try:
@@ -423,8 +450,14 @@ class TaskRouter:
             raise errors.NotPrimary(f"the shard of partition {partition} has no primary at the moment")
         return await self._calls.connect(address, deadline)
 
-    async def _call(self, partition: str, method: str, request: Any, timeout_s: float = 0) -> Any:
+    def _address(self, request: Any, partition: str) -> Any:
         request.partition = partition
+        if self._credential:
+            request.credential.CopyFrom(self._credential())
+        return request
+
+    async def _call(self, partition: str, method: str, request: Any, timeout_s: float = 0) -> Any:
+        self._address(request, partition)
         return await self._calls.call_primary(
             _partition_hash(partition),
             lambda link, attempt_s: getattr(link.tasks, method)(

@@ -45,7 +45,7 @@ def admit(
             timeout_s=submission.timeout_s,
         )
     inherited = (position.definition.priority if position else None) or definition.priority
-    priority = submission.priority or inherited or model.DEFAULT_PRIORITY
+    priority = max(submission.priority or inherited or model.DEFAULT_PRIORITY, submission.priority_max)
     if priority not in model.CLASSES:
         raise InvalidRequest(f"invalid priority {priority}; use P0 to P6")
     lifetime_s = submission.deadline_s or submission.delay_s + model.CLASSES[priority].ttl_s
@@ -55,6 +55,7 @@ def admit(
         user=submission.user,
         pool=model.split_partition(partition)[0],
         priority=priority,
+        priority_max=submission.priority_max,
         state=task_pb2.TASK_STATE_WAITING,
         arguments=submission.arguments or "{}",
         attempts_max=submission.attempts_max or definition.attempts_max or settings.attempts_max,

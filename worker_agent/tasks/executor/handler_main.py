@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, assert_never
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
-from coordinator.common.model.errors import ConfigError, InvalidRequest
+from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk import metrics
 from worker_agent.sdk.app import App
@@ -144,7 +144,7 @@ class _Service:
             else:
                 log.flush()
                 log.write(traceback.format_exc())
-                is_permanent = isinstance(error, PermanentError | InvalidRequest)
+                is_permanent = isinstance(error, PermanentError | InvalidRequest | Forbidden)
                 outcome = task_pb2.ATTEMPT_OUTCOME_REJECTED if is_permanent else task_pb2.ATTEMPT_OUTCOME_FAILED
                 throttle = dispatch_pb2.THROTTLE_SCOPE_UNSPECIFIED
             return HandlerResult(

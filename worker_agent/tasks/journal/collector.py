@@ -237,6 +237,7 @@ def _submission(assignment: TaskAssignment, now_ms: int) -> task_pb2.TaskSubmiss
         arguments=assignment.arguments,
         user=assignment.user,
         priority=assignment.priority,
+        priority_max=assignment.priority_max,
         deadline_s=max(1, assignment.deadline_unix_ms - now_ms) / 1000 if assignment.deadline_unix_ms else 0,
         timeout_s=assignment.timeout_s,
         idempotency_key=assignment.task_id,  # Makes the first attempt look for the journal.

@@ -1,1 +1,1 @@
-"""Bearer tokens for HTTP callers. Each has a role and an expiry, and is stored as a hash."""
+"""Bearer tokens for HTTP callers. Each has a role, a scope and an expiry, and is stored as a hash."""

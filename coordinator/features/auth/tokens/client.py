@@ -2,21 +2,55 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from dataclasses import replace
+
+from coordinator.common.model.keys import check_key
+from coordinator.common.model.scope import Scope
 from coordinator.api.v1 import token_pb2, token_types_pb2
 from coordinator.api.v1.token_pb2_grpc import TokenServiceStub
 from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 from coordinator.common.rpc.masters import new_request_id
-from coordinator.features.auth.tokens.model import DEFAULT_TTL_S, hash_secret, new_secret
+from coordinator.features.auth.tokens.model import DEFAULT_TTL_S, encode_scope, hash_secret, new_secret
 
 
 class AsyncTokensClient(Namespace):
     """`cluster.tokens`: bearer tokens for HTTP callers."""
 
-    async def create(self, name: str, *, role: str = "service", ttl_s: float = DEFAULT_TTL_S) -> str:
-        """Create a token and return its secret. Only the hash is sent, so the secret cannot be retrieved later."""
-        secret = new_secret()
-        token = token_types_pb2.CreateToken(name=name, role=role, secret_hash=hash_secret(secret), ttl_s=ttl_s)
+    async def create(
+        self,
+        name: str,
+        *,
+        role: str = "service",
+        ttl_s: float = DEFAULT_TTL_S,
+        user: str | None = None,
+        tasks: Iterable[str] = (),
+        priority_max: str = "",
+        allow_no_user: bool = False,
+    ) -> str:
+        """Create a token and return its secret. Only the hash is sent, so the secret cannot be retrieved later.
+
+        Args:
+            user: Limit it to this user's tasks.
+            tasks: Limit it to these tasks and pipelines.
+            priority_max: Its most urgent class, such as "P2".
+            allow_no_user: Let it submit tasks without a user, to which no per-user quota applies.
+        """
+        # PyJWT is slow to import, and most clients never create a token.
+        from coordinator.features.auth.tokens.user_tokens import public_key
+
+        if user is not None:
+            check_key(user, "user")  # An unset variable must not yield a token for all users.
+        secret, scope = new_secret(), replace(Scope.parse(user or "", tasks, priority_max), needs_user=not allow_no_user)
+        token = token_types_pb2.CreateToken(
+            name=name,
+            role=role,
+            secret_hash=hash_secret(secret),
+            ttl_s=ttl_s,
+            scope=encode_scope(scope),
+            public_key=public_key(secret),
+        )
         request = token_pb2.CreateTokenRequest(token=token, request_id=new_request_id())
         await self._masters.call(lambda link: link.stub(TokenServiceStub).CreateToken, request)
         return secret

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from coordinator.api.v1 import token_types_pb2
 from coordinator.common.model.errors import Unauthenticated
 from coordinator.common.model.options import DAY_S
+from coordinator.common.model.scope import Scope
 
 TOKEN_ROLES = ("service", "reader", "operator")
 """The certificate roles that a token can have."""
+SIGN_IN_ROLE = "sign-in"
+"""The role of a sign-in code; see sign_in.py."""
 DEFAULT_TTL_S = 30 * DAY_S
 SECRET_PREFIX = "fleet_"
 """Lets secret scanners recognize a token."""
@@ -26,6 +29,9 @@ class Token:
     secret_hash: bytes = field(repr=False)
     created_ms: int
     expires_ms: int
+    scope: Scope
+    public_key: bytes
+    """Verifies its user tokens."""
 
     def to_proto(self) -> token_types_pb2.Token:
         """Encode the token, including its hash."""
@@ -35,12 +41,33 @@ class Token:
             secret_hash=self.secret_hash,
             created_unix_ms=self.created_ms,
             expires_unix_ms=self.expires_ms,
+            scope=encode_scope(self.scope),
+            public_key=self.public_key,
         )
 
     @classmethod
     def from_proto(cls, token: token_types_pb2.Token) -> Token:
         """Decode a token."""
-        return cls(token.name, token.role, token.secret_hash, token.created_unix_ms, token.expires_unix_ms)
+        times = token.created_unix_ms, token.expires_unix_ms
+        return cls(
+            token.name, token.role, token.secret_hash, *times, decode_scope(token.scope, token.role), token.public_key
+        )
+
+
+def encode_scope(scope: Scope) -> token_types_pb2.TokenScope:
+    """Encode a stored token's scope."""
+    return token_types_pb2.TokenScope(
+        user=scope.user,
+        tasks=sorted(scope.tasks or ()),
+        priority_max=scope.priority_max,
+        allow_no_user=not scope.needs_user,
+    )
+
+
+def decode_scope(scope: token_types_pb2.TokenScope, role: str) -> Scope:
+    """Decode the scope of a token with the given role. Raises InvalidRequest."""
+    needs_user = role != "operator" and not scope.allow_no_user
+    return replace(Scope.parse(scope.user, scope.tasks, scope.priority_max), needs_user=needs_user)
 
 
 def new_secret() -> str:

@@ -8,6 +8,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import cache
+
+from cachetools import LRUCache
 
 from coordinator.api.v1.token_pb2 import SyncTokensResponse
 from coordinator.common.model import Clock
@@ -16,17 +20,20 @@ from coordinator.common.rpc.digests import TOKENS, LeaderDigests
 from coordinator.common.rpc.table_cache import TableCache
 from coordinator.common.tls.authorization import is_allowed
 from coordinator.common.tls.certificates import Role
+from coordinator.features.auth.tokens import user_tokens
 from coordinator.features.auth.tokens.model import SECRET_PREFIX, TOKEN_ROLES, Token, hash_secret, require_valid
 
 POLL_S = 2.0
 FETCH_PAUSE_S = 0.2
 """Limits the load that a flood of invalid tokens can put on the masters."""
+VERIFIED_MAX = 20_000
+"""User tokens whose signature is remembered. Checking one takes about 0.2 ms."""
 
 _log = logging.getLogger(__name__)
 
 
 class TokenVerifier(TableCache):
-    """Authorizes HTTP requests. Pass `cluster.tokens.sync` as `fetch`, and call `start_polling` and `close`."""
+    """Verifies tokens. Pass `cluster.tokens.sync` as `fetch`, and call `start_polling` and `close`."""
 
     def __init__(
         self,
@@ -38,31 +45,44 @@ class TokenVerifier(TableCache):
         self._sync_tokens = fetch
         self._clock = clock
         self._by_hash: dict[bytes, Token] = {}
+        self._by_key: dict[bytes, Token] = {}
+        self._verified: LRUCache[bytes, user_tokens.Claims] = LRUCache(VERIFIED_MAX)
 
-    async def authorize(self, authorization: str, method: str) -> Token:
-        """Return the token in an Authorization header if its role may call the given gRPC method.
-
-        Raises:
-            Unauthenticated: The token is missing, unknown, revoked or expired.
-            Forbidden: Its role is insufficient.
-            Unreachable: It is unknown here, and the masters cannot be asked.
-        """
-        scheme, _, secret = authorization.partition(" ")
-        secret = secret.strip()
-        if scheme.lower() != "bearer" or not secret.startswith(SECRET_PREFIX):
-            raise Unauthenticated("send `Authorization: Bearer TOKEN` with a token from `clusterctl tokens create`")
-        token = require_valid(await self._find(hash_secret(secret)), self._clock.wall_ms())
-        allowed = [role for role in TOKEN_ROLES if is_allowed(Role(role), method)]
-        if token.role not in allowed:
+    async def authorize(self, secret: str, method: str) -> Token:
+        """Return a token if its role may call the given gRPC method. Raises like `identify`, or Forbidden."""
+        token = await self.identify(secret)
+        if token.role not in (allowed := _allowed_roles(method)):
             raise Forbidden(f"token {token.name!r} has role {token.role}; required role: {' or '.join(allowed)}")
         return token
 
-    async def _find(self, secret_hash: bytes) -> Token | None:
-        if secret_hash not in self._by_hash:
+    async def identify(self, secret: str) -> Token:
+        """Return a stored token or, for a user token, its service token with the scope that both allow.
+
+        Raises:
+            Unauthenticated: The token is missing, unknown, revoked or expired.
+            Forbidden: It is a user token that its signer may not issue.
+            Unreachable: It is unknown here, and the masters cannot be asked.
+        """
+        secret_hash = hash_secret(secret)
+        if secret.startswith(SECRET_PREFIX):
+            return await self._find(lambda: self._by_hash.get(secret_hash))
+        claims = self._verified.get(secret_hash)
+        if not (key := claims.public_key if claims else user_tokens.claimed_key(secret)):
+            raise Unauthenticated("send `Authorization: Bearer TOKEN` with a token from `clusterctl tokens create`")
+        signer = await self._find(lambda: self._by_key.get(key))
+        if claims is None:
+            claims = self._verified[secret_hash] = user_tokens.verify(secret, key)
+        claims.check_time(self._clock.wall_ms() / 1000)
+        if signer.role not in ("service", "operator"):
+            raise Forbidden(f"token {signer.name!r} has role {signer.role}; sign user tokens with a service token")
+        return replace(signer, role="service", scope=signer.scope.narrow(claims.scope))
+
+    async def _find(self, look_up: Callable[[], Token | None]) -> Token:
+        if (token := look_up()) is None:
             await self.refresh_soon().wait()
-            if self._problem is not None and secret_hash not in self._by_hash:
+            if (token := look_up()) is None and self._problem is not None:
                 raise Unreachable("cannot verify the token while the masters are unavailable; try again later")
-        return self._by_hash.get(secret_hash)
+        return require_valid(token, self._clock.wall_ms())
 
     async def _update(self) -> None:
         try:
@@ -74,3 +94,9 @@ class TokenVerifier(TableCache):
         if response.digest != self._digest:
             self._digest = response.digest
             self._by_hash = {token.secret_hash: Token.from_proto(token) for token in response.tokens}
+            self._by_key = {token.public_key: token for token in self._by_hash.values()}
+
+
+@cache
+def _allowed_roles(method: str) -> tuple[str, ...]:
+    return tuple(role for role in TOKEN_ROLES if is_allowed(Role(role), method))

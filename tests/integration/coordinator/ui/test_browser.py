@@ -60,7 +60,8 @@ def client(cluster: LocalCluster) -> ClusterClient:
 
 @pytest.fixture(scope="module")
 def link(cluster: LocalCluster, client: ClusterClient) -> Iterator[str]:
-    with running_dashboard(cluster) as address, sign_in_link(client.tokens, address) as url:
+    with running_dashboard(cluster) as address:
+        url = sign_in_link(client.tokens, address)
         yield url
     log = (cluster.directory / "logs" / "ui.log").read_text()
     assert "Traceback" not in log, log

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import sys
+from typing import Any
+
 import click
 
 from coordinator.common.console.formatting import ahead, duration, local_time
@@ -11,13 +14,20 @@ from coordinator.common.console.times import parse_duration_s
 from coordinator.common.model.options import DAY_S
 from coordinator.features.auth.tokens.client import TokensClient
 from coordinator.features.auth.tokens.model import DEFAULT_TTL_S, TOKEN_ROLES
+from coordinator.features.auth.tokens.user_tokens import DEFAULT_USER_TTL_S, mint_user_token
+from coordinator.api.v1.token_types_pb2 import TokenScope
 
-COLUMNS = (Column("NAME"), Column("ROLE"), Column("CREATED"), Column("EXPIRES"))
+COLUMNS = (Column("NAME"), Column("ROLE"), Column("CREATED"), Column("EXPIRES"), Column("SCOPE"))
+
+_TASK = click.option(
+    "--task", "tasks", metavar="NAME", multiple=True, help="Limit it to this task or pipeline. May be repeated."
+)
+_PRIORITY_MAX = click.option("--priority-max", metavar="CLASS", default="", help="Its most urgent class, P0 to P6.")
 
 
 @click.group(cls=Group)
 def tokens() -> None:
-    """Create, list or revoke bearer tokens for HTTP callers."""
+    """Create, mint, list or revoke bearer tokens for HTTP callers."""
 
 
 @tokens.command()
@@ -30,30 +40,55 @@ def tokens() -> None:
     help="A service runs tasks for any user. A reader only lists them.",
 )
 @click.option("--ttl", metavar="DURATION", default=f"{DEFAULT_TTL_S // DAY_S}d", show_default=True, help="Lifetime.")
+@click.option("--user", metavar="USER", help="Limit it to this user's tasks.")
+@_TASK
+@_PRIORITY_MAX
+@click.option("--allow-no-user", is_flag=True, help="Allow tasks without a user, to which no per-user quota applies.")
 @pass_session
-def create(session: Session, name: str, role: str, ttl: str) -> None:
+def create(session: Session, name: str, role: str, ttl: str, **scope: Any) -> None:
     """Create a token and print its secret.
 
     The cluster stores only a hash, so the secret cannot be shown again.
 
     \b
     Examples:
-      clusterctl tokens create website
+      clusterctl tokens create website --task chat --priority-max P1
+      clusterctl tokens create anns-phone --user ann
       clusterctl tokens create monitor --role reader --ttl 12h
     """
-    ttl_s = parse_duration_s(ttl)
-    if ttl_s is None:
-        raise click.BadParameter(f'{ttl!r} is not a duration; use "90s", "2h30m" or "30d"', param_hint="--ttl")
-    secret = session.client(TokensClient).create(name, role=role, ttl_s=ttl_s)
+    ttl_s = _parse_ttl_s(ttl)
+    secret = session.client(TokensClient).create(name, role=role, ttl_s=ttl_s, **scope)
     session.show({"name": name, "role": role, "ttl_s": ttl_s, "secret": secret}, lambda: secret)
     if session.output == "table":
         click.echo(f"Token {name} expires in {duration(ttl_s)}. Save it now; it cannot be shown again.", err=True)
 
 
+@tokens.command()
+@click.argument("user")
+@_TASK
+@_PRIORITY_MAX
+@click.option("--ttl", metavar="DURATION", default=f"{DEFAULT_USER_TTL_S // 60}m", show_default=True, help="Up to 1d.")
+@pass_session
+def mint(session: Session, user: str, ttl: str, **scope: Any) -> None:
+    """Print a short-lived token for one user.
+
+    It is signed with the service token on standard input, and never allows more than that token. This command does not
+    contact the cluster.
+
+    \b
+    Examples:
+      clusterctl tokens mint ann --task chat < website.token
+    """
+    ttl_s, stdin = _parse_ttl_s(ttl), sys.stdin
+    secret = click.prompt("Service token", hide_input=True, err=True) if stdin.isatty() else stdin.readline()
+    token = mint_user_token(secret.strip(), user, ttl_s=ttl_s, **scope)
+    session.show({"user": user, "ttl_s": ttl_s, "token": token}, lambda: token)
+
+
 @tokens.command("list")
 @pass_session
 def list_tokens(session: Session) -> None:
-    """List tokens with their role and expiry.
+    """List tokens with their role, expiry and scope.
 
     \b
     Examples:
@@ -66,6 +101,7 @@ def list_tokens(session: Session) -> None:
             token.role,
             local_time(token.created_unix_ms),
             ahead(token.expires_unix_ms, now_ms) if token.expires_unix_ms > now_ms else "expired",
+            _describe(token.scope),
         ]
         for token in response.tokens
     ]
@@ -76,7 +112,7 @@ def list_tokens(session: Session) -> None:
 @click.argument("name")
 @pass_session
 def revoke(session: Session, name: str) -> None:
-    """Revoke a token.
+    """Revoke a token, and the user tokens that it has signed.
 
     Gateways that can reach the masters reject it within about two seconds.
 
@@ -85,3 +121,14 @@ def revoke(session: Session, name: str) -> None:
       clusterctl tokens revoke website
     """
     session.show(session.client(TokensClient).revoke(name), lambda: f"Token {name} revoked.")
+
+
+def _parse_ttl_s(ttl: str) -> float:
+    if (ttl_s := parse_duration_s(ttl)) is None:
+        raise click.BadParameter(f'{ttl!r} is not a duration; use "90s", "2h30m" or "30d"', param_hint="--ttl")
+    return ttl_s
+
+
+def _describe(scope: TokenScope) -> str:
+    user = f"user {scope.user!r}" if scope.user else "any user or none" if scope.allow_no_user else "any user"
+    return "; ".join(filter(None, [user, ", ".join(scope.tasks), scope.priority_max and f"up to {scope.priority_max}"]))

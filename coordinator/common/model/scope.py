@@ -1,0 +1,93 @@
+"""Which tasks a token or a running handler may submit and see. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Self
+
+from coordinator.common.model.errors import Forbidden, InvalidRequest
+from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
+from coordinator.common.model.options import check_id
+
+TASK_NAMES_MAX = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """The limits of a caller. The default has none."""
+
+    user: str | None = None
+    """None for any user. A handler whose task has no user has "", which covers only other such tasks."""
+    tasks: frozenset[str] | None = None
+    """Names of tasks and pipelines; None for all."""
+    priority_max: str = ""
+    """The most urgent class, "P0" to "P6"; empty for no limit. Less urgent classes sort later."""
+    needs_user: bool = False
+    """Whether submissions must name a user, so that per-user quotas apply."""
+
+    @classmethod
+    def parse(cls, user: str = "", tasks: Iterable[str] = (), priority_max: str = "") -> Self:
+        """Build a token's scope, in which empty values mean no limit. Raises InvalidRequest."""
+        names = frozenset([tasks] if isinstance(tasks, str) else tasks)
+        if user:
+            check_key(user, "user")
+            if user.startswith(SYSTEM_PREFIX):
+                raise InvalidRequest(f"user {user[:40]!r} starts with a reserved prefix; use another name")
+        if len(names) > TASK_NAMES_MAX:
+            raise InvalidRequest(f"the token lists {len(names)} tasks; list at most {TASK_NAMES_MAX}")
+        for name in sorted(names):
+            if advice := check_id(name):
+                raise InvalidRequest(f"invalid task name {name[:64]!r}; {advice}")
+        if not re.fullmatch("([Pp][0-6])?", priority_max):
+            raise InvalidRequest(f"invalid priority {priority_max[:64]!r}; use P0 to P6")
+        return cls(user or None, names or None, priority_max.upper())
+
+    @classmethod
+    def of_handler(cls, user: str, cross_user: bool) -> Self:
+        """Return the scope of a handler that runs a task of `user`."""
+        return cls(None if cross_user else user)
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether it limits the user, the task names or the class."""
+        return self.user is not None or self.tasks is not None or bool(self.priority_max)
+
+    def lists(self, name: str) -> bool:
+        """Return whether a task or pipeline name is within the scope."""
+        return self.tasks is None or name in self.tasks
+
+    def covers(self, user: str, name: str) -> bool:
+        """Return whether the caller may see a task. For a pipeline item, pass the pipeline's name."""
+        return self.user in (None, user) and self.lists(name)
+
+    def check(self, user: str, name: str = "", priority: str = "") -> None:
+        """Raise Forbidden unless the caller may act as `user`, and use the task name and class if they are given."""
+        if self.user not in (None, user):
+            raise Forbidden(
+                f"cannot act {_describe(user)}, only {_describe(self.user or '')}; "
+                "use a token for that user or, in a handler, declare the task with cross_user=True"
+            )
+        if self.needs_user and not user:
+            raise Forbidden("the submission has no user; pass `user`, or create the token with --allow-no-user")
+        if name and not self.lists(name):
+            allowed = ", ".join(sorted(self.tasks or ())) or "none"
+            raise Forbidden(f"the token may not submit {name[:100]!r}; its tasks: {allowed}")
+        if priority and priority < self.priority_max:
+            raise Forbidden(f"priority {priority} is above the token's limit; use {self.priority_max} to P6")
+
+    def narrow(self, other: Scope) -> Scope:
+        """Return what both scopes allow. Raises Forbidden if they are for different users."""
+        if other.user is not None:
+            self.check(other.user)
+        return Scope(
+            self.user if other.user is None else other.user,
+            self.tasks if other.tasks is None else frozenset(filter(self.lists, other.tasks)),
+            max(self.priority_max, other.priority_max),
+            self.needs_user or other.needs_user,
+        )
+
+
+def _describe(user: str) -> str:
+    return f"as user {user[:100]!r}" if user else "without a user"
