@@ -46,6 +46,8 @@ from coordinator.common.runtime.ticks import next_tick
 from coordinator.common.tls import certificates
 from coordinator.common.tls.credentials import Credentials, daemon_credentials
 from coordinator.features.auth.access.guard import Guard
+from coordinator.features.auth.keys.cache import KeyCache
+from coordinator.features.auth.keys.grants import Grants
 from worker_agent.cron.launcher import Launcher, LaunchStats
 from worker_agent.cron.service import LaunchService
 from worker_agent.quotas.service import QuotaService
@@ -195,6 +197,9 @@ class WorkerAgent:
         node = self._build_components(discovery, stored, credentials)
         stack.push_async_callback(self._guard.stop)
         await self._guard.start()
+        if credentials is None or credentials.identity.role is certificates.Role.WORKER:
+            stack.push_async_callback(self._keys.stop)
+            await self._keys.start()
         grpc_bound = await self._server.start()
         self.grpc_address = node.grpc_address = self._endpoints["grpc"].advertised(grpc_bound)
         # Closed a second time, because calls can be forwarded until the server has stopped.
@@ -311,6 +316,9 @@ class WorkerAgent:
             on_message=self._shards.on_message,
         )
         self._shards.attach(self._replication)
+        masters = self._cluster.master_connections
+        self._keys = KeyCache(masters, self._directory, lambda: self._session.cluster_id)
+        grants = Grants(self._keys.current, self._cluster_clock, self._config.tasks.lease_s)
         self._state = StateService(self._shards, state, node.id, credentials)
         self._launcher = self._make_launcher()
         launches = LaunchService(self._launcher, self._settings.id)
@@ -326,9 +334,9 @@ class WorkerAgent:
             journals,
             self._cluster_clock,
             self._cluster.quotas.policy_cache,
+            grants,
         )
         self._quotas = QuotaService(self._shards, self._cluster.quotas, self._cluster_clock, state.min_in_sync)
-        masters = self._cluster.master_connections
         self._guard = Guard(
             self._config, node.id, credentials, cluster_id=lambda: self._session.cluster_id, masters=masters
         )

@@ -116,6 +116,12 @@ FEATURES: tuple[Feature, ...] = (
         event_kinds=("certificate",),
     ),
     Feature(
+        "keys",
+        machine="coordinator.features.auth.keys.machine:PART",
+        server="coordinator.features.auth.keys.server:PART",
+        roles="coordinator.features.auth.keys.roles:ROLES",
+    ),
+    Feature(
         "provisioning",
         machine="coordinator.features.scaling.provisioning.machine:PART",
         server="coordinator.features.scaling.provisioning.server:PART",

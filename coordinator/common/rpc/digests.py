@@ -14,6 +14,7 @@ from contextlib import suppress
 
 ACCESS_POLICY = "access_policy"
 CATALOG = "catalog"
+CLUSTER_KEYS = "keys"
 QUOTA_POLICY = "quota_policy"
 SHARD_MAP = "shard_map"
 """Its digest is the oldest generation that is still current, as a big-endian number."""

@@ -55,6 +55,9 @@ class Role(enum.Enum):
 
     MASTER = "master"
     WORKER = "worker"
+    """A worker that holds shards and runs cron jobs. It is trusted with all user data."""
+    INSTANCE = "instance"
+    """A stateless worker. It reaches a user's data only with a grant."""
     OPERATOR = "operator"
     """An administrator, who may change the cluster and read run output."""
     READER = "reader"
@@ -63,7 +66,9 @@ class Role(enum.Enum):
     """An application that reads and writes user state and submits work."""
 
 
-DAEMON_ROLES = (Role.MASTER, Role.WORKER)
+WORKER_ROLES = (Role.WORKER, Role.INSTANCE)
+"""These share their ids, revocations and file names."""
+DAEMON_ROLES = (Role.MASTER, *WORKER_ROLES)
 
 
 @dataclass(frozen=True, slots=True)

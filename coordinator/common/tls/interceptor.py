@@ -22,7 +22,7 @@ from coordinator.common.model.errors import Forbidden, OutcomeUnknown, Unauthent
 from coordinator.common.runtime.grpc_handlers import Context, Continuation, RpcFunction, method_name, wrap_handler
 from coordinator.common.tls import attribution, audit
 from coordinator.common.tls.authorization import check, is_audited
-from coordinator.common.tls.certificates import Identity
+from coordinator.common.tls.certificates import Identity, Role
 from coordinator.common.tls.credentials import Credentials
 from coordinator.common.tls.policy import Peer, parse_peer
 
@@ -186,3 +186,9 @@ def peer_of(context: Context) -> Peer | None:
 def caller_of(context: Context) -> Identity | None:
     """Return the caller's identity, or None on a plaintext port or if its certificate has none."""
     return peer.identity if (peer := peer_of(context)) else None
+
+
+def instance_of(context: Context) -> str:
+    """Return the caller's id if it is a stateless instance, and "" for any other caller or on a plaintext port."""
+    caller = caller_of(context)
+    return caller.id if caller and caller.role is Role.INSTANCE else ""

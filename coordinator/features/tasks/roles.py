@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from coordinator.common.tls.authorization import OPERATORS, READERS, SUBMITTERS
-from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.certificates import WORKER_ROLES, Role
 
 _TASKS = "/coordinator.api.v1.TaskService/"
 _CATALOG = "/coordinator.api.v1.CatalogService/"
+_WORKERS = frozenset(WORKER_ROLES)
 # Payloads and logs are user data, so readers only get lists and statistics. Workers forward every call.
-_CALLERS = SUBMITTERS | {Role.WORKER}
+_CALLERS = SUBMITTERS | _WORKERS
 
 ROLES = {
     _TASKS + "SubmitTasks": _CALLERS,
@@ -17,12 +18,12 @@ ROLES = {
     _TASKS + "WaitTasks": _CALLERS,
     _TASKS + "StreamTask": _CALLERS,
     _TASKS + "CancelTask": _CALLERS,
-    _TASKS + "ListTasks": READERS,
-    _TASKS + "ResolveDeadLetters": OPERATORS | {Role.WORKER},
-    _TASKS + "GetPoolStats": READERS,
-    _TASKS + "GetTaskWaits": READERS,
-    "/coordinator.api.v1.DispatchService/Attach": frozenset({Role.WORKER}),
+    _TASKS + "ListTasks": READERS | _WORKERS,
+    _TASKS + "ResolveDeadLetters": OPERATORS | _WORKERS,
+    _TASKS + "GetPoolStats": READERS | _WORKERS,
+    _TASKS + "GetTaskWaits": READERS | _WORKERS,
+    "/coordinator.api.v1.DispatchService/Attach": _WORKERS,
     "/coordinator.api.v1.DispatchService/GetTaskStates": frozenset({Role.WORKER}),
-    _CATALOG + "GetCatalog": READERS,
-    _CATALOG + "RegisterApp": frozenset({Role.WORKER, Role.MASTER}),
+    _CATALOG + "GetCatalog": READERS | _WORKERS,
+    _CATALOG + "RegisterApp": _WORKERS,
 }

@@ -29,6 +29,7 @@ from coordinator.features.tasks.model import FINAL_STATES
 from coordinator.features.tasks.settings import QueueSettings, TaskSettings
 from tests.sim.journal.network import AttachCall, Network, Process
 from tests.support.drivers.dispatcher import PARTITION, POOL, hello, submission
+from tests.support.fakes.grants import make_grants
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent import App, Context
 from worker_agent.sdk.resources import SdkSettings
@@ -348,7 +349,17 @@ class World(logging.Handler):
         async def run() -> None:
             while self._dispatcher_process is process:
                 home, journals = Store(self, self._home), self._journals("dispatcher")
-                dispatcher = Dispatcher(PARTITION, 1, self._config, home, cast(Any, None), journals, self._clock, watch)
+                dispatcher = Dispatcher(
+                    PARTITION,
+                    1,
+                    self._config,
+                    home,
+                    cast(Any, None),
+                    journals,
+                    self._clock,
+                    watch,
+                    make_grants(self._clock),
+                )
                 with suppress(CoordinatorError):
                     await dispatcher.ready()
                     if self._dispatcher_process is process:

@@ -15,6 +15,7 @@ from coordinator.common.model.errors import CoordinatorError, NotPrimary, Outcom
 from coordinator.common.rpc.errors import error_of_detail
 from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import TaskSettings
+from tests.support.fakes.grants import make_grants
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from tests.support.waiting import WAIT_S
 from worker_agent.state.embedded import EmbeddedStore
@@ -105,7 +106,17 @@ class LocalPool:
         """Return the current dispatcher. With `take_over`, start a new one without telling the old one."""
         if take_over or not self._dispatchers or self._dispatchers[-1].failure:
             self._dispatchers.append(
-                Dispatcher(PARTITION, 1, self.config, self.store(), self, self.journals, self._clock, self._watch)
+                Dispatcher(
+                    PARTITION,
+                    1,
+                    self.config,
+                    self.store(),
+                    self,
+                    self.journals,
+                    self._clock,
+                    self._watch,
+                    make_grants(self._clock),
+                )
             )
         dispatcher = self._dispatchers[-1]
         await dispatcher.ready()

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -29,6 +30,7 @@ from coordinator.common.model.errors import BackendUnavailable, CoordinatorError
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.grpc_errors import encode_error, log_internal_error
+from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.tasks import model
 from worker_agent.tasks.backends import brokers
 from worker_agent.tasks.backends.interface import RecordStore
@@ -87,6 +89,8 @@ class Attachment:
 
     instance_id: str
     outbox: asyncio.Queue[DispatcherFrame | CoordinatorError] = field(default_factory=asyncio.Queue)
+    renew_at_s: float = -math.inf
+    """When the grants of its attempts are due. A new stream may bring attempts from an earlier dispatcher."""
 
 
 class Dispatcher:
@@ -105,6 +109,7 @@ class Dispatcher:
         journals: Journals,
         clock: Clock,
         watch: BrokerWatch,
+        grants: Grants,
         observe: Callable[[Turn], None] = lambda _: None,
         user_weight: Callable[[str], float] = lambda _: 1,
     ) -> None:
@@ -118,6 +123,7 @@ class Dispatcher:
         self._config = config
         self._home = home
         self._watch = watch
+        self._grants = grants
         self._next_stage = next_stage
         self._observe = observe
         self._meter = LoadMeter(clock.monotonic())
@@ -431,6 +437,7 @@ class Dispatcher:
             self._end_stream(instance_id, "the instance's lease expired")
         for instance_id, frame in turn.frames.items():
             if stream := self._attachments.get(instance_id):
+                self._add_grants(stream, frame)
                 for part in _split_frame(frame):
                     stream.outbox.put_nowait(part)
         for task_id in turn.emitted:
@@ -450,6 +457,16 @@ class Dispatcher:
             self._tasks.spawn(self._seal(task))
         self._observe(turn)
         self._meter.observe(turn, self.clock.monotonic())
+
+    def _add_grants(self, stream: Attachment, frame: DispatcherFrame) -> None:
+        """Sign the frame's assignments, and renew the grants of the instance's other attempts once per lease."""
+        instance_id, now_s = stream.instance_id, self.clock.monotonic()
+        for assignment in frame.assignments:
+            assignment.grant = self._grants.issue(assignment.task_id, assignment, instance_id)
+        if now_s >= stream.renew_at_s and (instance := self.machine.instances.get(instance_id)):
+            stream.renew_at_s = now_s + self._config.tasks.lease_s
+            for task_id, entry in instance.running.items():
+                frame.grants[task_id] = self._grants.issue(task_id, entry.task, instance_id)
 
     async def _sweep(self) -> bool:
         """Delete a batch of records that are too old or over the budget. Return whether more may be due."""

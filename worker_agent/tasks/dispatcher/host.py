@@ -16,6 +16,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, NotPrimary, TaskNotFound
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.ticks import next_tick
+from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.quotas.policy_cache import PolicyCache
 from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter
@@ -47,12 +48,14 @@ class Dispatchers:
         journals: Journals,
         clock: ClusterClock,
         quotas: PolicyCache,
+        grants: Grants,
     ) -> None:
         # Report a missing library at start-up, and keep its slow import out of a failover.
         for url in set(map(config.tasks.queues.url, model.QUEUES)) - {"embedded"}:
             load_client(url)
         self.worker_id = worker_id
         self.router = router
+        self.grants = grants
         self.metrics = TaskMetrics(self.stats)
         self._config = config
         self._journals = journals
@@ -127,6 +130,7 @@ class Dispatchers:
                 raise NotPrimary(f"worker {self.worker_id} is starting or shutting down")
             if not self._clock.is_set:  # A wrong clock would expire tasks, and leave a fence in the future.
                 raise NotPrimary(f"worker {self.worker_id} has not received the leader's time yet")
+            self.grants.keys()  # Raises NotPrimary until they have arrived.
             self._running[partition] = Dispatcher(
                 partition,
                 self.router.catalog.current.partitions.get(pool, 1),
@@ -136,6 +140,7 @@ class Dispatchers:
                 self._journals,
                 self._clock,
                 self._watches.setdefault(partition, BrokerWatch(partition, self._clock)),
+                self.grants,
                 partial(self.metrics.observe, pool),
                 user_weight=lambda user: self._quotas.latest().weight(user),
             )

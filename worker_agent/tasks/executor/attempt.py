@@ -90,6 +90,9 @@ class Attempt:
     """Runs an assignment, and serves the requests of its handler."""
 
     def __init__(self, assignment: TaskAssignment, stream: Stream, services: Services) -> None:
+        self.grant = assignment.grant
+        """The current signed grant, which the stream renews. Send it with every request made for the task."""
+        assignment.ClearField("grant")  # The journal stores the assignment.
         self._assignment = assignment
         self._stream = stream
         self._services = services

@@ -224,6 +224,9 @@ class DispatcherStream:
         for assignment in frame.assignments:
             if (key := (assignment.task_id, assignment.attempt)) not in self.held:
                 self.held[key] = Attempt(assignment, self, self._services)
+        if frame.grants:
+            for (task_id, _), held in self.held.items():
+                held.grant = frame.grants.get(task_id, held.grant)
         for ref in frame.cancels:
             if attempt := self.held.get((ref.task_id, ref.attempt)):
                 attempt.stop(task_pb2.ATTEMPT_OUTCOME_CANCELLED, "cancelled by a caller")

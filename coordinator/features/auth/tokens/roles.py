@@ -9,5 +9,5 @@ ROLES = {
     _TOKENS + "CreateToken": OPERATORS,
     _TOKENS + "ListTokens": OPERATORS,
     _TOKENS + "RevokeToken": OPERATORS,
-    _TOKENS + "SyncTokens": OPERATORS | {Role.WORKER},
+    _TOKENS + "SyncTokens": OPERATORS | {Role.WORKER, Role.INSTANCE},
 }

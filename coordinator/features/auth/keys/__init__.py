@@ -1,0 +1,1 @@
+"""The secret keys of a cluster, and the grants that they sign. See README.md."""

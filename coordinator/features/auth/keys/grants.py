@@ -1,0 +1,85 @@
+"""Grants: a dispatcher's signed statement that an instance holds a task. No I/O.
+
+A stateless instance has no authority of its own. It shows the grant of an attempt to reach that task's user. The
+dispatcher sends one with each assignment, and a new one every lease while the attempt runs. The signed form is a
+serialized `Grant` followed by its HMAC-SHA256.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+from collections.abc import Callable
+
+from coordinator.api.v1.dispatch_pb2 import TaskAssignment
+from coordinator.api.v1.keys_pb2 import ClusterKeys, Grant
+from coordinator.api.v1.task_pb2 import Task
+from coordinator.common.model import Clock
+from coordinator.common.model.errors import Forbidden
+
+SIGNATURE_BYTES = 32
+MARGIN_S = 60.0
+"""Covers a request that is retried through a failover with the grant that it started with."""
+
+
+def grant_ttl_ms(lease_s: float) -> int:
+    """Return a grant's lifetime. It is renewed after one lease, and the attempt ends if another passes in silence."""
+    return round(1000 * (2 * lease_s + MARGIN_S))
+
+
+def submission_digest(task: Task | TaskAssignment) -> bytes:
+    """Hash the fields that decide what runs, and with whose authority, if a task is submitted again."""
+    fields = TaskAssignment(
+        name=task.name,
+        user=task.user,
+        arguments=task.arguments,
+        priority=task.priority,
+        caller_id=task.caller_id,
+        parent_id=task.parent_id,
+        attempts_max=task.attempts_max,
+        pipeline=task.pipeline if task.HasField("pipeline") else None,
+    )
+    return hashlib.sha256(fields.SerializeToString()).digest()
+
+
+class Grants:
+    """Issues and verifies grants on a shard worker. Both raise the error of `keys` while it has none.
+
+    Args:
+        clock: The cluster's clock, so that no worker's own wall clock matters.
+    """
+
+    def __init__(self, keys: Callable[[], ClusterKeys], clock: Clock, lease_s: float) -> None:
+        self.keys = keys
+        self._clock = clock
+        self._ttl_ms = grant_ttl_ms(lease_s)
+
+    def issue(self, task_id: str, task: Task | TaskAssignment, instance_id: str) -> bytes:
+        """Return a signed grant for the instance that runs a task."""
+        now_ms, keys = self._clock.wall_ms(), self.keys().grant_keys
+        key = next((key for key in reversed(keys) if key.signs_from_unix_ms <= now_ms), keys[0])
+        content = Grant(
+            user=task.user,
+            task_id=task_id,
+            task_name=task.name,
+            instance_id=instance_id,
+            expires_unix_ms=now_ms + self._ttl_ms,
+            submission_digest=submission_digest(task),
+        ).SerializeToString()
+        return content + hmac.digest(key.secret, content, "sha256")
+
+    def verify(self, signed: bytes, instance_id: str) -> Grant:
+        """Return the content of a grant that the instance `instance_id` has sent. Raises Forbidden."""
+        content, signature, now_ms = signed[:-SIGNATURE_BYTES], signed[-SIGNATURE_BYTES:], self._clock.wall_ms()
+        if not signed or not any(
+            hmac.compare_digest(signature, hmac.digest(key.secret, content, "sha256"))
+            for key in reversed(self.keys().grant_keys)
+            if not 0 < key.expires_unix_ms <= now_ms
+        ):
+            raise Forbidden(f"instance {instance_id} sent no valid grant; it may only act for the tasks that it runs")
+        grant = Grant.FromString(content)
+        if grant.instance_id != instance_id:
+            raise Forbidden(f"instance {instance_id} sent a grant that was issued to {grant.instance_id}")
+        if grant.expires_unix_ms <= now_ms:
+            raise Forbidden(f"the grant of instance {instance_id} for task {grant.task_id} has expired")
+        return grant
