@@ -48,6 +48,7 @@ from coordinator.common.tls.credentials import Credentials, daemon_credentials
 from coordinator.features.auth.access.guard import Guard
 from coordinator.features.auth.keys.cache import KeyCache
 from coordinator.features.auth.keys.grants import Grants
+from coordinator.features.auth.tokens.verifier import TokenVerifier
 from worker_agent.cron.launcher import Launcher, LaunchStats
 from worker_agent.cron.service import LaunchService
 from worker_agent.quotas.service import QuotaService
@@ -62,7 +63,9 @@ from worker_agent.session.machine import WorkerSession
 from worker_agent.shards.context import replica_settings
 from worker_agent.shards.host import Shards
 from worker_agent.state.service import StateService
+from worker_agent.tasks.dispatcher.callers import Callers
 from worker_agent.tasks.dispatcher.host import Dispatchers
+from worker_agent.tasks.dispatcher.intake import Intake
 from worker_agent.tasks.dispatcher.service import TaskService
 from worker_agent.tasks.journal.collector import Collector
 from worker_agent.tasks.journal.store import Journals
@@ -197,6 +200,8 @@ class WorkerAgent:
         node = self._build_components(discovery, stored, credentials)
         stack.push_async_callback(self._guard.stop)
         await self._guard.start()
+        stack.push_async_callback(self._tokens.close)
+        self._tokens.start_polling()
         if credentials is None or credentials.identity.role is certificates.Role.WORKER:
             stack.push_async_callback(self._keys.stop)
             await self._keys.start()
@@ -250,6 +255,7 @@ class WorkerAgent:
         self._gateway = Gateway(
             self._settings,
             self._cluster,
+            self._tokens,
             credentials=credentials,
             clock=self._clock,
             health=lambda: self._health()[1]["status"],
@@ -336,6 +342,9 @@ class WorkerAgent:
             self._cluster.quotas.policy_cache,
             grants,
         )
+        self._tokens = TokenVerifier(self._cluster.tokens.sync, self._clock, masters.digests)
+        callers = Callers(self._tokens, grants, self._cluster.task_router.catalog)
+        intake = Intake(self._dispatchers, callers, self._cluster.quotas, self._config.tasks)
         self._quotas = QuotaService(self._shards, self._cluster.quotas, self._cluster_clock, state.min_in_sync)
         self._guard = Guard(
             self._config, node.id, credentials, cluster_id=lambda: self._session.cluster_id, masters=masters
@@ -346,7 +355,7 @@ class WorkerAgent:
             self._state,
             self._replication,
             launches,
-            TaskService(self._dispatchers),
+            TaskService(self._dispatchers, callers, intake),
             self._quotas,
             self._guard,
         )

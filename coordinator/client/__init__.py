@@ -59,6 +59,7 @@ from coordinator.common.rpc.state.types import (
     Written,
 )
 from coordinator.common.tls.credentials import load_credentials
+from coordinator.features.auth.tokens.user_tokens import mint_user_token
 from coordinator.features.tasks.history import LogLine, Retraction, Step
 
 __all__ = [
@@ -118,4 +119,5 @@ __all__ = [
     "connect",
     "connect_async",
     "load_credentials",
+    "mint_user_token",
 ]

@@ -236,7 +236,6 @@ class Context(_TaskInfo):
             deadline_s=float(deadline_s),
             timeout_s=float(timeout_s),
             idempotency_key=await self._replay.child_key(identity),
-            parent_id=self.task_id,
             trace_context=trace_context,
         )
         return await self._runtime.call(Submit(submission))

@@ -52,7 +52,6 @@ class Submission:
     timeout_s: float
     idempotency_key: str
     """Unique only within the parent task. The runtime adds the parent's key."""
-    parent_id: str
     trace_context: dict[str, str]
 
 

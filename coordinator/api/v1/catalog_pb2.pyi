@@ -80,6 +80,7 @@ class TaskDefinition(_message.Message):
     ARGUMENTS_SCHEMA_FIELD_NUMBER: _builtins.int
     RESULT_SCHEMA_FIELD_NUMBER: _builtins.int
     DESCRIPTION_FIELD_NUMBER: _builtins.int
+    CROSS_USER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name that callers submit."""
     pool: _builtins.str
@@ -98,6 +99,8 @@ class TaskDefinition(_message.Message):
     """JSON Schema of the result, for documentation; may be empty."""
     description: _builtins.str
     """The handler's docstring."""
+    cross_user: _builtins.bool
+    """Its handler may submit and await the tasks of other users."""
     def __init__(
         self,
         *,
@@ -110,10 +113,11 @@ class TaskDefinition(_message.Message):
         arguments_schema: _builtins.str = ...,
         result_schema: _builtins.str = ...,
         description: _builtins.str = ...,
+        cross_user: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments_schema", b"arguments_schema", "attempts_max", b"attempts_max", "description", b"description", "name", b"name", "pool", b"pool", "priority", b"priority", "result_schema", b"result_schema", "serial", b"serial", "timeout_s", b"timeout_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments_schema", b"arguments_schema", "attempts_max", b"attempts_max", "cross_user", b"cross_user", "description", b"description", "name", b"name", "pool", b"pool", "priority", b"priority", "result_schema", b"result_schema", "serial", b"serial", "timeout_s", b"timeout_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

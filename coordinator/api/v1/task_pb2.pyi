@@ -122,6 +122,34 @@ ATTEMPT_OUTCOME_CRASHED: AttemptOutcome.ValueType  # 8
 Global___AttemptOutcome: _TypeAlias = AttemptOutcome  # noqa: Y015
 
 @_typing.final
+class TaskCredential(_message.Message):
+    """On whose behalf a call is made."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOKEN_FIELD_NUMBER: _builtins.int
+    GRANT_FIELD_NUMBER: _builtins.int
+    token: _builtins.str
+    """A bearer token, forwarded by a gateway."""
+    grant: _builtins.bytes
+    """The grant of a running attempt."""
+    def __init__(
+        self,
+        *,
+        token: _builtins.str = ...,
+        grant: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "kind", b"kind", "token", b"token"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "kind", b"kind", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["token", "grant"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
+
+Global___TaskCredential: _TypeAlias = TaskCredential  # noqa: Y015
+
+@_typing.final
 class TaskSubmission(_message.Message):
     """A request to run a task or pipeline. Only `name` is required."""
 
@@ -161,6 +189,9 @@ class TaskSubmission(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     PIPELINE_FIELD_NUMBER: _builtins.int
     CALLER_ID_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    NONCE_FIELD_NUMBER: _builtins.int
+    PRIORITY_MAX_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The task or pipeline."""
     arguments: _builtins.str
@@ -180,18 +211,26 @@ class TaskSubmission(_message.Message):
     attempts_max: _builtins.int
     """Overrides the total number of runs."""
     parent_id: _builtins.str
-    """The task that submitted this one."""
+    """The task that submitted this one. Only the cluster may set it."""
     id: _builtins.str
-    """Set by the router, so that its retries apply once. Ignored unless the request has a `partition`."""
+    """Set by a shard worker that restores a lost record. Otherwise the dispatcher derives it with a secret key."""
     caller_id: _builtins.str
     """The task whose handler submitted this one. The outcome is kept for as long as that task can run again."""
+    nonce: _builtins.str
+    """Random. Set by the router if there is no idempotency key, so that its retries apply once."""
+    priority_max: _catalog_pb2.TaskPriority.ValueType
+    """The most urgent class of this task and its descendants. A more urgent default class is lowered to it."""
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """W3C trace context: traceparent, tracestate and baggage."""
 
     @_builtins.property
     def pipeline(self) -> Global___PipelinePosition:
-        """Set by a dispatcher that forwards a pipeline item. Ignored unless the request has a `partition`."""
+        """Set by a dispatcher that forwards a pipeline item."""
+
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
 
     def __init__(
         self,
@@ -210,10 +249,13 @@ class TaskSubmission(_message.Message):
         id: _builtins.str = ...,
         pipeline: Global___PipelinePosition | None = ...,
         caller_id: _builtins.str = ...,
+        credential: Global___TaskCredential | None = ...,
+        nonce: _builtins.str = ...,
+        priority_max: _catalog_pb2.TaskPriority.ValueType = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "id", b"id", "idempotency_key", b"idempotency_key", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "id", b"id", "idempotency_key", b"idempotency_key", "name", b"name", "nonce", b"nonce", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -449,6 +491,7 @@ class Task(_message.Message):
     PIPELINE_FIELD_NUMBER: _builtins.int
     NEXT_TASK_ID_FIELD_NUMBER: _builtins.int
     WAITING_REASON_FIELD_NUMBER: _builtins.int
+    PRIORITY_MAX_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Opaque and safe in URLs."""
     name: _builtins.str
@@ -505,6 +548,8 @@ class Task(_message.Message):
     """The next stage's task, once forwarded."""
     waiting_reason: _builtins.str
     """Why it is not running. Computed by GetTask and ListTasks."""
+    priority_max: _catalog_pb2.TaskPriority.ValueType
+    """See TaskSubmission."""
     @_builtins.property
     def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskAttempt]:
         """The latest attempts, oldest first."""
@@ -556,10 +601,11 @@ class Task(_message.Message):
         pipeline: Global___PipelinePosition | None = ...,
         next_task_id: _builtins.str = ...,
         waiting_reason: _builtins.str = ...,
+        priority_max: _catalog_pb2.TaskPriority.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "is_keyed", b"is_keyed", "name", b"name", "next_task_id", b"next_task_id", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "result", b"result", "run_unix_ms", b"run_unix_ms", "sequence", b"sequence", "serial", b"serial", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "is_keyed", b"is_keyed", "name", b"name", "next_task_id", b"next_task_id", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "result", b"result", "run_unix_ms", b"run_unix_ms", "sequence", b"sequence", "serial", b"serial", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -573,8 +619,11 @@ class SubmitTasksRequest(_message.Message):
 
     TASKS_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
     partition: _builtins.str
     """See TaskService."""
+    instance_id: _builtins.str
+    """The gateway that sends them, whose submission quota applies. With TLS, the certificate's id is used instead."""
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskSubmission]:
         """At most 1,000."""
@@ -584,10 +633,11 @@ class SubmitTasksRequest(_message.Message):
         *,
         tasks: _abc.Iterable[Global___TaskSubmission] | None = ...,
         partition: _builtins.str = ...,
+        instance_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance_id", b"instance_id", "partition", b"partition", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -657,19 +707,25 @@ class GetTaskRequest(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task id."""
     partition: _builtins.str
     """See TaskService."""
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         partition: _builtins.str = ...,
+        credential: Global___TaskCredential | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "id", b"id", "partition", b"partition"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -709,6 +765,7 @@ class ReadJournalRequest(_message.Message):
     LOG_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task id."""
     log: _builtins.str
@@ -717,6 +774,10 @@ class ReadJournalRequest(_message.Message):
     """Start after this index."""
     partition: _builtins.str
     """See TaskService."""
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
     def __init__(
         self,
         *,
@@ -724,10 +785,11 @@ class ReadJournalRequest(_message.Message):
         log: _builtins.str = ...,
         after: _builtins.int = ...,
         partition: _builtins.str = ...,
+        credential: Global___TaskCredential | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "id", b"id", "log", b"log", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "credential", b"credential", "id", b"id", "log", b"log", "partition", b"partition"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -765,21 +827,27 @@ class WaitTasksRequest(_message.Message):
 
     IDS_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
+    CREDENTIALS_FIELD_NUMBER: _builtins.int
     partition: _builtins.str
     """See TaskService."""
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 1,000."""
 
+    @_builtins.property
+    def credentials(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskCredential]:
+        """One for each id, or none. See TaskService."""
+
     def __init__(
         self,
         *,
         ids: _abc.Iterable[_builtins.str] | None = ...,
         partition: _builtins.str = ...,
+        credentials: _abc.Iterable[Global___TaskCredential] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "ids", b"ids", "partition", b"partition"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -845,6 +913,7 @@ class StreamTaskRequest(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task id."""
     partition: _builtins.str
@@ -853,16 +922,21 @@ class StreamTaskRequest(_message.Message):
     def after(self) -> Global___TaskOutput:
         """Resume after this position. Its value is ignored."""
 
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         after: Global___TaskOutput | None = ...,
         partition: _builtins.str = ...,
+        credential: Global___TaskCredential | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "id", b"id", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "credential", b"credential", "id", b"id", "partition", b"partition"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -906,19 +980,25 @@ class CancelTaskRequest(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task id."""
     partition: _builtins.str
     """See TaskService."""
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         partition: _builtins.str = ...,
+        credential: Global___TaskCredential | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "id", b"id", "partition", b"partition"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -961,6 +1041,7 @@ class ListTasksRequest(_message.Message):
     STATES_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """Only this pool."""
     queue: _builtins.str
@@ -977,6 +1058,10 @@ class ListTasksRequest(_message.Message):
     def states(self) -> _containers.RepeatedScalarFieldContainer[Global___TaskState.ValueType]:
         """Only these states. FAILED lists the dead letters."""
 
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
     def __init__(
         self,
         *,
@@ -987,10 +1072,11 @@ class ListTasksRequest(_message.Message):
         states: _abc.Iterable[Global___TaskState.ValueType] | None = ...,
         limit: _builtins.int = ...,
         partition: _builtins.str = ...,
+        credential: Global___TaskCredential | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "name", b"name", "partition", b"partition", "pool", b"pool", "queue", b"queue", "states", b"states", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "limit", b"limit", "name", b"name", "partition", b"partition", "pool", b"pool", "queue", b"queue", "states", b"states", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1037,6 +1123,7 @@ class ResolveDeadLettersRequest(_message.Message):
     DROP_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
     EXPIRED_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
     all: _builtins.bool
     """All dead letters that match `pool` and `queue`."""
     pool: _builtins.str
@@ -1053,6 +1140,10 @@ class ResolveDeadLettersRequest(_message.Message):
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """These tasks. Those that are not dead letters are skipped."""
 
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
     def __init__(
         self,
         *,
@@ -1063,10 +1154,11 @@ class ResolveDeadLettersRequest(_message.Message):
         drop: _builtins.bool = ...,
         partition: _builtins.str = ...,
         expired: _builtins.bool = ...,
+        credential: Global___TaskCredential | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "drop", b"drop", "expired", b"expired", "ids", b"ids", "partition", b"partition", "pool", b"pool", "queue", b"queue"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "credential", b"credential", "drop", b"drop", "expired", b"expired", "ids", b"ids", "partition", b"partition", "pool", b"pool", "queue", b"queue"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1102,21 +1194,27 @@ class GetTaskWaitsRequest(_message.Message):
 
     IDS_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
     partition: _builtins.str
     """See TaskService."""
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 1,000."""
 
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
     def __init__(
         self,
         *,
         ids: _abc.Iterable[_builtins.str] | None = ...,
         partition: _builtins.str = ...,
+        credential: Global___TaskCredential | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "ids", b"ids", "partition", b"partition"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,9 +26,12 @@ if _version_not_supported:
 
 
 class TaskServiceStub:
-    """Served by every worker. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
+    """Served by shard workers. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
     items to their current stage. With `partition` set ("POOL.INDEX"), only that partition's dispatcher answers, and any
     other worker fails with NotPrimary.
+
+    A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
+    found. A credential requires `partition`. A stateless instance has no authority of its own, so it must send one.
     """
 
     def __init__(self, channel):
@@ -90,9 +93,12 @@ class TaskServiceStub:
 
 
 class TaskServiceServicer:
-    """Served by every worker. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
+    """Served by shard workers. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
     items to their current stage. With `partition` set ("POOL.INDEX"), only that partition's dispatcher answers, and any
     other worker fails with NotPrimary.
+
+    A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
+    found. A credential requires `partition`. A stateless instance has no authority of its own, so it must send one.
     """
 
     def SubmitTasks(self, request, context):
@@ -227,9 +233,12 @@ def add_TaskServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class TaskService:
-    """Served by every worker. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
+    """Served by shard workers. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
     items to their current stage. With `partition` set ("POOL.INDEX"), only that partition's dispatcher answers, and any
     other worker fails with NotPrimary.
+
+    A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
+    found. A credential requires `partition`. A stateless instance has no authority of its own, so it must send one.
     """
 
     @staticmethod

@@ -27,9 +27,12 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class TaskServiceStub:
-    """Served by every worker. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
+    """Served by shard workers. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
     items to their current stage. With `partition` set ("POOL.INDEX"), only that partition's dispatcher answers, and any
     other worker fails with NotPrimary.
+
+    A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
+    found. A credential requires `partition`. A stateless instance has no authority of its own, so it must send one.
     """
 
     @_typing.overload
@@ -59,9 +62,12 @@ class TaskServiceStub:
 
 @_typing.type_check_only
 class TaskServiceAsyncStub(TaskServiceStub):
-    """Served by every worker. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
+    """Served by shard workers. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
     items to their current stage. With `partition` set ("POOL.INDEX"), only that partition's dispatcher answers, and any
     other worker fails with NotPrimary.
+
+    A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
+    found. A credential requires `partition`. A stateless instance has no authority of its own, so it must send one.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -87,9 +93,12 @@ class TaskServiceAsyncStub(TaskServiceStub):
     """Returns what tasks wait for. Executors use it to find cycles."""
 
 class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every worker. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
+    """Served by shard workers. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
     items to their current stage. With `partition` set ("POOL.INDEX"), only that partition's dispatcher answers, and any
     other worker fails with NotPrimary.
+
+    A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
+    found. A credential requires `partition`. A stateless instance has no authority of its own, so it must send one.
     """
 
     @_abc_1.abstractmethod

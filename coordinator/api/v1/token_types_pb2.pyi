@@ -3,8 +3,10 @@
 isort:skip_file
 The replicated record of a bearer token."""
 
+from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -27,16 +29,24 @@ class Token(_message.Message):
     SECRET_HASH_FIELD_NUMBER: _builtins.int
     CREATED_UNIX_MS_FIELD_NUMBER: _builtins.int
     EXPIRES_UNIX_MS_FIELD_NUMBER: _builtins.int
+    SCOPE_FIELD_NUMBER: _builtins.int
+    PUBLIC_KEY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Unique among unexpired tokens."""
     role: _builtins.str
-    """operator, service or reader."""
+    """operator, service or reader; or sign-in, for a code that only the dashboard accepts, once."""
     secret_hash: _builtins.bytes
     """SHA-256 of the secret. Omitted by ListTokens."""
     created_unix_ms: _builtins.int
     """When it was created."""
     expires_unix_ms: _builtins.int
     """It is rejected from this time on."""
+    public_key: _builtins.bytes
+    """The Ed25519 key that verifies the user tokens signed with its secret."""
+    @_builtins.property
+    def scope(self) -> Global___TokenScope:
+        """Its limits."""
+
     def __init__(
         self,
         *,
@@ -45,14 +55,52 @@ class Token(_message.Message):
         secret_hash: _builtins.bytes = ...,
         created_unix_ms: _builtins.int = ...,
         expires_unix_ms: _builtins.int = ...,
+        scope: Global___TokenScope | None = ...,
+        public_key: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["scope", b"scope"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_unix_ms", b"created_unix_ms", "expires_unix_ms", b"expires_unix_ms", "name", b"name", "role", b"role", "secret_hash", b"secret_hash"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_unix_ms", b"created_unix_ms", "expires_unix_ms", b"expires_unix_ms", "name", b"name", "public_key", b"public_key", "role", b"role", "scope", b"scope", "secret_hash", b"secret_hash"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Token: _TypeAlias = Token  # noqa: Y015
+
+@_typing.final
+class TokenScope(_message.Message):
+    """The tasks that a token may submit and see."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    TASKS_FIELD_NUMBER: _builtins.int
+    PRIORITY_MAX_FIELD_NUMBER: _builtins.int
+    ALLOW_NO_USER_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    """Only this user's; empty for any user."""
+    priority_max: _builtins.str
+    """The most urgent class, "P0" to "P6"; empty for no limit."""
+    allow_no_user: _builtins.bool
+    """It may submit tasks without a user, to which no per-user quota applies. An operator's token always may."""
+    @_builtins.property
+    def tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only these tasks and pipelines; empty for all."""
+
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        tasks: _abc.Iterable[_builtins.str] | None = ...,
+        priority_max: _builtins.str = ...,
+        allow_no_user: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_no_user", b"allow_no_user", "priority_max", b"priority_max", "tasks", b"tasks", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TokenScope: _TypeAlias = TokenScope  # noqa: Y015
 
 @_typing.final
 class CreateToken(_message.Message):
@@ -64,6 +112,8 @@ class CreateToken(_message.Message):
     ROLE_FIELD_NUMBER: _builtins.int
     SECRET_HASH_FIELD_NUMBER: _builtins.int
     TTL_S_FIELD_NUMBER: _builtins.int
+    SCOPE_FIELD_NUMBER: _builtins.int
+    PUBLIC_KEY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """See Token."""
     role: _builtins.str
@@ -72,6 +122,12 @@ class CreateToken(_message.Message):
     """SHA-256 of a secret with at least 256 random bits, which the caller generates."""
     ttl_s: _builtins.float
     """Lifetime, from one second to ten years."""
+    public_key: _builtins.bytes
+    """See Token. Without it, the token cannot sign user tokens."""
+    @_builtins.property
+    def scope(self) -> Global___TokenScope:
+        """See Token."""
+
     def __init__(
         self,
         *,
@@ -79,10 +135,12 @@ class CreateToken(_message.Message):
         role: _builtins.str = ...,
         secret_hash: _builtins.bytes = ...,
         ttl_s: _builtins.float = ...,
+        scope: Global___TokenScope | None = ...,
+        public_key: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["scope", b"scope"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "role", b"role", "secret_hash", b"secret_hash", "ttl_s", b"ttl_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "public_key", b"public_key", "role", b"role", "scope", b"scope", "secret_hash", b"secret_hash", "ttl_s", b"ttl_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -131,7 +131,7 @@ class Reader:
         if not option.is_secret:
             report.values[path] = value
         for check in option.find(Check):
-            if message := check.function(value):
+            if message := next(filter(None, map(check.function, value if option.is_array else [value])), None):
                 report.reject(path, message)
                 return default
         return tuple(sorted((dict(default) | value).items())) if option.type == StringMap else value

@@ -41,6 +41,10 @@ WORKER_ADDRESS = Check(lambda address: check_address(address, port_min=0, allow_
 OPTIONAL_WORKER_ADDRESS = Check(lambda address: WORKER_ADDRESS.function(address) if address else None)
 AUTOMATIC_ADDRESS = "127.0.0.1:0"
 """A free port on the interface that reaches the masters."""
+ORIGIN = matches(
+    r"(?!http://.*:80$|https://.*:443$)[a-z][a-z0-9+.-]*://([a-z0-9._-]+|\[[0-9a-f:]+\])(:\d{1,5})?",
+    'has an invalid origin; use "https://HOST" or "https://HOST:PORT" in lower case, without a path or a default port',
+)
 SERVICE_NAME = matches(
     r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?", "is not a service name; use 1 to 63 letters, digits and hyphens"
 )
@@ -302,7 +306,7 @@ class WorkerSettings:
     """Address to listen on, if it differs from gateway_address."""
     gateway_tls: bool = False
     """Serve the gateway over HTTPS with the worker's certificate."""
-    gateway_origins: tuple[Annotated[str, ORIGIN], ...] = ()
+    gateway_origins: Annotated[tuple[str, ...], ORIGIN] = ()
     """Origins whose pages may call the gateway from a browser (CORS), such as ["https://app.example.com"]."""
     labels: StringMap = ()
     """Labels that jobs can require, such as { disk = "nvme" }."""

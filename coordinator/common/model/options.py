@@ -44,7 +44,7 @@ class Compare:
 
 @dataclass(frozen=True)
 class Check:
-    """A string validator. `function` returns None, or an error message that reads well after `key = value`."""
+    """Validates a string, or each one of an array. `function` returns None, or a message to follow `key = value`."""
 
     function: Callable[[str], str | None]
 

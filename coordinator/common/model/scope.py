@@ -28,26 +28,26 @@ class Scope:
     """Whether submissions must name a user, so that per-user quotas apply."""
 
     @classmethod
-    def parse(cls, user: str = "", tasks: Iterable[str] = (), priority_max: str = "") -> Self:
-        """Build a token's scope, in which empty values mean no limit. Raises InvalidRequest."""
-        names = frozenset([tasks] if isinstance(tasks, str) else tasks)
-        if user:
+    def parse(cls, user: str | None = None, tasks: Iterable[str] | None = None, priority_max: str = "") -> Self:
+        """Build a token's scope. Raises InvalidRequest, also for an empty user or list, which must not mean "all"."""
+        names = frozenset([tasks] if isinstance(tasks, str) else tasks or ())
+        if user is not None:
             check_key(user, "user")
             if user.startswith(SYSTEM_PREFIX):
                 raise InvalidRequest(f"user {user[:40]!r} starts with a reserved prefix; use another name")
-        if len(names) > TASK_NAMES_MAX:
-            raise InvalidRequest(f"the token lists {len(names)} tasks; list at most {TASK_NAMES_MAX}")
+        if tasks is not None and not 1 <= len(names) <= TASK_NAMES_MAX:
+            raise InvalidRequest(f"the token lists {len(names)} tasks; list 1 to {TASK_NAMES_MAX}")
         for name in sorted(names):
             if advice := check_id(name):
                 raise InvalidRequest(f"invalid task name {name[:64]!r}; {advice}")
         if not re.fullmatch("([Pp][0-6])?", priority_max):
             raise InvalidRequest(f"invalid priority {priority_max[:64]!r}; use P0 to P6")
-        return cls(user or None, names or None, priority_max.upper())
+        return cls(user, names or None, priority_max.upper())
 
     @classmethod
-    def of_handler(cls, user: str, cross_user: bool) -> Self:
+    def of_handler(cls, user: str, cross_user: bool, priority_max: str = "") -> Self:
         """Return the scope of a handler that runs a task of `user`."""
-        return cls(None if cross_user else user)
+        return cls(None if cross_user else user, priority_max=priority_max)
 
     @property
     def is_limited(self) -> bool:
@@ -75,7 +75,9 @@ class Scope:
             allowed = ", ".join(sorted(self.tasks or ())) or "none"
             raise Forbidden(f"the token may not submit {name[:100]!r}; its tasks: {allowed}")
         if priority and priority < self.priority_max:
-            raise Forbidden(f"priority {priority} is above the token's limit; use {self.priority_max} to P6")
+            raise Forbidden(
+                f"priority {priority} is above the limit of the caller's token; use {self.priority_max} to P6"
+            )
 
     def narrow(self, other: Scope) -> Scope:
         """Return what both scopes allow. Raises Forbidden if they are for different users."""

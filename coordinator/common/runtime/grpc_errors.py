@@ -20,7 +20,14 @@ import grpc
 from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2
-from coordinator.common.model.errors import CoordinatorError, NotLeader, NotPrimary, Overloaded, QuotaExceeded, VersionConflict
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    NotLeader,
+    NotPrimary,
+    Overloaded,
+    QuotaExceeded,
+    VersionConflict,
+)
 from coordinator.common.runtime.grpc_handlers import Context, Continuation, HandlerCache, method_name
 from coordinator.common.runtime.grpc_requests import reject_malformed
 

@@ -135,11 +135,6 @@ def _identity(submission: task_pb2.TaskSubmission) -> bytes:
     return json.dumps([submission.name, submission.user, submission.parent_id, key]).encode()
 
 
-def submitted_name(task: task_pb2.Task) -> str:
-    """Return the name of a pipeline item's pipeline, or of a plain task."""
-    return task.pipeline.definition.name or task.name
-
-
 def task_partition(task_id: str) -> str:
     """Return the partition that owns a task. Raises TaskNotFound if the id is malformed."""
     if match := _TASK_ID.fullmatch(task_id):

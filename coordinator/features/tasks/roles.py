@@ -20,7 +20,7 @@ ROLES = {
     _TASKS + "CancelTask": _CALLERS,
     _TASKS + "ListTasks": READERS | _WORKERS,
     _TASKS + "ResolveDeadLetters": OPERATORS | _WORKERS,
-    _TASKS + "GetPoolStats": READERS | _WORKERS,
+    _TASKS + "GetPoolStats": READERS,
     _TASKS + "GetTaskWaits": READERS | _WORKERS,
     "/coordinator.api.v1.DispatchService/Attach": _WORKERS,
     "/coordinator.api.v1.DispatchService/GetTaskStates": frozenset({Role.WORKER}),

@@ -1,8 +1,8 @@
 """Route task calls to dispatchers. Used by the client, executors, the gateway and workers that forward calls.
 
 A task's id derives from its idempotency key or from a nonce that the router adds, so retries apply once. Each partition
-has one batch of submissions in flight, which keeps them in order; whatever arrives meanwhile forms the next batch. Calls
-that name a pipeline item follow it from stage to stage and report it under the caller's id.
+has one batch of submissions in flight, which keeps them in order; whatever arrives meanwhile forms the next batch.
+Calls that name a pipeline item follow it from stage to stage and report it under the caller's id.
 """
 
 from __future__ import annotations
@@ -164,7 +164,9 @@ class TaskRouter:
         del self._submissions[partition]
 
     async def _send_batch(self, partition: str, submissions: list[TaskSubmission]) -> list[Submitted]:
-        request = task_pb2.SubmitTasksRequest(tasks=submissions, partition=partition, instance_id=self.catalog.instance_id)
+        request = task_pb2.SubmitTasksRequest(
+            tasks=submissions, partition=partition, instance_id=self.catalog.instance_id
+        )
         may_be_applied = False
 
         async def attempt(link: WorkerLink, timeout_s: float) -> task_pb2.SubmitTasksResponse:

@@ -12,10 +12,11 @@ from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Clock, SystemClock
 from coordinator.common.model.errors import CoordinatorError, NotPrimary, OutcomeUnknown
+from coordinator.common.model.scope import Scope
 from coordinator.common.rpc.errors import error_of_detail
 from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import TaskSettings
-from tests.support.fakes.grants import make_grants
+from tests.support.fakes.grants import KEYS, make_grants
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from tests.support.waiting import WAIT_S
 from worker_agent.state.embedded import EmbeddedStore
@@ -48,8 +49,13 @@ CATALOG = catalog_pb2.Catalog(
 def submission(name: str = "work", priority: str = "", **fields: Any) -> TaskSubmission:
     """Return a submission with an id."""
     result = TaskSubmission(name=name, priority=model.parse_priority(priority), **fields)
-    result.id = model.new_task_id(result, POOL, 1)
+    result.id = _new_id(result)
     return result
+
+
+def _new_id(submission: TaskSubmission) -> str:
+    model.add_nonce(submission)
+    return model.new_task_id(submission, PARTITION, KEYS.task_id_key)
 
 
 def hello(instance_id: str, slots: int = 1, names: tuple[str, ...] = (), **status: Any) -> ExecutorFrame:
@@ -128,7 +134,7 @@ class LocalPool:
 
     async def submit(self, submission: TaskSubmission) -> task_pb2.SubmitOutcome:
         """Submit one task, retrying once if the dispatcher stops. Raises its refusal."""
-        submission.id = submission.id or model.new_task_id(submission, POOL, 1)
+        submission.id = submission.id or _new_id(submission)
         try:
             (outcome,) = await (await self.dispatcher()).submit([submission], CATALOG)
         except (NotPrimary, OutcomeUnknown):
@@ -147,7 +153,7 @@ class LocalPool:
         """Return a task's final record, across restarts."""
         while True:
             try:
-                (response,) = [each async for each in queries.wait_tasks(await self.dispatcher(), [task_id])]
+                (response,) = [each async for each in queries.wait_tasks(await self.dispatcher(), {task_id: Scope()})]
             except NotPrimary:
                 continue
             if response.errors:

@@ -130,6 +130,7 @@ class Dispatchers:
                 raise NotPrimary(f"worker {self.worker_id} is starting or shutting down")
             if not self._clock.is_set:  # A wrong clock would expire tasks, and leave a fence in the future.
                 raise NotPrimary(f"worker {self.worker_id} has not received the leader's time yet")
+            self._quotas.start_polling()  # Submissions need the rules, even if the masters fail later.
             self.grants.keys()  # Raises NotPrimary until they have arrived.
             self._running[partition] = Dispatcher(
                 partition,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import sys
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from operator import attrgetter
@@ -13,8 +13,10 @@ from typing import TypeVar
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.task_pb2 import ListTasksRequest, Task, TaskOutput
-from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.errors import Forbidden, InvalidRequest
+from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.grpc_errors import encode_error
+from coordinator.common.tls import audit
 from coordinator.features.tasks import model
 from worker_agent.tasks.dispatcher import lifecycle
 from worker_agent.tasks.dispatcher.driver import Dispatcher
@@ -24,35 +26,44 @@ from worker_agent.tasks.journal.layout import LINES, STEPS, Address
 from worker_agent.tasks.journal.output import OutputReader
 
 OUTPUT_POLL_S = 5.0
+UNLIMITED = Scope()
 
 Item = TypeVar("Item", Entry, Task)
 
 
-async def get_task(dispatcher: Dispatcher, task_id: str) -> Task:
-    """Return a task and why it is waiting. Raises TaskNotFound."""
+async def get_task(dispatcher: Dispatcher, task_id: str, scope: Scope = UNLIMITED) -> Task:
+    """Return a task and why it is waiting. Raises TaskNotFound, also for a task outside the scope."""
     if task := (await _find(dispatcher, [task_id])).get(task_id):
-        return _explain(dispatcher, task)
+        if _covers(scope, task):
+            return _explain(dispatcher, task)
+        _audit_hidden(scope, task_id)
     raise dispatcher.machine.not_found(task_id)
 
 
-async def wait_tasks(dispatcher: Dispatcher, ids: Iterable[str]) -> AsyncGenerator[task_pb2.WaitTasksResponse, None]:
-    """Yield each task once it has finished."""
-    pending, table = set(ids), dispatcher.machine.table
+async def wait_tasks(
+    dispatcher: Dispatcher, scopes: Mapping[str, Scope]
+) -> AsyncGenerator[task_pb2.WaitTasksResponse, None]:
+    """Yield each task once it has finished. `scopes` has the task ids, each with the scope of its caller."""
+    pending, table = set(scopes), dispatcher.machine.table
     finished: dict[str, Task] = {}
     changed = asyncio.Event()
 
     def on_progress(task: Task | None) -> None:
-        if task is not None and task.id in pending:
+        if task is not None and task.id in pending and _covers(scopes[task.id], task):
             pending.remove(task.id)
             finished[task.id] = task
         changed.set()
 
     with dispatcher.listen(list(pending), on_progress):
-        stored = [task_id for task_id in pending if task_id not in table.entries]
+        stored = [
+            each for each in pending if each not in table.entries or not _covers(scopes[each], table.entries[each])
+        ]
         while pending or finished:
             if stored:
                 page, stored = stored[:PAGE_ROWS], stored[PAGE_ROWS:]
                 found = await _find(dispatcher, page)
+                for task_id in [task.id for task in found.values() if not _covers(scopes[task.id], task)]:
+                    _audit_hidden(scopes[task_id], found.pop(task_id).id)
                 for task in found.values():
                     on_progress(task if task.state in model.FINAL_STATES else None)
                 # With a store offline, keep waiting: its return restarts the dispatcher, and the caller asks again.
@@ -70,7 +81,7 @@ async def wait_tasks(dispatcher: Dispatcher, ids: Iterable[str]) -> AsyncGenerat
 
 
 async def stream_task(
-    dispatcher: Dispatcher, task_id: str, after: TaskOutput
+    dispatcher: Dispatcher, task_id: str, after: TaskOutput, scope: Scope = UNLIMITED
 ) -> AsyncGenerator[task_pb2.StreamTaskResponse, None]:
     """Yield a task's output after a position, then its final record."""
     final: list[Task] = []
@@ -82,7 +93,7 @@ async def stream_task(
         changed.set()
 
     with dispatcher.listen([task_id], on_progress):
-        on_progress(task := await get_task(dispatcher, task_id))
+        on_progress(task := await get_task(dispatcher, task_id, scope))
         reader = OutputReader(dispatcher.journals, task, after)
         while True:
             dispatcher.check_running()
@@ -102,11 +113,15 @@ async def stream_task(
     yield task_pb2.StreamTaskResponse(task=finished)
 
 
-async def read_journal(dispatcher: Dispatcher, request: task_pb2.ReadJournalRequest) -> list[task_pb2.JournalEntry]:
+async def read_journal(
+    dispatcher: Dispatcher, request: task_pb2.ReadJournalRequest, scope: Scope = UNLIMITED
+) -> list[task_pb2.JournalEntry]:
     """Return a page of a task's steps or log lines. Raises TaskNotFound."""
     if request.log not in (STEPS, LINES):
         raise InvalidRequest(f"unknown journal log {request.log[:100]!r}; use {STEPS} or {LINES}")
-    task = await get_task(dispatcher, request.id)
+    task = await get_task(dispatcher, request.id, scope)
+    if scope.user is not None:  # They hold the application's prompts, tool results and tracebacks.
+        raise Forbidden("a user's token may not read steps and logs; use a service token")
     address = Address.of(task.id, task.user)
     head, _ = await dispatcher.journals.head(address)
     return await dispatcher.journals.read(address, head, request.log, request.after)
@@ -163,7 +178,9 @@ def _check_queue(queue: str) -> None:
         raise InvalidRequest(f"unknown queue {queue!r}; use one of {', '.join(model.QUEUES)}")
 
 
-async def list_tasks(dispatcher: Dispatcher, request: ListTasksRequest) -> task_pb2.ListTasksResponse:
+async def list_tasks(
+    dispatcher: Dispatcher, request: ListTasksRequest, scope: Scope = UNLIMITED
+) -> task_pb2.ListTasksResponse:
     """Return summaries of the newest matching tasks. Only the latest `LIST_TASKS_MAX` finished ones are searched."""
     limit = request.limit or model.LIST_TASKS_DEFAULT
     if limit > model.LIST_TASKS_MAX:
@@ -176,6 +193,7 @@ async def list_tasks(dispatcher: Dispatcher, request: ListTasksRequest) -> task_
             (entry.record.state if entry.record else lifecycle.WAITING) in states
             and queue in ("", entry.queue)
             and user in ("", entry.user)
+            and _covers(scope, entry)
             and (name in ("", entry.name) or entry.stage.startswith(f"{name}/"))
         )
 
@@ -213,6 +231,16 @@ async def list_tasks(dispatcher: Dispatcher, request: ListTasksRequest) -> task_
 async def _find(dispatcher: Dispatcher, task_ids: Sequence[str]) -> dict[str, Task]:
     dispatcher.check_running()
     return await dispatcher.read(dispatcher.records.find(task_ids))
+
+
+def _covers(scope: Scope, task: Task | Entry) -> bool:
+    pipeline = task.stage.partition("/")[0] if isinstance(task, Entry) else task.pipeline.definition.name
+    return scope.covers(task.user, pipeline or task.name)
+
+
+def _audit_hidden(scope: Scope, task_id: str) -> None:
+    # Users are unlimited in number, so they share one caller's budget of records.
+    audit.refused("scoped caller", "TaskService", f"task {task_id} is outside the scope of user {scope.user!r}")
 
 
 def _newest_first(items: Iterable[Item]) -> list[Item]:

@@ -5,32 +5,47 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sized
 from contextlib import aclosing
+from typing import Any
+from weakref import WeakValueDictionary
 
 from coordinator.api.v1 import dispatch_pb2, dispatch_pb2_grpc, task_pb2, task_pb2_grpc
+from coordinator.api.v1.cluster_pb2 import ErrorDetail
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, OutcomeUnknown
 from coordinator.common.runtime.grpc_errors import encode_error
 from coordinator.common.runtime.grpc_handlers import Context
+from coordinator.common.tls.certificates import Identity
 from coordinator.common.tls.interceptor import caller_of
 from coordinator.features.tasks import model
 from worker_agent.tasks.dispatcher import queries
+from worker_agent.tasks.dispatcher.callers import Caller, Callers
 from worker_agent.tasks.dispatcher.host import Dispatchers
+from worker_agent.tasks.dispatcher.intake import Intake
 
 
 class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchServiceServicer):
     """The gRPC interface of a worker's dispatchers. The methods are documented in task.proto and dispatch.proto."""
 
-    def __init__(self, dispatchers: Dispatchers) -> None:
+    def __init__(self, dispatchers: Dispatchers, callers: Callers, intake: Intake) -> None:
         self._dispatchers = dispatchers
         self._router = dispatchers.router
+        self._callers = callers
+        self._intake = intake
+        self._listing: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    async def _caller(self, request: Any, context: Context, method: str) -> Caller:
+        _check_not_routed(request, [request.credential])
+        return await self._callers.identify(caller_of(context), request.credential, method)
 
     async def SubmitTasks(self, request: task_pb2.SubmitTasksRequest, context: Context) -> task_pb2.SubmitTasksResponse:
-        _check_count(tasks := list(request.tasks))
+        _check_count(request.tasks)
         if request.partition:
-            catalog = await self._router.catalog.get(lambda catalog: model.defines_all(catalog, tasks))
-            dispatcher = await self._dispatchers.get(request.partition)
-            return task_pb2.SubmitTasksResponse(outcomes=await dispatcher.submit(tasks, catalog))
-        for submission in tasks:
+            return task_pb2.SubmitTasksResponse(outcomes=await self._intake.submit(request, caller_of(context)))
+        _check_not_routed(request, (each.credential for each in request.tasks))
+        caller = await self._callers.identify(caller_of(context), task_pb2.TaskCredential(), "SubmitTasks")
+        for submission in (tasks := list(request.tasks)):
+            submission.ClearField("id")
             submission.ClearField("pipeline")
+            caller.check_origin(submission)
         return task_pb2.SubmitTasksResponse(
             outcomes=[
                 task_pb2.SubmitOutcome(error=encode_error(each)) if isinstance(each, CoordinatorError) else each
@@ -39,16 +54,20 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         )
 
     async def GetTask(self, request: task_pb2.GetTaskRequest, context: Context) -> task_pb2.GetTaskResponse:
+        caller = await self._caller(request, context, "GetTask")
         if not request.partition:
             return task_pb2.GetTaskResponse(task=await self._router.get(request.id))
         dispatcher = await self._dispatchers.get(request.partition)
-        return task_pb2.GetTaskResponse(task=await queries.get_task(dispatcher, request.id))
+        return task_pb2.GetTaskResponse(
+            task=caller.redact(await queries.get_task(dispatcher, request.id, caller.scope))
+        )
 
     async def ReadJournal(self, request: task_pb2.ReadJournalRequest, context: Context) -> task_pb2.ReadJournalResponse:
+        caller = await self._caller(request, context, "ReadJournal")
         if not request.partition:
             entries = await self._router.read_journal(request.id, request.log, request.after)
         else:
-            entries = await queries.read_journal(await self._dispatchers.get(request.partition), request)
+            entries = await queries.read_journal(await self._dispatchers.get(request.partition), request, caller.scope)
         return task_pb2.ReadJournalResponse(entries=entries)
 
     async def GetTaskStates(
@@ -59,19 +78,56 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         return dispatch_pb2.GetTaskStatesResponse(states=states)
 
     async def CancelTask(self, request: task_pb2.CancelTaskRequest, context: Context) -> task_pb2.CancelTaskResponse:
-        target = await self._dispatchers.get(request.partition) if request.partition else self._router
-        return task_pb2.CancelTaskResponse(task=await target.cancel(request.id))
+        caller = await self._caller(request, context, "CancelTask")
+        if not request.partition:
+            return task_pb2.CancelTaskResponse(task=await self._router.cancel(request.id))
+        dispatcher = await self._dispatchers.get(request.partition)
+        if caller.scope.is_limited:
+            await queries.get_task(dispatcher, request.id, caller.scope)
+        return task_pb2.CancelTaskResponse(task=caller.redact(await dispatcher.cancel(request.id)))
 
     async def WaitTasks(
         self, request: task_pb2.WaitTasksRequest, context: Context
     ) -> AsyncIterator[task_pb2.WaitTasksResponse]:
         _check_count(request.ids)
+        _check_not_routed(request, request.credentials)
         if request.partition:
-            responses = queries.wait_tasks(await self._dispatchers.get(request.partition), request.ids)
+            responses = self._wait_here(request, caller_of(context))
         else:
+            await self._callers.identify(caller_of(context), task_pb2.TaskCredential(), "WaitTasks")
             responses = self._route_waits(request.ids)
         async with aclosing(responses):
             async for response in responses:
+                yield response
+
+    async def _wait_here(
+        self, request: task_pb2.WaitTasksRequest, peer: Identity | None
+    ) -> AsyncGenerator[task_pb2.WaitTasksResponse, None]:
+        sent = request.credentials or [task_pb2.TaskCredential()] * len(request.ids)
+        if len(sent) != len(request.ids):
+            raise InvalidRequest(f"the request has {len(sent)} credentials; send one for each id, or none")
+        dispatcher, credentials = (
+            await self._dispatchers.get(request.partition),
+            dict(zip(request.ids, sent, strict=True)),
+        )
+        callers: dict[str, Caller] = {}
+
+        async def identify(ids: list[str]) -> dict[str, ErrorDetail]:
+            found = await self._callers.identify_each(peer, [credentials[each] for each in ids], "WaitTasks")
+            outcomes = list(zip(ids, found, strict=True))
+            callers.update((task_id, each) for task_id, each in outcomes if isinstance(each, Caller))
+            return {task_id: encode_error(each) for task_id, each in outcomes if isinstance(each, CoordinatorError)}
+
+        if errors := await identify(list(credentials)):
+            yield task_pb2.WaitTasksResponse(errors=errors)
+        scopes = {task_id: caller.scope for task_id, caller in callers.items()}
+        async with aclosing(queries.wait_tasks(dispatcher, scopes)) as responses:
+            async for response in responses:
+                # A token may have been revoked during the wait. A grant is renewed, so the one sent may have expired.
+                if ids := [task.id for task in response.tasks if callers[task.id].kind == "token"]:
+                    errors = await identify(ids)
+                    tasks = [callers[task.id].redact(task) for task in response.tasks if task.id not in errors]
+                    response = task_pb2.WaitTasksResponse(tasks=tasks, errors=errors)
                 yield response
 
     async def _route_waits(self, task_ids: Iterable[str]) -> AsyncGenerator[task_pb2.WaitTasksResponse, None]:
@@ -93,25 +149,46 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     async def StreamTask(
         self, request: task_pb2.StreamTaskRequest, context: Context
     ) -> AsyncIterator[task_pb2.StreamTaskResponse]:
+        caller = await self._caller(request, context, "StreamTask")
         if request.partition:
-            responses = queries.stream_task(await self._dispatchers.get(request.partition), request.id, request.after)
+            dispatcher = await self._dispatchers.get(request.partition)
+            responses = queries.stream_task(dispatcher, request.id, request.after, caller.scope)
         else:
             responses = self._router.stream(request.id, request.after)
         async with aclosing(responses):
             async for response in responses:
+                if caller.kind == "token":
+                    await self._caller(request, context, "StreamTask")  # It may have expired or been revoked.
+                    if response.HasField("task"):
+                        response.task.CopyFrom(caller.redact(response.task))
                 yield response
 
     async def ListTasks(self, request: task_pb2.ListTasksRequest, context: Context) -> task_pb2.ListTasksResponse:
+        caller = await self._caller(request, context, "ListTasks")
         if not request.partition:
             return await self._router.list_tasks(request)
-        return await queries.list_tasks(await self._dispatchers.get(request.partition), request)
+        dispatcher = await self._dispatchers.get(request.partition)
+        if caller.scope.user is None:
+            return await queries.list_tasks(dispatcher, request, caller.scope)
+        # A listing can read thousands of records, so one user gets one at a time.
+        async with self._listing.setdefault(caller.scope.user, asyncio.Lock()):
+            page = await queries.list_tasks(dispatcher, request, caller.scope)
+        return task_pb2.ListTasksResponse(tasks=map(caller.redact, page.tasks), is_truncated=page.is_truncated)
 
     async def ResolveDeadLetters(
         self, request: task_pb2.ResolveDeadLettersRequest, context: Context
     ) -> task_pb2.ResolveDeadLettersResponse:
+        caller = await self._caller(request, context, "ResolveDeadLetters")
         if not request.partition:
             return task_pb2.ResolveDeadLettersResponse(count=await self._router.resolve_dead_letters(request))
         dispatcher = await self._dispatchers.get(request.partition)
+        if caller.kind == "grant" and (
+            request.all
+            or request.drop
+            or len(request.ids) != 1
+            or (await queries.get_task(dispatcher, request.ids[0], caller.scope)).caller_id != caller.task_id
+        ):
+            raise Forbidden("a running task may only replay one of its own children")
         if not request.all:
             task_ids = list(request.ids)
         elif request.expired:
@@ -139,6 +216,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         self, request: task_pb2.GetTaskWaitsRequest, context: Context
     ) -> task_pb2.GetTaskWaitsResponse:
         _check_count(request.ids)
+        # The scope does not apply, because a cycle can pass through the tasks of several users.
+        if (await self._caller(request, context, "GetTaskWaits")).kind == "token":
+            raise Forbidden("a token may not call GetTaskWaits; use a certificate")
         if not request.partition:
             return task_pb2.GetTaskWaitsResponse(tasks=(await self._router.waits(request.ids)).values())
         dispatcher = await self._dispatchers.get(request.partition)
@@ -175,6 +255,12 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         finally:
             reader.cancel()
             dispatcher.detach(stream)
+
+
+def _check_not_routed(request: Any, credentials: Iterable[task_pb2.TaskCredential]) -> None:
+    """Refuse a credential in a call that this worker would pass on with its own authority."""
+    if not request.partition and any(each.WhichOneof("kind") for each in credentials):
+        raise InvalidRequest("the request has a credential but no partition; send it to the task's dispatcher")
 
 
 def _check_count(items: Sized) -> None:

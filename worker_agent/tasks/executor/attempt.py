@@ -294,12 +294,17 @@ class Attempt:
         except QuotaExceeded as error:
             return "", error.retry_after_s, str(error)
 
+    @property
+    def _router(self) -> TaskRouter:
+        """A router with only this attempt's authority."""
+        return self._services.router.on_behalf_of(lambda: task_pb2.TaskCredential(grant=self.grant))
+
     async def _submit(self, submission: task_pb2.TaskSubmission) -> str:
         await self._journal.open()
         self._check_lease()
         submission.idempotency_key = f"{self._idempotency_key}/{submission.idempotency_key}"
-        submission.caller_id = self._assignment.task_id
-        return (await self._services.router.submit(submission)).id
+        submission.caller_id = submission.parent_id = self._assignment.task_id
+        return (await self._router.submit(submission)).id
 
     async def _wait_for_child(self, task_id: str) -> Any:
         self.awaited_children += 1
@@ -312,8 +317,8 @@ class Attempt:
 
     async def _child_outcome(self, task_id: str) -> task_pb2.Task:
         """Wait for a task. A child that failed before its parent was replayed is replayed too."""
-        router, assignment = self._services.router, self._assignment
-        task = await self._stream.waits.wait(*self.key, task_id)
+        router, assignment = self._router, self._assignment
+        task = await self._stream.waits.wait(router, *self.key, task_id)
         is_replayable = task.state in model.REPLAYABLE_STATES and task.caller_id == assignment.task_id
         if (
             is_replayable
@@ -321,7 +326,7 @@ class Attempt:
             and task.finished_unix_ms <= assignment.run_unix_ms
         ):
             await router.resolve_dead_letters(task_pb2.ResolveDeadLettersRequest(ids=[task_id]))
-            return await self._stream.waits.wait(*self.key, task_id)
+            return await self._stream.waits.wait(router, *self.key, task_id)
         return task
 
 

@@ -60,6 +60,7 @@ def describe_cycle(cycle: list[TaskWaits]) -> str:
 
 @dataclass(eq=False)
 class _Wait:
+    router: TaskRouter
     task_id: str
     attempt: int
     awaited: str
@@ -72,9 +73,8 @@ class _Wait:
 class Waits:
     """The waits of the attempts on one dispatcher stream."""
 
-    def __init__(self, router: TaskRouter, on_change: Callable[[], None]) -> None:
+    def __init__(self, on_change: Callable[[], None]) -> None:
         """`on_change` is called when `report` has something to add to a frame."""
-        self._router = router
         self._on_change = on_change
         self._waits: set[_Wait] = set()
         self._reported: set[_Wait] = set()
@@ -83,17 +83,17 @@ class Waits:
         self.background = BackgroundTasks()
         """The owner cancels these when it closes."""
 
-    async def wait(self, task_id: str, attempt: int, awaited: str) -> task_pb2.Task:
-        """Wait on behalf of an attempt, and return the final record. Raises WaitCycle or TaskNotFound."""
+    async def wait(self, router: TaskRouter, task_id: str, attempt: int, awaited: str) -> task_pb2.Task:
+        """Wait through an attempt's router, and return the final record. Raises WaitCycle or TaskNotFound."""
         now_s = asyncio.get_running_loop().time()
-        wait = _Wait(task_id, attempt, awaited, now_s, now_s + TICK_S, asyncio.timeout(None))
+        wait = _Wait(router, task_id, attempt, awaited, now_s, now_s + TICK_S, asyncio.timeout(None))
         self._waits.add(wait)
         if not self._is_watching:
             self._is_watching = True
             self.background.spawn(self._watch())
         try:
             async with wait.interrupt:
-                task = await self._router.wait(awaited)
+                task = await router.wait(awaited)
         except TimeoutError:
             if wait.cycle is None:
                 raise
@@ -133,13 +133,14 @@ class Waits:
         self._is_watching = False
 
     async def _check(self, waits: list[_Wait]) -> None:
-        graph = await self._explore(wait.awaited for wait in waits)
+        router = waits[0].router  # Any attempt's grant can read the graph.
+        graph = await self._explore(router, (wait.awaited for wait in waits))
         with suppress(CycleError):
             TopologicalSorter({task_id: each.waits_for for task_id, each in graph.items()}).prepare()
             return
         cycles = {wait: cycle for wait in waits if (cycle := find_cycle(graph, wait.task_id, wait.awaited))}
         await asyncio.sleep(CONFIRM_S)
-        again = await self._router.waits({each.id for cycle in cycles.values() for each in cycle})
+        again = await router.waits({each.id for cycle in cycles.values() for each in cycle})
         for wait, cycle in cycles.items():
             is_confirmed = all(
                 (now := again.get(each.id)) and now.attempt == each.attempt and successor.id in now.waits_for
@@ -149,12 +150,12 @@ class Waits:
                 wait.cycle = cycle
                 wait.interrupt.reschedule(0)
 
-    async def _explore(self, roots: Iterable[str]) -> dict[str, TaskWaits]:
+    async def _explore(self, router: TaskRouter, roots: Iterable[str]) -> dict[str, TaskWaits]:
         graph: dict[str, TaskWaits] = {}
         seen, unread = set[str](), set(roots)
         while unread:
             seen |= unread
-            graph |= (found := await self._router.waits(unread))
+            graph |= (found := await router.waits(unread))
             unread = {task_id for each in found.values() for task_id in each.waits_for} - seen
         return graph
 
@@ -162,4 +163,4 @@ class Waits:
         """Cancel the waiter's own child if it cannot start. Run later, it could build the same cycle again."""
         if _blocked(cycle[1:] + cycle) and cycle[1].parent_id == wait.task_id:
             with suppress(CoordinatorError):
-                await self._router.cancel(wait.awaited)
+                await wait.router.cancel(wait.awaited)

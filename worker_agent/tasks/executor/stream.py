@@ -66,7 +66,7 @@ class DispatcherStream:
         self._revoked = BackgroundTasks()
         self.pool = model.split_partition(hello.partition)[0]
         self.held: dict[tuple[str, int], Attempt] = {}
-        self.waits = Waits(services.router, self._wake.set)
+        self.waits = Waits(self._wake.set)
         self.detached_since_s: float | None = -math.inf
         """None while attached."""
         self.problem = f"not attached to the dispatcher of {hello.partition} yet"

@@ -9,6 +9,7 @@ from pydantic import TypeAdapter
 
 from coordinator import __version__
 from coordinator.api.v1.catalog_pb2 import Catalog
+from coordinator.common.model.scope import Scope
 from coordinator.features.tasks.model import find_definition
 from worker_agent.tasks.gateway import schema
 
@@ -28,13 +29,15 @@ _EVENT = {
 _EVENTS = {"text/event-stream": {"schema": _EVENT}}
 
 
-def openapi_document(catalog: Catalog) -> Json:
-    """Describe the gateway's API."""
-    bodies = TypeAdapter(tuple[schema.Accepted, schema.TaskList, schema.StepPage, schema.LogPage, schema.Error])
+def openapi_document(catalog: Catalog, scope: Scope) -> Json:
+    """Describe the gateway's API, with only the tasks in a token's scope."""
+    bodies = TypeAdapter(
+        tuple[schema.Accepted, schema.TaskList, schema.StepPage, schema.LogPage, schema.UserToken, schema.Error]
+    )
     schemas = bodies.json_schema(ref_template=_SCHEMAS + "{model}")["$defs"]
     options = [*_query(schema.SubmitQuery), _header("Idempotency-Key", "Repeated submissions return the same task.")]
     paths = {}
-    for name in sorted([*catalog.tasks, *catalog.pipelines]):
+    for name in sorted(filter(scope.lists, [*catalog.tasks, *catalog.pipelines])):
         pipeline = catalog.pipelines.get(name)
         first = find_definition(catalog, name)
         last = catalog.tasks.get(pipeline.stages[-1].task) if pipeline else first
@@ -42,7 +45,8 @@ def openapi_document(catalog: Catalog) -> Json:
         result = _embed(schemas, f"{name}.result", last.result_schema if last and last.result_schema else "{}")
         task = {"allOf": [_ref("Task"), {"properties": {"result": {"anyOf": [result, {"type": "null"}]}}}]}
         finished = {"description": "The finished task, or its events.", "content": _content(task) | _EVENTS}
-        parameters = [{**each, "required": first.serial and each["name"] == "user"} for each in options]
+        needs_user = scope.user is None and (first.serial or scope.needs_user)
+        parameters = [{**each, "required": needs_user and each["name"] == "user"} for each in options]
         operation = _operation(f"submit_{name}", (pipeline or first).description, parameters, finished)
         operation["requestBody"] = {"content": _content(arguments)}
         operation["responses"]["202"] = _response(schema.Accepted)
@@ -66,7 +70,9 @@ def _common_paths() -> Json:
         "content": _EVENTS,
     }
     page, steps, lines = [task_id, *_query(schema.PageQuery)], _response(schema.StepPage), _response(schema.LogPage)
+    limits = [{**each, "required": each["name"] == "user"} for each in _query(schema.MintQuery)]
     return {
+        "/v1/tokens": {"post": _operation("mint_token", "Create a user token.", limits, _response(schema.UserToken))},
         "/v1/tasks": {"get": _operation("list_tasks", "List tasks.", _query(schema.ListQuery), tasks)},
         "/v1/tasks/{id}": {"get": _operation("get_task", "Get a task.", [task_id, *_query(schema.WaitQuery)], task)},
         "/v1/tasks/{id}/cancel": {"post": _operation("cancel_task", "Ask a task to stop.", [task_id], task)},

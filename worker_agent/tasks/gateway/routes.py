@@ -1,13 +1,15 @@
 """The /v1 routes. Each requires the same role as the TaskService method that it stands for.
 
-The gateway holds no task state, so any instance can answer any request or resume any stream.
+The gateway holds no task state, so any instance can answer any request or resume any stream. It forwards the
+caller's token, and the dispatcher enforces its scope. The checks here only make refusals quick.
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
-from contextlib import aclosing, suppress
+from collections.abc import Iterator
+from contextlib import aclosing, contextmanager, suppress
 from typing import Any, TypeVar
 
 from aiohttp import web
@@ -20,12 +22,14 @@ from coordinator.common.model.errors import (
     InvalidArguments,
     InvalidRequest,
     PayloadTooLarge,
-    QuotaExceeded,
     Unauthenticated,
+    UnknownTask,
 )
+from coordinator.common.model.scope import Scope
 from coordinator.common.tls import audit
+from coordinator.features.auth.tokens.model import SECRET_PREFIX, Token
+from coordinator.features.auth.tokens.user_tokens import mint_user_token
 from coordinator.features.auth.tokens.verifier import TokenVerifier
-from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.tasks.history import LogLine, Step
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.router import TaskRouter
@@ -44,19 +48,16 @@ Query = TypeVar("Query", bound=schema.Query)
 class TaskRoutes:
     """Translates HTTP requests to router calls."""
 
-    def __init__(
-        self, router: TaskRouter, verifier: TokenVerifier, quotas: AsyncQuotasClient, instance_id: str
-    ) -> None:
-        self._router = router
+    def __init__(self, router: TaskRouter, verifier: TokenVerifier) -> None:
+        self._unrestricted_router = router
         self._verifier = verifier
-        self._quotas = quotas
-        self._instance_id = instance_id
         self._released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def table(self) -> list[web.RouteDef]:
         """Return the routes to register."""
         return [
             web.get("/v1/openapi.json", self._openapi),
+            web.post("/v1/tokens", self._mint),
             web.get("/v1/tasks", self._list),
             web.post("/v1/tasks/{name}", self._submit),
             web.get("/v1/tasks/{id}", self._get),
@@ -71,41 +72,68 @@ class TaskRoutes:
         self._released.cancel()
 
     async def _openapi(self, request: web.Request) -> web.Response:
-        await self._authorize(request, "ListTasks")
-        return json_response(openapi_document(await self._router.catalog.get()))
+        token, router = await self._authorize(request, "ListTasks")
+        return json_response(openapi_document(await router.catalog.get(), token.scope))
+
+    async def _mint(self, request: web.Request) -> web.Response:
+        token, _ = await self._authorize(request, "SubmitTasks")
+        query = _parse_query(request, schema.MintQuery)
+        if request.body_exists:  # Ignoring limits that were sent in the body would issue too wide a token.
+            raise InvalidRequest("this request takes no body; pass the options as query parameters")
+        wanted = Scope.parse(
+            query.user, query.tasks.split(",") if query.tasks is not None else None, query.priority_max
+        )
+        with _audited(request, "MintToken", token):
+            if not (secret := _secret(request)).startswith(SECRET_PREFIX):
+                raise Forbidden("a user token cannot create tokens; use a service token")
+            for name in sorted(wanted.tasks or [""]):
+                token.scope.check(query.user, name, wanted.priority_max)
+        minted = mint_user_token(
+            secret, query.user, tasks=wanted.tasks, priority_max=wanted.priority_max, ttl_s=query.ttl_s
+        )
+        return json_response(schema.UserToken(minted))
 
     async def _list(self, request: web.Request) -> web.Response:
-        await self._authorize(request, "ListTasks")
+        token, router = await self._authorize(request, "ListTasks")
         query = _parse_query(request, schema.ListQuery)
+        if query.user:
+            with _audited(request, "ListTasks", token):
+                token.scope.check(query.user)
         states = [task_pb2.TaskState.Value(f"TASK_STATE_{query.state.upper()}")] if query.state else []
         filters = task_pb2.ListTasksRequest(states=states, **query.model_dump(exclude={"state"}))
-        page = await self._router.list_tasks(filters)
+        page = await router.list_tasks(filters)
         return json_response(schema.TaskList([schema.Task.from_proto(task) for task in page.tasks], page.is_truncated))
 
     async def _submit(self, request: web.Request) -> web.StreamResponse:
-        await self._authorize(request, "SubmitTasks")
-        query = _parse_query(request, schema.SubmitQuery)
-        submission = await _read_submission(request, query)
-        await self._check_quota(submission.user)
-        outcome = await self._router.submit(submission)
+        token, router = await self._authorize(request, "SubmitTasks")
+        query, name = _parse_query(request, schema.SubmitQuery), request.match_info["name"]
+        query.user = query.user or token.scope.user or ""
+        with _audited(request, "SubmitTasks", token):
+            token.scope.check(query.user, name)
+        try:
+            outcome = await router.submit(await _read_submission(request, query))
+        except UnknownTask:
+            if token.scope.tasks is None:
+                raise
+            raise UnknownTask(f"unknown task {name!r}; start a worker whose app has it") from None  # Names no others.
         accepted = schema.Accepted(outcome.id, outcome.is_duplicate)
         if EVENT_STREAM in request.headers.get("Accept", ""):
-            return await self._stream(request, outcome.id, encode_event("accepted", schema.encode(accepted)))
+            return await self._stream(request, router, outcome.id, encode_event("accepted", schema.encode(accepted)))
         # The task exists now. An error response would make the caller submit it again.
         with suppress(CoordinatorError):
-            if task := await self._wait(outcome.id, query.wait_s):
+            if task := await self._wait(router, outcome.id, query.wait_s):
                 return json_response(schema.Task.from_proto(task))
         return json_response(accepted, 202, {"Location": f"/v1/tasks/{outcome.id}"})
 
     async def _get(self, request: web.Request) -> web.Response:
-        await self._authorize(request, "GetTask")
+        _, router = await self._authorize(request, "GetTask")
         task_id, query = request.match_info["id"], _parse_query(request, schema.WaitQuery)
-        task = await self._wait(task_id, query.wait_s) or await self._router.get(task_id)
+        task = await self._wait(router, task_id, query.wait_s) or await router.get(task_id)
         return json_response(schema.Task.from_proto(task))
 
     async def _cancel(self, request: web.Request) -> web.Response:
-        await self._authorize(request, "CancelTask")
-        return json_response(schema.Task.from_proto(await self._router.cancel(request.match_info["id"])))
+        _, router = await self._authorize(request, "CancelTask")
+        return json_response(schema.Task.from_proto(await router.cancel(request.match_info["id"])))
 
     async def _steps(self, request: web.Request) -> web.Response:
         stage, entries, end = await self._read_page(request, "steps")
@@ -117,41 +145,32 @@ class TaskRoutes:
 
     async def _read_page(self, request: web.Request, log: str) -> tuple[int, list[task_pb2.JournalEntry], str]:
         """Return the stage, entries and end position of the requested page."""
-        await self._authorize(request, "ReadJournal")
+        _, router = await self._authorize(request, "ReadJournal")
         after = _parse_query(request, schema.PageQuery).after
         stage, index = map(int, after.split("."))
-        async with aclosing(self._router.journal(request.match_info["id"], log, (stage, index))) as pages:
+        async with aclosing(router.journal(request.match_info["id"], log, (stage, index))) as pages:
             async for stage, entries in pages:
                 return stage, entries, f"{stage}.{entries[-1].index}"
         return stage, [], after
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
-        await self._authorize(request, "StreamTask")
+        _, router = await self._authorize(request, "StreamTask")
         after = _parse_event_id(request.headers.get("Last-Event-ID", ""))
-        task = await self._router.get(request.match_info["id"])  # Report an unknown id before sending status 200.
-        return await self._stream(request, task.id, b": connected\n\n", after)
+        task = await router.get(request.match_info["id"])  # Report an unknown id before sending status 200.
+        return await self._stream(request, router, task.id, b": connected\n\n", after)
 
-    async def _authorize(self, request: web.Request, method: str) -> None:
-        authorization = request.headers.get("Authorization", "")
-        try:
-            await self._verifier.authorize(authorization, f"/coordinator.api.v1.TaskService/{method}")
-        except (Forbidden, Unauthenticated) as error:
-            caller = "token" if isinstance(error, Forbidden) else "anonymous"
-            audit.refused(caller, f"HTTP/{method}", str(error), request.remote or "")
-            raise
+    async def _authorize(self, request: web.Request, method: str) -> tuple[Token, TaskRouter]:
+        """Return the caller's token, and a router that has only its authority."""
+        with _audited(request, method):
+            token = await self._verifier.authorize(_secret(request), f"/coordinator.api.v1.TaskService/{method}")
+        credential = task_pb2.TaskCredential(token=_secret(request))
+        return token, self._unrestricted_router.on_behalf_of(lambda: credential)
 
-    async def _check_quota(self, user: str) -> None:
-        """Count a submission if a limit applies to it. Raises QuotaExceeded."""
-        if (await self._quotas.policy_cache.get()).is_limited(("submissions",), user, self._instance_id):
-            decision = await self._quotas.check(user, "submissions", instance=self._instance_id)
-            if not decision.allowed:
-                raise QuotaExceeded(f"{decision.reason}; try again later", decision.throttle_delay_ms / 1000)
-
-    async def _wait(self, task_id: str, wait_s: float) -> task_pb2.Task | None:
+    async def _wait(self, router: TaskRouter, task_id: str, wait_s: float) -> task_pb2.Task | None:
         """Return the final record, or None if the task does not finish in time."""
         if not wait_s:
             return None
-        waiter = asyncio.create_task(self._router.wait(task_id))
+        waiter = asyncio.create_task(router.wait(task_id))
         try:
             await self._wait_or_release(waiter, wait_s)
             return waiter.result() if waiter.done() else None
@@ -164,12 +183,17 @@ class TaskRoutes:
         return bool(done)
 
     async def _stream(
-        self, request: web.Request, task_id: str, opening: bytes, after: task_pb2.TaskOutput | None = None
+        self,
+        request: web.Request,
+        router: TaskRouter,
+        task_id: str,
+        opening: bytes,
+        after: task_pb2.TaskOutput | None = None,
     ) -> web.StreamResponse:
         response = web.StreamResponse(headers={"Content-Type": EVENT_STREAM, "X-Accel-Buffering": "no"})
         await response.prepare(request)
         await response.write(opening)
-        sender = asyncio.create_task(self._send_events(response, task_id, after))
+        sender = asyncio.create_task(self._send_events(router, response, task_id, after))
         try:
             try:
                 while not await self._wait_or_release(sender, KEEPALIVE_S):
@@ -185,14 +209,31 @@ class TaskRoutes:
             await response.write(encode_event("error", schema.encode(describe_error(error)[1])))
         return response
 
-    async def _send_events(self, response: web.StreamResponse, task_id: str, after: task_pb2.TaskOutput | None) -> None:
-        async with aclosing(self._router.stream(task_id, after)) as updates:
+    async def _send_events(
+        self, router: TaskRouter, response: web.StreamResponse, task_id: str, after: task_pb2.TaskOutput | None
+    ) -> None:
+        async with aclosing(router.stream(task_id, after)) as updates:
             async for update in updates:
                 events = list(map(encode_output, update.output))
                 if update.HasField("task"):
                     events.append(encode_event("done", schema.encode(schema.Task.from_proto(update.task))))
                 if events:
                     await response.write(b"".join(events))
+
+
+def _secret(request: web.Request) -> str:
+    scheme, _, secret = request.headers.get("Authorization", "").partition(" ")
+    return secret.strip() if scheme.lower() == "bearer" and secret.isascii() else ""
+
+
+@contextmanager
+def _audited(request: web.Request, method: str, token: Token | None = None) -> Iterator[None]:
+    try:
+        yield
+    except (Forbidden, Unauthenticated) as error:
+        caller = f"token/{token.name}" if token else "token" if isinstance(error, Forbidden) else "anonymous"
+        audit.refused(caller, f"HTTP/{method}", str(error), request.remote or "")
+        raise
 
 
 async def _read_submission(request: web.Request, query: schema.SubmitQuery) -> task_pb2.TaskSubmission:
@@ -228,6 +269,8 @@ def _parse_query(request: web.Request, query: type[Query]) -> Query:
     except ValidationError as error:
         first = error.errors()[0]
         name = str(first["loc"][0])[:100]
+        if first["type"] == "missing":
+            raise InvalidRequest(f"query parameter {name!r} is missing; add it") from None
         if first["type"] == "extra_forbidden":
             raise InvalidRequest(f"unknown query parameter {name!r}; use {', '.join(query.model_fields)}") from None
         raise InvalidRequest(f"invalid query parameter {name}={first['input'][:100]!r}: {first['msg']}") from None

@@ -7,6 +7,7 @@ from typing import Any, Literal, Self
 from pydantic import BaseModel, ConfigDict, Field
 
 from coordinator.api.v1 import task_pb2
+from coordinator.features.auth.tokens.user_tokens import DEFAULT_USER_TTL_S, USER_TTL_S_MAX
 from coordinator.features.tasks import model
 from coordinator.features.tasks.history import LogLine, Step
 
@@ -36,12 +37,21 @@ class WaitQuery(Query):
 class SubmitQuery(WaitQuery):
     """The options of a submission."""
 
-    user: str = Field("", description="The user whose state the handler sees.")
+    user: str = Field("", description="The user whose state the handler sees. A user's token implies it.")
     priority: str = Field("", description="Overrides the task's class: P0 to P6.")
     delay_s: float = Field(0, ge=0, description="Do not start before this much time has passed.")
     deadline_s: float = Field(0, ge=0, description="Expire unless finished this long after submission.")
     timeout_s: float = Field(0, ge=0, description="Overrides the time limit of one attempt.")
     attempts_max: int = Field(0, ge=0, le=1_000, description="Overrides the total number of runs.")
+
+
+class MintQuery(Query):
+    """The limits of a user token. They default to those of the service token."""
+
+    user: str = Field(description="The user whose tasks it may submit and see.")
+    tasks: str | None = Field(None, description="Names of tasks and pipelines, separated by commas.")
+    priority_max: str = Field("", description="Its most urgent class: P0 to P6.")
+    ttl_s: float = Field(DEFAULT_USER_TTL_S, ge=1, le=USER_TTL_S_MAX, description="Its lifetime.")
 
 
 class PageQuery(Query):
@@ -66,6 +76,13 @@ class Accepted:
 
     id: str
     is_duplicate: bool
+
+
+@dataclass(frozen=True)
+class UserToken:
+    """A bearer token for one user."""
+
+    token: str
 
 
 @dataclass(frozen=True)

@@ -22,6 +22,7 @@ from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.http import STOP_TIMEOUT_S
 from coordinator.common.tls.credentials import Credentials
 from coordinator.features.auth.tokens.verifier import TokenVerifier
+from worker_agent.tasks.gateway.cors import allow_origins
 from worker_agent.tasks.gateway.responses import json_response, report_errors
 from worker_agent.tasks.gateway.routes import TaskRoutes
 
@@ -42,6 +43,7 @@ class Gateway:
         self,
         settings: WorkerSettings,
         cluster: AsyncClusterClient,
+        verifier: TokenVerifier,
         *,
         credentials: Credentials | None,
         clock: Clock,
@@ -53,14 +55,14 @@ class Gateway:
         self._health = health
         self._catalog = cluster.task_router.catalog
         self._tls = _tls_context(credentials) if settings.gateway_tls else None
-        self._verifier = TokenVerifier(cluster.tokens.sync, clock, cluster.master_connections.digests)
-        self._routes = TaskRoutes(cluster.task_router, self._verifier, cluster.quotas, settings.id)
+        self._routes = TaskRoutes(cluster.task_router, verifier)
         self._is_stopping = False
         self._probed_at_s = -math.inf
         # aiohttp's limit is exclusive in some versions. The dispatcher enforces the exact one.
         application = web.Application(middlewares=[report_errors], client_max_size=payload_bytes_max + 1)
         application.add_routes([web.get("/health", self._handle_health), *self._routes.table()])
         application.on_response_prepare.append(self._add_headers)
+        allow_origins(application, settings.gateway_origins)
         self._runner = web.AppRunner(
             application,
             access_log=None,
@@ -82,7 +84,6 @@ class Gateway:
                 f"gateway address {address} cannot be used ({error.strerror or error}); "
                 "free the port or configure another gateway_address or gateway_bind"
             ) from None
-        self._verifier.start_polling()
         return join_address(host, self._runner.addresses[0][1])
 
     async def close(self) -> None:
@@ -95,7 +96,6 @@ class Gateway:
         release = asyncio.get_running_loop().call_later(self._settings.stop_grace_s, self._routes.release_waiters)
         await self._runner.cleanup()
         release.cancel()
-        await self._verifier.close()
 
     @property
     def _is_leaving(self) -> bool:

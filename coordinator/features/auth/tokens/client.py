@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from coordinator.common.model.keys import check_key
-from coordinator.common.model.scope import Scope
 from coordinator.api.v1 import token_pb2, token_types_pb2
 from coordinator.api.v1.token_pb2_grpc import TokenServiceStub
+from coordinator.common.model.scope import Scope
 from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.features.auth.tokens.model import DEFAULT_TTL_S, encode_scope, hash_secret, new_secret
+from coordinator.features.auth.tokens.user_tokens import public_key
 
 
 class AsyncTokensClient(Namespace):
@@ -25,7 +25,7 @@ class AsyncTokensClient(Namespace):
         role: str = "service",
         ttl_s: float = DEFAULT_TTL_S,
         user: str | None = None,
-        tasks: Iterable[str] = (),
+        tasks: Iterable[str] | None = None,
         priority_max: str = "",
         allow_no_user: bool = False,
     ) -> str:
@@ -37,12 +37,7 @@ class AsyncTokensClient(Namespace):
             priority_max: Its most urgent class, such as "P2".
             allow_no_user: Let it submit tasks without a user, to which no per-user quota applies.
         """
-        # PyJWT is slow to import, and most clients never create a token.
-        from coordinator.features.auth.tokens.user_tokens import public_key
-
-        if user is not None:
-            check_key(user, "user")  # An unset variable must not yield a token for all users.
-        secret, scope = new_secret(), replace(Scope.parse(user or "", tasks, priority_max), needs_user=not allow_no_user)
+        secret, scope = new_secret(), replace(Scope.parse(user, tasks, priority_max), needs_user=not allow_no_user)
         token = token_types_pb2.CreateToken(
             name=name,
             role=role,

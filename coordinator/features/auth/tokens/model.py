@@ -67,7 +67,7 @@ def encode_scope(scope: Scope) -> token_types_pb2.TokenScope:
 def decode_scope(scope: token_types_pb2.TokenScope, role: str) -> Scope:
     """Decode the scope of a token with the given role. Raises InvalidRequest."""
     needs_user = role != "operator" and not scope.allow_no_user
-    return replace(Scope.parse(scope.user, scope.tasks, scope.priority_max), needs_user=needs_user)
+    return replace(Scope.parse(scope.user or None, scope.tasks or None, scope.priority_max), needs_user=needs_user)
 
 
 def new_secret() -> str:

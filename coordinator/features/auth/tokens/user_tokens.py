@@ -50,7 +50,12 @@ def public_key(secret: str) -> bytes:
 
 
 def mint_user_token(
-    secret: str, user: str, *, tasks: Iterable[str] = (), priority_max: str = "", ttl_s: float = DEFAULT_USER_TTL_S
+    secret: str,
+    user: str,
+    *,
+    tasks: Iterable[str] | None = None,
+    priority_max: str = "",
+    ttl_s: float = DEFAULT_USER_TTL_S,
 ) -> str:
     """Create a token for one user, offline. It never allows more than the service token does.
 
@@ -71,7 +76,7 @@ def mint_user_token(
         raise InvalidRequest(f"invalid user token lifetime {ttl_s:g} s; use 1 to {USER_TTL_S_MAX} seconds")
     scope, key, now_s = Scope.parse(user, tasks, priority_max), _signing_key(secret), round(time.time())
     claims = {"sub": user, "iat": now_s, "exp": now_s + round(ttl_s)}
-    limits = {"tasks": sorted(scope.tasks or ()), "priority_max": scope.priority_max}
+    limits = {"tasks": scope.tasks and sorted(scope.tasks), "priority_max": scope.priority_max}
     token = jwt.encode(claims | limits, key, ALGORITHM, {"kid": key.public_key().public_bytes_raw().hex()})
     if len(token) > CHARS_MAX:
         raise InvalidRequest(f"the user token would have {len(token)} characters, over {CHARS_MAX}; list fewer tasks")
@@ -95,7 +100,7 @@ def verify(token: str, key: bytes) -> Claims:
             [ALGORITHM],
             {"require": ["sub", "iat", "exp"], "verify_exp": False, "verify_iat": False},
         )
-        scope = Scope.parse(claims["sub"], claims.get("tasks", ()), claims.get("priority_max", ""))
+        scope = Scope.parse(claims["sub"], claims.get("tasks"), claims.get("priority_max", ""))
         if scope.user and 0 < claims["exp"] - claims["iat"] <= USER_TTL_S_MAX:
             return Claims(key, scope, float(claims["iat"]), float(claims["exp"]))
     except (jwt.PyJWTError, InvalidRequest, TypeError, ValueError, OverflowError, RecursionError):

@@ -59,10 +59,9 @@ def client(cluster: LocalCluster) -> ClusterClient:
 
 
 @pytest.fixture(scope="module")
-def link(cluster: LocalCluster, client: ClusterClient) -> Iterator[str]:
+def address(cluster: LocalCluster) -> Iterator[str]:
     with running_dashboard(cluster) as address:
-        url = sign_in_link(client.tokens, address)
-        yield url
+        yield address
     log = (cluster.directory / "logs" / "ui.log").read_text()
     assert "Traceback" not in log, log
 
@@ -82,7 +81,8 @@ def errors() -> list[str]:
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def page(browser: Browser, link: str, errors: list[str]) -> AsyncIterator[Page]:
+async def page(browser: Browser, client: ClusterClient, address: str, errors: list[str]) -> AsyncIterator[Page]:
+    link = sign_in_link(client.tokens, address)
     async with await browser.new_context(base_url=link) as context:
         opened = await context.new_page()
         opened.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)

@@ -60,8 +60,11 @@ def test_roles_follow_the_api(url: str, client: ClusterClient) -> None:
     refused = {path for path in PATHS if reader.get(path).status_code == 403}
     assert refused == {"/workers/x/drain", "/tasks/new", "/tasks/x", "/tasks/x/output", "/cron/x/1"}
     assert {reader.post(f"/actions/{action.name}").status_code for action in ACTIONS} == {403}
-    allowed = {action.name for action in ACTIONS if service.post(f"/actions/{action.name}").status_code != 403}
+    allowed = {
+        action.name for action in ACTIONS if service.post(f"/actions/{action.name}", user="a").status_code != 403
+    }
     assert allowed == {"submit", "cancel", "trigger"}
+    assert "--allow-no-user" in service.post("/actions/submit", name="work").text
     client.tokens.revoke("reader")
     wait_until(lambda: reader.get("/events").status_code == 303, "revocation ends the session")
     assert service.post("/logout").ok

@@ -38,7 +38,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 @pytest.fixture
 async def http(cluster: LocalCluster) -> AsyncIterator[Http]:
-    headers = {"Authorization": f"Bearer {cluster.client().tokens.create(uuid4().hex)}"}
+    headers = {"Authorization": f"Bearer {cluster.client().tokens.create(uuid4().hex, allow_no_user=True)}"}
     async with Http(f"http://{gateway_address(cluster, 'w1')}", headers=headers) as session:
         yield session
 

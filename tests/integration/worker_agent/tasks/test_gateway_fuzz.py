@@ -41,7 +41,10 @@ def test_generated_requests_cause_no_server_error_or_auth_bypass(tmp_path: Path)
         task = cluster.client().tasks.submit("chat", {"message": "a b"}, user="ann")
         task.result(WAIT_S)
         (tmp_path / "schemathesis.toml").write_text(CONFIG.replace("FINISHED_TASK", task.id))
-        token, url = cluster.client().tokens.create("fuzz"), f"http://{gateway_address(cluster, 'w1')}/v1/openapi.json"
+        token, url = (
+            cluster.client().tokens.create("fuzz", allow_no_user=True),
+            f"http://{gateway_address(cluster, 'w1')}/v1/openapi.json",
+        )
         command = [
             str(program("schemathesis")),
             "run",

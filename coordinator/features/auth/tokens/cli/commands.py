@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from coordinator.api.v1.token_types_pb2 import TokenScope
 from coordinator.common.console.formatting import ahead, duration, local_time
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, table
@@ -15,12 +16,16 @@ from coordinator.common.model.options import DAY_S
 from coordinator.features.auth.tokens.client import TokensClient
 from coordinator.features.auth.tokens.model import DEFAULT_TTL_S, TOKEN_ROLES
 from coordinator.features.auth.tokens.user_tokens import DEFAULT_USER_TTL_S, mint_user_token
-from coordinator.api.v1.token_types_pb2 import TokenScope
 
 COLUMNS = (Column("NAME"), Column("ROLE"), Column("CREATED"), Column("EXPIRES"), Column("SCOPE"))
 
 _TASK = click.option(
-    "--task", "tasks", metavar="NAME", multiple=True, help="Limit it to this task or pipeline. May be repeated."
+    "--task",
+    "tasks",
+    metavar="NAME",
+    multiple=True,
+    callback=lambda context, option, names: names or None,
+    help="Limit it to this task or pipeline. May be repeated.",
 )
 _PRIORITY_MAX = click.option("--priority-max", metavar="CLASS", default="", help="Its most urgent class, P0 to P6.")
 

@@ -100,7 +100,7 @@ async def test_no_request_fails_while_instances_leave(tmp_path: Path, executable
         proxies = [Proxy(executable, cluster) for executable in executables]
         for proxy in proxies:
             stack.enter_context(proxy.running(*(["--certificate", str(pem)] if scheme == "https" else [])))
-        headers = {"Authorization": f"Bearer {client.tokens.create('web')}"}
+        headers = {"Authorization": f"Bearer {client.tokens.create('web', allow_no_user=True)}"}
         async with aiohttp.ClientSession(headers=headers, connector=aiohttp.TCPConnector(ssl=trust)) as http:
             traffic = Traffic(http, scheme)
             await asyncio.gather(*map(traffic.check_streaming, proxies))

@@ -2,20 +2,24 @@
 
 import asyncio
 import math
+import time
 from collections.abc import AsyncIterator
 from typing import Any
 
+import jwt
 import pytest
 
 from coordinator.api.v1.token_pb2 import SyncTokensResponse
 from coordinator.api.v1.token_types_pb2 import CreateToken, RevokeToken
 from coordinator.common.model import SystemClock, WallMs
-from coordinator.common.model.errors import Forbidden, NoLeader, Refused, Unauthenticated, Unreachable
+from coordinator.common.model.errors import Forbidden, InvalidRequest, NoLeader, Refused, Unauthenticated, Unreachable
+from coordinator.common.model.scope import Scope
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.core.machine.state import State
 from coordinator.features.auth.tokens.machine import TOKENS, TOKENS_MAX, create_token, revoke_token
 from coordinator.features.auth.tokens.model import hash_secret, new_secret
+from coordinator.features.auth.tokens.user_tokens import _signing_key, mint_user_token, public_key
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 
 SUBMIT = "/coordinator.api.v1.TaskService/SubmitTasks"
@@ -34,11 +38,12 @@ class Tokens(SystemClock):
         return self.draft.time_ms
 
     def create(self, **fields: Any) -> str:
-        """Create a token and return its Authorization header."""
+        """Create a token and return its secret."""
         secret = new_secret()
         fields = {"name": "web", "role": "service", "secret_hash": hash_secret(secret), "ttl_s": 60, **fields}
+        fields["public_key"] = public_key(secret)
         create_token(self.draft, CreateToken(**fields))
-        return f"Bearer {secret}"
+        return secret
 
     async def _fetch(self, known_digest: bytes) -> SyncTokensResponse:
         self.fetches += 1
@@ -58,7 +63,16 @@ async def tokens() -> AsyncIterator[Tokens]:
 
 @pytest.mark.parametrize(
     "fields",
-    [{"name": "a b"}, {"role": "master"}, {"ttl_s": 0}, {"ttl_s": math.nan}, {"ttl_s": math.inf}, {"secret_hash": b""}],
+    [
+        {"name": "a b"},
+        {"role": "master"},
+        {"ttl_s": 0},
+        {"ttl_s": math.nan},
+        {"ttl_s": math.inf},
+        {"secret_hash": b""},
+        {"scope": {"priority_max": "P9"}},
+        {"role": "operator", "scope": {"user": "ann"}},
+    ],
 )
 def test_invalid_tokens_are_refused(fields: dict[str, Any]) -> None:
     """A token needs a valid name, a caller's role, a finite lifetime and a hash."""
@@ -75,7 +89,7 @@ def test_expiry_frees_names_and_capacity() -> None:
         with pytest.raises(Refused, match=message):
             tokens.create(name=name)
     tokens.draft.time_ms = WallMs(61_000)
-    tokens.create(name="t0")
+    tokens.create(name="t0", scope={"user": "ann", "tasks": ["chat"], "priority_max": "P2"})
     assert list(TOKENS.of(tokens.draft)) == ["t0"]
     assert TOKENS.of(decode_snapshot(encode_snapshot(tokens.draft.finish()))) == TOKENS.of(tokens.draft)
     with pytest.raises(Refused, match="no token 't1'"):
@@ -91,20 +105,62 @@ async def test_a_new_token_works_immediately_within_its_role(tokens: Tokens) -> 
 
 async def test_known_tokens_work_without_masters_until_they_expire(tokens: Tokens) -> None:
     """An unknown token is reported as unverifiable rather than invalid."""
-    header = tokens.create()
-    await tokens.verifier.authorize(header, SUBMIT)
+    secret = tokens.create()
+    await tokens.verifier.authorize(secret, SUBMIT)
     tokens.has_leader = False
     with pytest.raises(Unreachable):
-        await tokens.verifier.authorize(f"Bearer {new_secret()}", SUBMIT)
-    await tokens.verifier.authorize(header, SUBMIT)
+        await tokens.verifier.authorize(new_secret(), SUBMIT)
+    await tokens.verifier.authorize(secret, SUBMIT)
     tokens.draft.time_ms = WallMs(61_000)
     with pytest.raises(Unauthenticated, match="'web' has expired"):
-        await tokens.verifier.authorize(header, SUBMIT)
+        await tokens.verifier.authorize(secret, SUBMIT)
 
 
 async def test_invalid_tokens_share_one_fetch(tokens: Tokens) -> None:
     """Unauthenticated callers cannot flood the masters."""
-    headers = ["", "Basic eDp5", "Bearer fleet_\udcff", *(f"Bearer {new_secret()}" for _ in range(100))]
-    errors = await asyncio.gather(*(tokens.verifier.authorize(h, SUBMIT) for h in headers), return_exceptions=True)
+    secrets = ["", "Basic eDp5", "fleet_\udcff", *(new_secret() for _ in range(100))]
+    errors = await asyncio.gather(*(tokens.verifier.authorize(s, SUBMIT) for s in secrets), return_exceptions=True)
     assert {type(error) for error in errors} == {Unauthenticated}
     assert tokens.fetches <= 2
+
+
+async def test_a_user_token_has_the_intersection_of_both_scopes_until_it_expires(tokens: Tokens) -> None:
+    """Neither the signer nor the cache of verified signatures can extend it."""
+    tokens.draft.time_ms = WallMs(int(time.time() * 1000))
+    secret = tokens.create(scope={"tasks": ["a", "b"], "priority_max": "P2"}, ttl_s=9_999)
+    minted = mint_user_token(secret, "ann", tasks=["b", "c"], priority_max="P0", ttl_s=60)
+    assert (await tokens.verifier.authorize(minted, SUBMIT)).scope == Scope("ann", frozenset("b"), "P2", True)
+    assert not (await tokens.verifier.authorize(mint_user_token(secret, "ann", tasks=["c"]), SUBMIT)).scope.lists("c")
+    for signer in (tokens.create(name="bob", scope={"user": "bob"}), tokens.create(name="monitor", role="reader")):
+        with pytest.raises(Forbidden):
+            await tokens.verifier.authorize(mint_user_token(signer, "ann"), SUBMIT)
+    tokens.draft.time_ms = WallMs(tokens.draft.time_ms + 120_000)
+    with pytest.raises(Unauthenticated, match="user token has expired"):
+        await tokens.verifier.authorize(minted, SUBMIT)
+
+
+async def test_forged_user_tokens_are_refused(tokens: Tokens) -> None:
+    """What a verifier knows cannot sign, and even the signer cannot omit the user or the expiry."""
+    secret = tokens.create()
+    claims, header = {"sub": "ann", "iat": 0, "exp": 60}, {"kid": public_key(secret).hex()}
+    key = _signing_key(secret)
+    await tokens.verifier.authorize(jwt.encode(claims, key, "EdDSA", header), SUBMIT)
+    changes: list[dict[str, Any]] = [{"sub": ""}, {"exp": None}, {"exp": 10**6}, {"exp": math.nan}, {"tasks": []}]
+    changes += [{"iat": 10**6, "exp": 10**6 + 1}, {"tasks": [1]}, {"priority_max": 0}]
+    for forged in (
+        jwt.encode(claims, "", "none", header),
+        jwt.encode(claims, public_key(secret), "HS256", header),
+        jwt.encode(claims, key.from_private_bytes(hash_secret(secret)), "EdDSA", header),
+        jwt.encode(claims, key, "EdDSA"),
+        *(jwt.encode(claims | change, key, "EdDSA", header) for change in changes),
+        "a.b.\udcff",
+    ):
+        with pytest.raises(Unauthenticated):
+            await tokens.verifier.authorize(forged, SUBMIT)
+
+
+@pytest.mark.parametrize("options", [{"user": ""}, {"tasks": []}, {"priority_max": "high"}, {"ttl_s": 10**6}])
+def test_minting_refuses_empty_and_invalid_limits(options: dict[str, Any]) -> None:
+    """An empty value must not yield a token without that limit."""
+    with pytest.raises(InvalidRequest):
+        mint_user_token(new_secret(), **{"user": "ann", **options})

@@ -17,6 +17,7 @@ from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.task_pb2 import JournalEntry, Task, TaskOutput
 from coordinator.client import LogLine, NotPrimary, Retraction, Step
 from coordinator.common.console.session import Session
+from coordinator.common.model.scope import Scope
 from coordinator.common.rpc.loop_thread import LoopThread
 from coordinator.features.tasks import router as router_module
 from coordinator.features.tasks.cli.tasks import tasks
@@ -172,13 +173,13 @@ async def test_the_gateway_pages_across_stages(router: FakeRouter) -> None:
     router.forward()
     for task_id in "aaab":
         router.add(task_id, "line", task_id)
-    routes, after, pages = TaskRoutes(router, AsyncMock(), Mock(), "w1"), "0.0", []
+    routes, after, pages = TaskRoutes(router, AsyncMock()), "0.0", []
     for _ in range(4):
         response = await routes._logs(make_mocked_request("GET", f"/?after={after}", match_info={"id": "a"}))
         page = json.loads(response.text or "")
         pages.append((len(page["lines"]), after := page["next"]))
     assert pages == [(2, "0.2"), (1, "0.3"), (1, "1.1"), (0, "1.1")]
-    assert {"StepPage", "LogLine"} <= openapi_document(Catalog())["components"]["schemas"].keys()
+    assert {"StepPage", "LogLine"} <= openapi_document(Catalog(), Scope())["components"]["schemas"].keys()
 
 
 async def test_the_timeline_has_step_times_and_logs(router: FakeRouter) -> None:

@@ -1,0 +1,79 @@
+"""Take a batch of submissions to a dispatcher: authorize each, charge its quota, and give it an id."""
+
+from __future__ import annotations
+
+import asyncio
+
+from coordinator.api.v1.task_pb2 import SubmitOutcome, SubmitTasksRequest, TaskSubmission
+from coordinator.common.model.errors import CoordinatorError, Overloaded, QuotaExceeded
+from coordinator.common.runtime.grpc_errors import encode_error
+from coordinator.common.tls.certificates import Identity
+from coordinator.features.quotas.client import AsyncQuotasClient
+from coordinator.features.tasks import model
+from coordinator.features.tasks.settings import TaskSettings
+from worker_agent.tasks.dispatcher.callers import Callers, audit_refusal
+from worker_agent.tasks.dispatcher.host import Dispatchers
+
+QUOTA_TIMEOUT_S = 2.0
+"""The rest of the batch waits for the ledger too."""
+
+
+class Intake:
+    """The way into this worker's dispatchers, for submissions from every source."""
+
+    def __init__(
+        self, dispatchers: Dispatchers, callers: Callers, quotas: AsyncQuotasClient, settings: TaskSettings
+    ) -> None:
+        self._dispatchers = dispatchers
+        self._callers = callers
+        self._quotas = quotas
+        self._settings = settings
+
+    async def submit(self, request: SubmitTasksRequest, peer: Identity | None) -> list[SubmitOutcome]:
+        """Return the outcome of each submission. Raises the errors of `Dispatchers.get` and `Dispatcher.submit`."""
+        tasks, partition = list(request.tasks), request.partition
+        dispatcher = await self._dispatchers.get(partition)
+        catalog = await self._dispatchers.router.catalog.get(lambda catalog: model.defines_all(catalog, tasks))
+        callers = await self._callers.identify_each(peer, [each.credential for each in tasks], "SubmitTasks")
+        policy, secret = await self._quotas.policy_cache.get(), self._dispatchers.grants.keys().task_id_key
+        errors: dict[int, CoordinatorError] = {}
+        charges: dict[int, str] = {}
+        for index, (task, caller) in enumerate(zip(tasks, callers, strict=True)):
+            if isinstance(caller, CoordinatorError):
+                errors[index] = caller
+                continue
+            model.add_nonce(task)
+            try:
+                caller.restrict(task, partition, catalog, self._settings)
+            except CoordinatorError as error:
+                errors[index] = error
+                audit_refusal(caller.name, "SubmitTasks", error)
+                continue
+            gateway = (peer.id if peer else request.instance_id) if caller.kind == "token" else ""
+            # Children, pipeline stages and restored records continue a submission that has been counted.
+            if not task.id and not task.parent_id and policy.is_limited(("submissions",), task.user, gateway):
+                charges[index] = gateway
+            task.ClearField("credential")
+            task.id = task.id or model.new_task_id(task, partition, secret)
+        if charges:
+            refusals = await asyncio.gather(*(self._charge(tasks[index], each) for index, each in charges.items()))
+            errors |= {index: error for index, error in zip(charges, refusals, strict=True) if error}
+        allowed = [task for index, task in enumerate(tasks) if index not in errors]
+        outcomes = iter(await dispatcher.submit(allowed, catalog) if allowed else ())
+        return [
+            SubmitOutcome(error=encode_error(errors[index])) if index in errors else next(outcomes)
+            for index in range(len(tasks))
+        ]
+
+    async def _charge(self, task: TaskSubmission, gateway: str) -> CoordinatorError | None:
+        """Count a submission, or return why it is refused."""
+        try:
+            async with asyncio.timeout(QUOTA_TIMEOUT_S):
+                decision = await self._quotas.check(task.user, "submissions", instance=gateway)
+        except TimeoutError:
+            return Overloaded("timed out checking the submission quota; try again later")
+        except CoordinatorError as error:
+            return error
+        if not decision.allowed:
+            return QuotaExceeded(f"{decision.reason}; try again later", decision.throttle_delay_ms / 1000)
+        return None
