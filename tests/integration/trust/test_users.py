@@ -124,7 +124,7 @@ def test_a_service_token_cannot_exceed_its_tasks_and_class(
         assert CLASSES[client.tasks.handle(child).get().priority].name == "P3"
         call(each, f"GET tasks/{child}", 404)
         assert "above the limit" in call(each, f"POST tasks/delegate?user=ann&{WAIT}", body={"priority": "P0"})["error"]
-    assert "whoami" not in json.dumps([call(token, "GET openapi.json"), call(token, "POST tasks/gone?user=a", 404)])
+    assert "broadcast" not in json.dumps([call(token, "GET openapi.json"), call(token, "POST tasks/gone?user=a", 404)])
     for query in ("tasks=whoami", "priority_max=P0"):
         call(token, f"POST tokens?user=ann&{query}", 403)
 
@@ -187,7 +187,8 @@ def test_a_handler_cannot_reach_another_users_tasks(client: ClusterClient) -> No
 
 async def test_a_gateway_has_no_authority_of_its_own(cluster: LocalCluster, service: str) -> None:
     """With an instance's certificate, a call needs a token or a grant, and the dispatcher enforces its scope."""
-    credentials = daemon_credentials(cluster.config, Role.INSTANCE, "w2")
+    security = replace(cluster.config.security, directory=str(cluster.certificates))
+    credentials = daemon_credentials(replace(cluster.config, security=security), Role.WORKER, "w2")
     address = next(node.grpc_address for node in cluster.client().nodes.list().nodes if node.id == "w1")
     task_id = cluster.client().tasks.submit("whoami", user="bob").id
     ann = task_pb2.TaskCredential(token=mint_user_token(service, "ann"))

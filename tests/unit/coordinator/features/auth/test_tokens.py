@@ -8,6 +8,7 @@ from typing import Any
 
 import jwt
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from coordinator.api.v1.token_pb2 import SyncTokensResponse
 from coordinator.api.v1.token_types_pb2 import CreateToken, RevokeToken
@@ -150,7 +151,7 @@ async def test_forged_user_tokens_are_refused(tokens: Tokens) -> None:
     for forged in (
         jwt.encode(claims, "", "none", header),
         jwt.encode(claims, public_key(secret), "HS256", header),
-        jwt.encode(claims, key.from_private_bytes(hash_secret(secret)), "EdDSA", header),
+        jwt.encode(claims, Ed25519PrivateKey.from_private_bytes(hash_secret(secret)), "EdDSA", header),
         jwt.encode(claims, key, "EdDSA"),
         *(jwt.encode(claims | change, key, "EdDSA", header) for change in changes),
         "a.b.\udcff",
