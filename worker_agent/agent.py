@@ -23,6 +23,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -66,6 +67,7 @@ from worker_agent.tasks.dispatcher.host import Dispatchers
 from worker_agent.tasks.dispatcher.service import TaskService
 from worker_agent.tasks.journal.collector import Collector
 from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.state_access import check_access
 from worker_agent.telemetry.health import WorkerStatus, health_document, health_parts, heartbeat_metrics, make_registry
 from worker_agent.telemetry.probes import WORKER_PATH, HealthProbes
 from worker_agent.telemetry.readiness import Readiness
@@ -189,7 +191,12 @@ class WorkerAgent:
             from worker_agent.tasks.executor.executor import Executor
 
             self._executor = Executor(
-                self._config, self._settings, self._cluster, self._cluster_clock, lambda: self._metrics
+                self._config,
+                self._settings,
+                self._cluster,
+                self._cluster_clock,
+                lambda: self._metrics,
+                credentials.loaded.leaf.terms if credentials else None,
             )
             stack.push_async_callback(self._executor.close)
             await self._executor.load()
@@ -319,7 +326,7 @@ class WorkerAgent:
         masters = self._cluster.master_connections
         self._keys = KeyCache(masters, self._directory, lambda: self._session.cluster_id)
         grants = Grants(self._keys.current, self._cluster_clock, self._config.tasks.lease_s)
-        self._state = StateService(self._shards, state, node.id, credentials)
+        self._state = StateService(self._shards, state, node.id, credentials, partial(check_access, grants))
         self._launcher = self._make_launcher()
         launches = LaunchService(self._launcher, self._settings.id)
         journals = Journals(self._cluster.state.send, self._cluster_clock)
@@ -335,8 +342,9 @@ class WorkerAgent:
             self._cluster_clock,
             self._cluster.quotas.policy_cache,
             grants,
+            lambda instance_id: credentials.policy.message.weights.get(instance_id, 1.0) if credentials else 1.0,
         )
-        self._quotas = QuotaService(self._shards, self._cluster.quotas, self._cluster_clock, state.min_in_sync)
+        self._quotas = QuotaService(self._shards, self._cluster.quotas, self._cluster_clock, state.min_in_sync, grants)
         self._guard = Guard(
             self._config, node.id, credentials, cluster_id=lambda: self._session.cluster_id, masters=masters
         )

@@ -92,7 +92,7 @@ def main(
     worker that is not listed in the configuration uses the [worker] settings. It stores its files in DATA_DIRECTORY/ID.
 
     With --join and a token from `clusterctl join-tokens create`, it needs no files. It obtains its certificate and
-    configuration from the masters.
+    configuration from the masters. The token fixes its role, pools, labels, weight and zone.
 
     SIGTERM or Ctrl-C starts a graceful shutdown. A second signal exits immediately. SIGHUP reloads the certificates,
     the Consul token and the log level.
@@ -109,6 +109,7 @@ def main(
             settings, app=app or settings.app, pools=pools or settings.pools, stateless=stateless or settings.stateless
         )
         logs.configure(config.logging, worker_id)
+        settings = _with_certified_terms(config, settings)
         raise_open_file_limit()
         load_config = partial(_join, join, "", worker_id, directory) if join else partial(load, config_path)
         end = _run(config, settings, accept_cluster, load_config)
@@ -127,6 +128,21 @@ def _join(addresses: str, token: str, worker_id: str, directory: Path | None) ->
     from coordinator.features.auth.enrolment.join import join_cluster
 
     return join_cluster(addresses, token, worker_id, directory or state_directory() / "workers" / worker_id)
+
+
+def _with_certified_terms(config: ClusterConfig, settings: WorkerSettings) -> WorkerSettings:
+    """Apply the terms in the worker's certificate. Raises Forbidden if its settings contradict them."""
+    from coordinator.common.tls.certificates import Role
+    from coordinator.common.tls.credentials import PLAINTEXT, daemon_credentials
+    from coordinator.common.tls.terms import adopt_terms
+
+    if config.security.mode == PLAINTEXT or not (credentials := daemon_credentials(config, Role.WORKER, settings.id)):
+        return settings
+    if (terms := credentials.loaded.leaf.terms) is not None:
+        return adopt_terms(settings, terms)
+    if settings.stateless:
+        _log.warning("this stateless worker's certificate can reach all user state; issue one with --role instance")
+    return settings
 
 
 def _run(

@@ -5,9 +5,11 @@ from __future__ import annotations
 import datetime
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import click
 
+from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.console.formatting import NOTHING
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.structure import Plain
@@ -16,6 +18,7 @@ from coordinator.common.model.errors import ConfigError
 from coordinator.common.tls.certificates import (
     CA_NAME,
     LEAF_DAYS,
+    WORKER_ROLES,
     CertificateInfo,
     Identity,
     Role,
@@ -26,6 +29,7 @@ from coordinator.common.tls.certificates import (
     issue,
 )
 from coordinator.features.auth.access.cli.commands import CERTS_COMMANDS
+from coordinator.features.auth.enrolment.cli.options import terms_options
 
 DIRECTORY_NAME = "certificates"
 DAYS_MAX = 3_650
@@ -63,8 +67,9 @@ _directory_option = click.option(
 def certs() -> None:
     """Issue, inspect, revoke and rotate certificates.
 
-    A certificate carries a role and an ID. Each master and worker has one with its configured ID. An operator has full
-    access. A reader sees status and metadata, but no user data. A service can also read, write and delete every user's
+    A certificate carries a role and an ID. Each master and worker has one with its configured ID. An instance is a
+    stateless worker, which reaches only the users whose tasks it runs. An operator has full access.
+    A reader sees status and metadata, but no user data. A service can also read, write and delete every user's
     state, submit, read and cancel any task, use quotas and trigger jobs. `clusterctl certs roles` lists every call.
 
     \b
@@ -113,23 +118,31 @@ def init(session: Session, directory: Path | None, name: str | None) -> None:
     type=click.Path(file_okay=False, path_type=Path),
     help="Write the certificate, its key and the CA certificate to this directory instead.",
 )
+@terms_options
 @pass_session
 def issue_command(
-    session: Session, directory: Path | None, role: str, identifier: str, days: int, to: Path | None
+    session: Session, /, directory: Path | None, role: str, identifier: str, days: int, to: Path | None, **fixed: Any
 ) -> None:
     """Issue a certificate and key signed by the CA.
 
     Reissuing for the same role and ID overwrites the files. The old certificate stays valid unless you revoke it
     first. Running daemons load new files within a few seconds.
 
+    Use the role instance for a stateless worker. Its certificate fixes its pools, labels, weight and zone. A shard
+    worker may choose these, unless you give one of them here.
+
     \b
     Examples:
       clusterctl certs issue --role worker --id w4 --to w4-certificates
+      clusterctl certs issue --role instance --id s1 --pool gpt
       clusterctl certs issue --role operator --id ann --days 90
     """
     place = _directory(session, directory)
     identity = Identity(ca_cluster(place), Role(role), identifier)
-    files = issue(place, identity, _now(), days, to)
+    terms = WorkerTerms(**fixed) if any(fixed.values()) else None
+    if terms is not None and identity.role not in WORKER_ROLES:
+        raise click.UsageError("--pool, --label, --weight, --zone and --dedicated need --role instance or worker")
+    files = issue(place, identity, _now(), days, to, terms=terms)
     info = describe(files.certificate)
     session.show(
         {

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from datetime import UTC, datetime
 from pathlib import Path
 
 import click
@@ -25,7 +26,7 @@ from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.common.runtime.files import make_private_directory, write_durably
 from coordinator.common.tls.certificates import Role, ca_files, leaf_files
-from coordinator.common.tls.provision import OPERATOR, ensure
+from coordinator.common.tls.provision import OPERATOR, ensure, issue_worker
 
 REPLICAS = 3
 MASTER_PORTS = (7101, 7151, 7201)
@@ -151,8 +152,13 @@ def volumes(session: Session, directory: Path) -> None:
     if missing != holders and not ca.exists():
         raise InvalidRequest(f"{ca} is missing, but daemons have certificates; copy authority.* from a master")
     _issue(directory / OPERATOR, config.name, [ADMIN])
+    stateless = {(Role.WORKER, worker.id): worker for worker in config.workers if worker.stateless}
     for holder in missing:
-        _write_files(targets[holder], _issue(directory / OPERATOR, config.name, [holder]))
+        if holder in stateless:
+            make_private_directory(targets[holder])
+            issue_worker(ca.parent, config.name, stateless[holder], datetime.now(UTC), to=targets[holder])
+        else:
+            _write_files(targets[holder], _issue(directory / OPERATOR, config.name, [holder]))
     names = [name for _, name in missing]
     session.show({"issued": [*names]}, lambda: f"New certificates: {', '.join(names) or 'none'}.")
 

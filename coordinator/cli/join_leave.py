@@ -27,6 +27,7 @@ from coordinator.common.model.errors import Forbidden, IndefiniteError
 from coordinator.common.rpc.locator import quickstart_config, state_directory
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import PLAINTEXT, daemon_credentials
+from coordinator.common.tls.terms import require_term
 from coordinator.dev.app import inspect_app
 from coordinator.dev.consul_agent import consul_get
 from coordinator.dev.daemons import last_line
@@ -77,6 +78,7 @@ def join(
 
     Writes the worker's configuration, issues its certificate and starts it in the background. Safe to repeat.
     With --join and a token from `clusterctl join-tokens create`, this machine needs no configuration or keys.
+    The token then fixes the role, pools, zone and weight.
 
     \b
     Examples:
@@ -92,6 +94,9 @@ def join(
         raise LocalError(f"joining would overwrite {worker.config}; choose another --dir")
     if masters:
         cluster, source = _enrol(session, worker, masters, token), worker.config
+        for name in ("stateless", "zone", "weight"):
+            if options[name] is not None:
+                require_term(node, name, options[name], getattr(worker_settings(cluster, node), name))
     else:
         # The cluster's file may have changed since the last join, so it takes precedence over the worker's copy.
         is_implicit = not session.config_path and session.find_config() in (None, quickstart_config())
@@ -111,7 +116,9 @@ def join(
         try:
             if cluster.security.mode != PLAINTEXT and not masters:
                 certificates = session.find_certificates() or Path(cluster.security.directory)
-                worker.ensure_certificate(cluster.name, certificates, is_member=view is not None)
+                worker.ensure_certificate(
+                    cluster.name, certificates, worker_settings(config, node), is_member=view is not None
+                )
             worker.save_config(config)
             if options["app"]:
                 worker.save_app_directory()
@@ -299,6 +306,8 @@ def _wait_for_share(session: Session, worker: LocalWorker, process: psutil.Proce
         if view.node.drain_requested:
             client.nodes.undrain(node)  # A join supersedes an unfinished leave.
             return f"cancelled the drain of {node}"
+        if view.node.is_stateless:
+            return None
         plan = client.shards.plan_rebalance()
         moving = sum(move.target == node for move in client.moves.list().moves)
         planned = 0 if plan.paused else sum(move.target == node for move in plan.moves)
@@ -306,6 +315,9 @@ def _wait_for_share(session: Session, worker: LocalWorker, process: psutil.Proce
 
     elapsed = _wait(pending, timeout_s)
     [view] = client.nodes.list(node_id=node).nodes
+    if view.node.is_stateless:
+        session.show(view, lambda: f"{node} joined in {elapsed} as a stateless instance")
+        return
     load = f"{view.replicas} shards, {view.primaries} as primary ({percent(view.key_share)} of the keys)"
     session.show(view, lambda: f"{node} joined in {elapsed}: {load}, {view.jobs} jobs")
     if client.shards.plan_rebalance().paused:

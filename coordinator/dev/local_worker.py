@@ -16,12 +16,12 @@ from typing import Any
 import psutil
 
 from coordinator.common.config.loader import load, render, validate, worker_settings
-from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.runtime import signals
 from coordinator.common.runtime.endpoints import worker_endpoints
 from coordinator.common.runtime.files import read_if_exists, write_durably
-from coordinator.common.tls.certificates import Identity, Role, ca_files, issue, leaf_files
-from coordinator.common.tls.provision import has_valid_certificate
+from coordinator.common.tls.certificates import Role, ca_files, leaf_files
+from coordinator.common.tls.provision import has_worker_certificate, issue_worker
 from coordinator.dev.daemons import STOP_TIMEOUT_S, program, running_with
 from coordinator.dev.errors import LocalError
 from coordinator.features.scaling.provisioning.provisioners.local import is_alive
@@ -78,19 +78,24 @@ class LocalWorker:
         header = f"# Written by `clusterctl nodes join` for worker {self.id}.\n\n"
         write_durably(self.config, (header + render(config)).encode())
 
-    def ensure_certificate(self, cluster_name: str, source: Path, *, is_member: bool = True) -> None:
+    def ensure_certificate(
+        self, cluster_name: str, source: Path, settings: WorkerSettings, *, is_member: bool = True
+    ) -> None:
         """Keep a valid certificate, or issue one with the CA in `source`. Raises LocalError without the CA key."""
-        identity, now = Identity(cluster_name, Role.WORKER, self.id), datetime.datetime.now(datetime.UTC)
+        now = datetime.datetime.now(datetime.UTC)
         key = ca_files(source)[1]
         # Removing a worker revokes its certificate, so replace that of a non-member if possible.
-        if not has_valid_certificate(self.certificates, identity, now) or (not is_member and key.is_file()):
+        if not has_worker_certificate(self.certificates, cluster_name, settings, now) or (
+            not is_member and key.is_file()
+        ):
             if not key.is_file():
+                role = "instance" if settings.stateless else "worker"
                 certificate = leaf_files(self.certificates, Role.WORKER, self.id).certificate
                 raise LocalError(
                     f"cannot issue {certificate} without the CA key {key}; use --join and a --token from "
-                    f"`clusterctl join-tokens create --id {self.id}`"
+                    f"`clusterctl join-tokens create --role {role} --id {self.id}`"
                 )
-            issue(source, identity, now, to=self.certificates)
+            issue_worker(source, cluster_name, settings, now, to=self.certificates)
         if source.resolve() != self.certificates.resolve():
             write_durably(self._operator_file, json.dumps({"certificate_directory": str(source.resolve())}).encode())
 

@@ -196,7 +196,11 @@ class Master:
             admission=self._admission,
         )
         sessions = SessionServicer(
-            self._hub, self._config.name, self._driver.redirect_unless_leading, self._master.budget
+            self._hub,
+            self._config.name,
+            self._driver.redirect_unless_leading,
+            self._master.budget,
+            lambda: self._master.raft.state,
         )
         batches = BatchServicer(self._master, interceptors[1:], self._metrics.count_call)
         generic = generic_handlers_only(server, batches.services)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TypeVar
 
@@ -20,7 +20,8 @@ REALLOCATE_S = 0.2
 class AttemptQuotas:
     """Holds an attempt's allocation and its open model calls."""
 
-    def __init__(self, instance: InstanceQuotas, assignment: TaskAssignment) -> None:
+    def __init__(self, instance: InstanceQuotas, assignment: TaskAssignment, grant: Callable[[], bytes]) -> None:
+        self._grant = grant
         self._instance = instance
         self._assignment = assignment
         self._allocation_id = ""
@@ -44,7 +45,9 @@ class AttemptQuotas:
     async def allocate(self) -> None:
         """Reserve the task's allocation. See `InstanceQuotas.allocate`."""
         assignment = self._assignment
-        self._allocation_id = await self._instance.allocate(assignment.user, CLASSES[assignment.priority].name)
+        self._allocation_id = await self._instance.allocate(
+            assignment.user, CLASSES[assignment.priority].name, self._grant()
+        )
 
     async def wait_unallocated(self, child: Awaitable[T]) -> T:
         """Give up the allocation while waiting for a child task, which may need it. The last wait takes it back."""
@@ -68,7 +71,7 @@ class AttemptQuotas:
         while True:
             had_calls = bool(self._estimates)
             try:
-                reservation_id = await self._instance.reserve_tokens(self._assignment.user, tokens)
+                reservation_id = await self._instance.reserve_tokens(self._assignment.user, tokens, self._grant())
             except QuotaExceeded as error:
                 if self._estimates:
                     with suppress(TimeoutError):

@@ -63,10 +63,12 @@ class InstanceQuotas:
             for reservation_id in self._open:
                 self._client.router.apply_soon(QuotaOperation(reservation_id=reservation_id, renew=RenewQuota()))
 
-    async def reserve_tokens(self, user: str, tokens: float) -> str:
+    async def reserve_tokens(self, user: str, tokens: float, grant: bytes) -> str:
         """Reserve one model call and return the id. Raises QuotaExceeded, also while the ledger is unavailable."""
         try:
-            return self._accept(await self._client.reserve(user, tokens, instance=self._id, ttl_s=self._ttl_s))
+            return self._accept(
+                await self._client.reserve(user, tokens, instance=self._id, ttl_s=self._ttl_s, grant=grant)
+            )
         except (QuotaExceeded, QuotaTooSmall):
             raise
         except CoordinatorError as error:
@@ -77,7 +79,7 @@ class InstanceQuotas:
         self._open.discard(reservation_id)
         self._client.router.settle_soon(reservation_id, {"tokens": tokens})
 
-    async def allocate(self, user: str, priority: str) -> str:
+    async def allocate(self, user: str, priority: str, grant: bytes) -> str:
         """Reserve a task's allocation. Return the id, or "" if no limit applies.
 
         Raises:
@@ -87,7 +89,7 @@ class InstanceQuotas:
         if not policy.is_limited(TASK_RESOURCES, user, self._id):
             return ""
         hold = policy.task_hold(user, self._id, priority)
-        request = ReserveQuota(user=user, instance=self._id, hold=hold, ttl_s=self._ttl_s)
+        request = ReserveQuota(user=user, instance=self._id, hold=hold, ttl_s=self._ttl_s, grant=grant)
         decision = await self._client.router.reserve(request)
         if decision.scope in ("instance", "unreserved"):
             delay_s = decision.throttle_delay_ms / 1000

@@ -18,13 +18,17 @@ from coordinator.api.v1.quota_pb2 import (
     ApplyQuotaResponse,
     GetQuotaUsageRequest,
     GetQuotaUsageResponse,
+    QuotaDecision,
     QuotaOperation,
 )
 from coordinator.api.v1.quota_pb2_grpc import QuotaServiceServicer
 from coordinator.common.model import Clock
-from coordinator.common.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, Overloaded
-from coordinator.common.runtime.grpc_errors import log_internal_error
+from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, OutcomeUnknown, Overloaded
+from coordinator.common.runtime.grpc_errors import encode_error, log_internal_error
 from coordinator.common.runtime.grpc_handlers import Context
+from coordinator.common.tls import audit
+from coordinator.common.tls.interceptor import instance_of
+from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import LEDGER_KEY, OPERATIONS_MAX
 from worker_agent.quotas.ledger import ACCOUNTS, STATE, Ledger
@@ -46,7 +50,10 @@ class _Call(NamedTuple):
 class QuotaService(QuotaServiceServicer):
     """Implements the workers' part of quota.proto."""
 
-    def __init__(self, shards: ShardHost, client: AsyncQuotasClient, clock: Clock, min_in_sync: int) -> None:
+    def __init__(
+        self, shards: ShardHost, client: AsyncQuotasClient, clock: Clock, min_in_sync: int, grants: Grants
+    ) -> None:
+        self._grants = grants
         self._shards = shards
         self._client = client
         self._clock = clock
@@ -65,6 +72,30 @@ class QuotaService(QuotaServiceServicer):
     async def ApplyQuota(self, request: ApplyQuotaRequest, context: Context) -> ApplyQuotaResponse:
         if (count := len(request.operations)) > OPERATIONS_MAX:
             raise InvalidRequest(f"the request has {count} operations; send at most {OPERATIONS_MAX} per call")
+        if not (instance_id := instance_of(context)):
+            return await self._apply(request)
+        # A batch mixes the operations of many attempts, so one refusal must not fail the others.
+        refusals = [self._refusal(each, instance_id, context) for each in request.operations]
+        allowed = [each for each, refusal in zip(request.operations, refusals, strict=True) if refusal is None]
+        response = await self._apply(ApplyQuotaRequest(operations=allowed, is_routed=request.is_routed))
+        decisions = iter(response.decisions)
+        return ApplyQuotaResponse(decisions=[refusal or next(decisions) for refusal in refusals])
+
+    def _refusal(self, operation: QuotaOperation, instance_id: str, context: Context) -> QuotaDecision | None:
+        """Refuse an instance's operation unless it is on its own reservation, for a user whose task it holds."""
+        try:
+            if not operation.reservation_id.startswith(f"{instance_id}/"):
+                raise Forbidden(f"instance {instance_id} may only use its own reservations, and needs a grant for them")
+            if operation.HasField("reserve"):
+                grant, reserve = self._grants.verify(operation.reserve.grant, instance_id), operation.reserve
+                if (reserve.user, reserve.instance) != (grant.user, instance_id):
+                    raise Forbidden(f"the grant for task {grant.task_id} covers only its own user and instance")
+        except Forbidden as error:
+            audit.refused(f"instance/{instance_id}", "QuotaService/ApplyQuota", str(error), context.peer())
+            return QuotaDecision(error=encode_error(error))
+        return None
+
+    async def _apply(self, request: ApplyQuotaRequest) -> ApplyQuotaResponse:
         if request.is_routed:
             return ApplyQuotaResponse(decisions=await self._request(list(request.operations)))
         response: ApplyQuotaResponse = await self._client.router.call("ApplyQuota", request)

@@ -6,7 +6,7 @@ Operations that complete immediately do not need a task.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, TypeAlias
 
 from coordinator.api.v1 import state_pb2
@@ -29,9 +29,10 @@ Request = state_pb2.WriteRequest | state_pb2.ReadRequest | state_pb2.ScanRequest
 
 
 class Operations:
-    """Runs operations on a StateCore and turns errors into outcomes."""
+    """Runs operations on a StateCore and turns errors into outcomes. `authorize` raises to refuse a request."""
 
-    def __init__(self, core: StateCore) -> None:
+    def __init__(self, core: StateCore, authorize: Callable[[Any], None] | None = None) -> None:
+        self._authorize = authorize
         self._core = core
         self.admission = core.admission
 
@@ -39,7 +40,10 @@ class Operations:
         """Start an operation, using the fast path if possible."""
         try:
             self.admission.check_deadline(deadline_s)
-            match operation.WhichOneof("operation"):
+            kind = operation.WhichOneof("operation")
+            if self._authorize and kind:
+                self._authorize(getattr(operation, kind))
+            match kind:
                 case "write":
                     write = operation.write
                     written = self._core.try_write(write)

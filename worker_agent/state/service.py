@@ -2,25 +2,28 @@
 
 `Execute` starts all its operations before awaiting any, so their writes share a group commit. `Pipeline` (pipeline.py)
 does the same for a stream; the Python client and forwarding workers use it.
+
+An instance's grant is checked on arrival, before the request is run or forwarded with this worker's own authority.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Coroutine, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from typing import Any
 
 from grpc import aio
 
 from coordinator.api.v1 import state_pb2, state_pb2_grpc
 from coordinator.common.config.settings import StateSettings
-from coordinator.common.model.errors import InvalidRequest, Overloaded, TimedOut
+from coordinator.common.model.errors import Forbidden, InvalidRequest, Overloaded, TimedOut
 from coordinator.common.rpc.workers import SHARD_METADATA, WorkerLinks
 from coordinator.common.runtime.grpc_handlers import generic_handlers_only
+from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials
-from coordinator.common.tls.interceptor import caller_of
+from coordinator.common.tls.interceptor import caller_of, instance_of
 from worker_agent.state.core import StateCore
 from worker_agent.state.interface import ShardHost
 from worker_agent.state.operations import (
@@ -45,12 +48,22 @@ EXECUTE_BYTES_MAX = 12 << 20
 _log = logging.getLogger(__name__)
 
 Context = aio.ServicerContext[Any, Any]
+CheckGrant = Callable[[Any, str], None]
+"""Raises Forbidden unless the instance with this id may make a read, scan or write request."""
 
 
 class StateService(state_pb2_grpc.StateServiceServicer):
     """Serves user state over gRPC. Local applications use `core` directly."""
 
-    def __init__(self, host: ShardHost, settings: StateSettings, node_id: str, credentials: Credentials | None) -> None:
+    def __init__(
+        self,
+        host: ShardHost,
+        settings: StateSettings,
+        node_id: str,
+        credentials: Credentials | None,
+        check_grant: CheckGrant,
+    ) -> None:
+        self._check_grant = check_grant
         self._links = WorkerLinks(credentials)
         self.router = Router(host, self._links, node_id)
         self.core = StateCore(host, self.router, settings)
@@ -135,7 +148,7 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         self.core.admission.admit_call(deadline_s, is_batch=True)
         if not _may_reach_hidden(context):
             _exclude_hidden(request.operations)
-        started = await self._start_all(request, deadline_s)
+        started = await self._start_all(request, deadline_s, self._operations_for(context))
         # Slow-path operations run concurrently, each in its own task.
         tasks = {
             index: asyncio.ensure_future(result)
@@ -166,7 +179,7 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         """Run a stream of operations, responding to each as it completes."""
         if not _may_reach_hidden(context):
             request_iterator = _without_hidden(request_iterator)
-        pipeline = Pipeline(self._operations)
+        pipeline = Pipeline(self._operations_for(context))
         if self._is_closed:
             pipeline.stop()
         self._pipelines.add(pipeline)
@@ -175,22 +188,40 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         finally:
             self._pipelines.discard(pipeline)
 
+    def _operations_for(self, context: Context) -> Operations:
+        if not (instance_id := instance_of(context)):
+            return self._operations
+        address = context.peer()
+
+        def authorize(request: Request) -> None:
+            try:
+                self._check_grant(request, instance_id)
+            except Forbidden as error:  # It becomes an outcome, which the interceptor does not see.
+                audit.refused(f"instance/{instance_id}", "StateService", str(error), address)
+                raise
+
+        return Operations(self.core, authorize)
+
     async def _admit(self, request: Request, context: Context) -> Scope:
-        """Wait until a single call may start, and return its scope. Raises Overloaded or Expired."""
+        """Wait until a single call may start, and return its scope. Raises Forbidden, Overloaded or Expired."""
+        if not isinstance(request, state_pb2.DescribeUserRequest) and (instance_id := instance_of(context)):
+            self._check_grant(request, instance_id)
         scope, admission = _call_scope(request, context), self.core.admission
         admission.admit_call(scope.deadline_s)
         await admission.wait_for_slice(scope.size)
         admission.check_deadline(scope.deadline_s)
         return scope
 
-    async def _start_all(self, request: state_pb2.ExecuteRequest, deadline_s: float) -> list[Started]:
+    async def _start_all(
+        self, request: state_pb2.ExecuteRequest, deadline_s: float, operations: Operations
+    ) -> list[Started]:
         """Start the operations, rejecting further reads once the response is full."""
         started: list[Started] = []
         read_bytes, request_bytes = 0, request.ByteSize()
         for operation in request.operations:
             await self.core.admission.wait_for_slice(request_bytes)
             is_full = read_bytes >= EXECUTE_BYTES_MAX and operation.WhichOneof("operation") in ("read", "scan")
-            result = _response_full() if is_full else self._operations.start(operation, deadline_s)
+            result = _response_full() if is_full else operations.start(operation, deadline_s)
             read_bytes += result.ByteSize() if isinstance(result, Outcome) else 0
             started.append(result)
         return started
@@ -199,7 +230,7 @@ class StateService(state_pb2_grpc.StateServiceServicer):
 def _may_reach_hidden(context: Context) -> bool:
     """Return whether to honor `include_hidden`. Decide it here, because a forwarded request has the worker's role."""
     caller = caller_of(context)
-    return caller is None or caller.role in (Role.WORKER, Role.OPERATOR)
+    return caller is None or caller.role in (Role.WORKER, Role.INSTANCE, Role.OPERATOR)
 
 
 def _exclude_hidden(operations: Iterable[state_pb2.Operation]) -> None:

@@ -45,6 +45,26 @@ class AccessPolicy(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class WeightsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
@@ -53,6 +73,7 @@ class AccessPolicy(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     ENROLLED_KEYS_FIELD_NUMBER: _builtins.int
     TRUST_BUNDLE_FIELD_NUMBER: _builtins.int
+    WEIGHTS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster that it belongs to."""
     index: _builtins.int
@@ -73,7 +94,11 @@ class AccessPolicy(_message.Message):
 
     @_builtins.property
     def enrolled_keys(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
-        """The key hashes of workers that joined with a token, by id."""
+        """A hash of the key and terms of workers that joined with a token, by id."""
+
+    @_builtins.property
+    def weights(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """The weights of stateless workers, by id, unless they are 1."""
 
     def __init__(
         self,
@@ -86,10 +111,11 @@ class AccessPolicy(_message.Message):
         members: _abc.Iterable[_builtins.str] | None = ...,
         enrolled_keys: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         trust_bundle: _builtins.bytes = ...,
+        weights: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "digest", b"digest", "enrolled_keys", b"enrolled_keys", "index", b"index", "members", b"members", "revocations", b"revocations", "time_unix_ms", b"time_unix_ms", "trust_bundle", b"trust_bundle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "digest", b"digest", "enrolled_keys", b"enrolled_keys", "index", b"index", "members", b"members", "revocations", b"revocations", "time_unix_ms", b"time_unix_ms", "trust_bundle", b"trust_bundle", "weights", b"weights"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

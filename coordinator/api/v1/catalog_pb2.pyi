@@ -5,6 +5,7 @@ The task catalog: what the applications on the workers offer. It is the only tas
 
 from collections import abc as _abc
 from coordinator.api.v1 import cluster_pb2 as _cluster_pb2
+from coordinator.api.v1 import enrolment_types_pb2 as _enrolment_types_pb2
 from coordinator.api.v1 import metrics_pb2 as _metrics_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -626,6 +627,7 @@ class RegisterApp(_message.Message):
 
     APP_FIELD_NUMBER: _builtins.int
     PARTITIONS_FIELD_NUMBER: _builtins.int
+    TERMS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def app(self) -> Global___RegisterAppRequest:
         """What the instance offers."""
@@ -634,16 +636,66 @@ class RegisterApp(_message.Message):
     def partitions(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Configured partition counts by pool. Ignored for pools that exist."""
 
+    @_builtins.property
+    def terms(self) -> _enrolment_types_pb2.WorkerTerms:
+        """The terms in the worker's certificate, if it has any."""
+
     def __init__(
         self,
         *,
         app: Global___RegisterAppRequest | None = ...,
         partitions: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        terms: _enrolment_types_pb2.WorkerTerms | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["app", b"app"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "terms", b"terms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "partitions", b"partitions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "partitions", b"partitions", "terms", b"terms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RegisterApp: _TypeAlias = RegisterApp  # noqa: Y015
+
+@_typing.final
+class DeleteDefinitionsRequest(_message.Message):
+    """Names the definitions to delete. It is also the Raft command."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMES_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    """Makes a retry apply once."""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Tasks and pipelines."""
+
+    def __init__(
+        self,
+        *,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        request_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteDefinitionsRequest: _TypeAlias = DeleteDefinitionsRequest  # noqa: Y015
+
+@_typing.final
+class DeleteDefinitionsResponse(_message.Message):
+    """The deletion is committed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteDefinitionsResponse: _TypeAlias = DeleteDefinitionsResponse  # noqa: Y015

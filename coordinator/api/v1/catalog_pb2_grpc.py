@@ -45,6 +45,11 @@ class CatalogServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_catalog__pb2.RegisterAppRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_catalog__pb2.RegisterAppResponse.FromString,
                 _registered_method=True)
+        self.DeleteDefinitions = channel.unary_unary(
+                '/coordinator.api.v1.CatalogService/DeleteDefinitions',
+                request_serializer=coordinator_dot_api_dot_v1_dot_catalog__pb2.DeleteDefinitionsRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_catalog__pb2.DeleteDefinitionsResponse.FromString,
+                _registered_method=True)
 
 
 class CatalogServiceServicer:
@@ -59,7 +64,14 @@ class CatalogServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RegisterApp(self, request, context):
-        """Replaces an instance's entry and creates or replaces its definitions. Idempotent.
+        """Replaces an instance's entry and creates or replaces its definitions. Idempotent. Needs a live session.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteDefinitions(self, request, context):
+        """Deletes task and pipeline definitions, all or none.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -77,6 +89,11 @@ def add_CatalogServiceServicer_to_server(servicer, server):
                     servicer.RegisterApp,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_catalog__pb2.RegisterAppRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_catalog__pb2.RegisterAppResponse.SerializeToString,
+            ),
+            'DeleteDefinitions': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteDefinitions,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_catalog__pb2.DeleteDefinitionsRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_catalog__pb2.DeleteDefinitionsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -134,6 +151,33 @@ class CatalogService:
             '/coordinator.api.v1.CatalogService/RegisterApp',
             coordinator_dot_api_dot_v1_dot_catalog__pb2.RegisterAppRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_catalog__pb2.RegisterAppResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteDefinitions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.CatalogService/DeleteDefinitions',
+            coordinator_dot_api_dot_v1_dot_catalog__pb2.DeleteDefinitionsRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_catalog__pb2.DeleteDefinitionsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -36,7 +36,9 @@ class CatalogServiceStub:
     GetCatalog: _grpc.UnaryUnaryMultiCallable[_catalog_pb2.GetCatalogRequest, _catalog_pb2.GetCatalogResponse]
     """Returns the catalog."""
     RegisterApp: _grpc.UnaryUnaryMultiCallable[_catalog_pb2.RegisterAppRequest, _catalog_pb2.RegisterAppResponse]
-    """Replaces an instance's entry and creates or replaces its definitions. Idempotent."""
+    """Replaces an instance's entry and creates or replaces its definitions. Idempotent. Needs a live session."""
+    DeleteDefinitions: _grpc.UnaryUnaryMultiCallable[_catalog_pb2.DeleteDefinitionsRequest, _catalog_pb2.DeleteDefinitionsResponse]
+    """Deletes task and pipeline definitions, all or none."""
 
 @_typing.type_check_only
 class CatalogServiceAsyncStub(CatalogServiceStub):
@@ -46,7 +48,9 @@ class CatalogServiceAsyncStub(CatalogServiceStub):
     GetCatalog: _aio.UnaryUnaryMultiCallable[_catalog_pb2.GetCatalogRequest, _catalog_pb2.GetCatalogResponse]  # type: ignore[assignment]
     """Returns the catalog."""
     RegisterApp: _aio.UnaryUnaryMultiCallable[_catalog_pb2.RegisterAppRequest, _catalog_pb2.RegisterAppResponse]  # type: ignore[assignment]
-    """Replaces an instance's entry and creates or replaces its definitions. Idempotent."""
+    """Replaces an instance's entry and creates or replaces its definitions. Idempotent. Needs a live session."""
+    DeleteDefinitions: _aio.UnaryUnaryMultiCallable[_catalog_pb2.DeleteDefinitionsRequest, _catalog_pb2.DeleteDefinitionsResponse]  # type: ignore[assignment]
+    """Deletes task and pipeline definitions, all or none."""
 
 class CatalogServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by every master."""
@@ -65,6 +69,14 @@ class CatalogServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _catalog_pb2.RegisterAppRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_catalog_pb2.RegisterAppResponse, _abc.Awaitable[_catalog_pb2.RegisterAppResponse]]:
-        """Replaces an instance's entry and creates or replaces its definitions. Idempotent."""
+        """Replaces an instance's entry and creates or replaces its definitions. Idempotent. Needs a live session."""
+
+    @_abc_1.abstractmethod
+    def DeleteDefinitions(
+        self,
+        request: _catalog_pb2.DeleteDefinitionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_catalog_pb2.DeleteDefinitionsResponse, _abc.Awaitable[_catalog_pb2.DeleteDefinitionsResponse]]:
+        """Deletes task and pipeline definitions, all or none."""
 
 def add_CatalogServiceServicer_to_server(servicer: CatalogServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

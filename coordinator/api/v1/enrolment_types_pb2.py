@@ -24,19 +24,25 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n(coordinator/api/v1/enrolment_types.proto\x12\x12\x63oordinator.api.v1\"n\n\x0fJoinTokenRecord\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\npublic_key\x18\x02 \x01(\x0c\x12\x0f\n\x07node_id\x18\x03 \x01(\t\x12\x11\n\tuses_left\x18\x04 \x01(\r\x12\x17\n\x0f\x65xpires_unix_ms\x18\x05 \x01(\x03\"U\n\tEnrolment\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x10\n\x08key_hash\x18\x02 \x01(\x0c\x12\x10\n\x08token_id\x18\x03 \x01(\t\x12\x13\n\nis_revoked\x18\xe6\x01 \x01(\x08\"S\n\x0f\x43reateJoinToken\x12\x12\n\npublic_key\x18\x01 \x01(\x0c\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0c\n\x04uses\x18\x03 \x01(\r\x12\r\n\x05ttl_s\x18\x04 \x01(\x01\"\x1d\n\x0fRevokeJoinToken\x12\n\n\x02id\x18\x01 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n(coordinator/api/v1/enrolment_types.proto\x12\x12\x63oordinator.api.v1\"\x9f\x01\n\x0fJoinTokenRecord\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\npublic_key\x18\x02 \x01(\x0c\x12\x0f\n\x07node_id\x18\x03 \x01(\t\x12\x11\n\tuses_left\x18\x04 \x01(\r\x12\x17\n\x0f\x65xpires_unix_ms\x18\x05 \x01(\x03\x12/\n\x05terms\x18\x92\x04 \x01(\x0b\x32\x1f.coordinator.api.v1.WorkerTerms\"\x86\x01\n\tEnrolment\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x10\n\x08key_hash\x18\x02 \x01(\x0c\x12\x10\n\x08token_id\x18\x03 \x01(\t\x12\x13\n\nis_revoked\x18\xe6\x01 \x01(\x08\x12/\n\x05terms\x18\x92\x04 \x01(\x0b\x32\x1f.coordinator.api.v1.WorkerTerms\"\x84\x01\n\x0f\x43reateJoinToken\x12\x12\n\npublic_key\x18\x01 \x01(\x0c\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0c\n\x04uses\x18\x03 \x01(\r\x12\r\n\x05ttl_s\x18\x04 \x01(\x01\x12/\n\x05terms\x18\x92\x04 \x01(\x0b\x32\x1f.coordinator.api.v1.WorkerTerms\"\x1d\n\x0fRevokeJoinToken\x12\n\n\x02id\x18\x01 \x01(\t\"\xcf\x01\n\x0bWorkerTerms\x12\x14\n\x0cholds_shards\x18\x01 \x01(\x08\x12\r\n\x05pools\x18\x02 \x03(\t\x12;\n\x06labels\x18\x03 \x03(\x0b\x32+.coordinator.api.v1.WorkerTerms.LabelsEntry\x12\x0e\n\x06weight\x18\x04 \x01(\x01\x12\x0c\n\x04zone\x18\x05 \x01(\t\x12\x11\n\tdedicated\x18\x06 \x01(\x08\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.enrolment_types_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_JOINTOKENRECORD']._serialized_start=64
-  _globals['_JOINTOKENRECORD']._serialized_end=174
-  _globals['_ENROLMENT']._serialized_start=176
-  _globals['_ENROLMENT']._serialized_end=261
-  _globals['_CREATEJOINTOKEN']._serialized_start=263
-  _globals['_CREATEJOINTOKEN']._serialized_end=346
-  _globals['_REVOKEJOINTOKEN']._serialized_start=348
-  _globals['_REVOKEJOINTOKEN']._serialized_end=377
+  _globals['_WORKERTERMS_LABELSENTRY']._loaded_options = None
+  _globals['_WORKERTERMS_LABELSENTRY']._serialized_options = b'8\001'
+  _globals['_JOINTOKENRECORD']._serialized_start=65
+  _globals['_JOINTOKENRECORD']._serialized_end=224
+  _globals['_ENROLMENT']._serialized_start=227
+  _globals['_ENROLMENT']._serialized_end=361
+  _globals['_CREATEJOINTOKEN']._serialized_start=364
+  _globals['_CREATEJOINTOKEN']._serialized_end=496
+  _globals['_REVOKEJOINTOKEN']._serialized_start=498
+  _globals['_REVOKEJOINTOKEN']._serialized_end=527
+  _globals['_WORKERTERMS']._serialized_start=530
+  _globals['_WORKERTERMS']._serialized_end=737
+  _globals['_WORKERTERMS_LABELSENTRY']._serialized_start=692
+  _globals['_WORKERTERMS_LABELSENTRY']._serialized_end=737
 # @@protoc_insertion_point(module_scope)

@@ -3,8 +3,10 @@
 isort:skip_file
 The replicated records and commands of worker enrolment."""
 
+from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -27,6 +29,7 @@ class JoinTokenRecord(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     USES_LEFT_FIELD_NUMBER: _builtins.int
     EXPIRES_UNIX_MS_FIELD_NUMBER: _builtins.int
+    TERMS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Derived from the public key."""
     public_key: _builtins.bytes
@@ -37,6 +40,10 @@ class JoinTokenRecord(_message.Message):
     """How many more workers it admits."""
     expires_unix_ms: _builtins.int
     """It is rejected from this time on."""
+    @_builtins.property
+    def terms(self) -> Global___WorkerTerms:
+        """What it admits a worker as."""
+
     def __init__(
         self,
         *,
@@ -45,10 +52,11 @@ class JoinTokenRecord(_message.Message):
         node_id: _builtins.str = ...,
         uses_left: _builtins.int = ...,
         expires_unix_ms: _builtins.int = ...,
+        terms: Global___WorkerTerms | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_unix_ms", b"expires_unix_ms", "id", b"id", "node_id", b"node_id", "public_key", b"public_key", "uses_left", b"uses_left"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_unix_ms", b"expires_unix_ms", "id", b"id", "node_id", b"node_id", "public_key", b"public_key", "terms", b"terms", "uses_left", b"uses_left"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -64,6 +72,7 @@ class Enrolment(_message.Message):
     KEY_HASH_FIELD_NUMBER: _builtins.int
     TOKEN_ID_FIELD_NUMBER: _builtins.int
     IS_REVOKED_FIELD_NUMBER: _builtins.int
+    TERMS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The worker."""
     key_hash: _builtins.bytes
@@ -72,6 +81,10 @@ class Enrolment(_message.Message):
     """The token that admitted it."""
     is_revoked: _builtins.bool
     """The key is refused, and a token made for this worker may replace it."""
+    @_builtins.property
+    def terms(self) -> Global___WorkerTerms:
+        """The terms in its certificate."""
+
     def __init__(
         self,
         *,
@@ -79,10 +92,11 @@ class Enrolment(_message.Message):
         key_hash: _builtins.bytes = ...,
         token_id: _builtins.str = ...,
         is_revoked: _builtins.bool = ...,
+        terms: Global___WorkerTerms | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_revoked", b"is_revoked", "key_hash", b"key_hash", "node_id", b"node_id", "token_id", b"token_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_revoked", b"is_revoked", "key_hash", b"key_hash", "node_id", b"node_id", "terms", b"terms", "token_id", b"token_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -98,6 +112,7 @@ class CreateJoinToken(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     USES_FIELD_NUMBER: _builtins.int
     TTL_S_FIELD_NUMBER: _builtins.int
+    TERMS_FIELD_NUMBER: _builtins.int
     public_key: _builtins.bytes
     """The public half of a key that the caller generates."""
     node_id: _builtins.str
@@ -106,6 +121,10 @@ class CreateJoinToken(_message.Message):
     """How many workers it admits."""
     ttl_s: _builtins.float
     """Lifetime, from one second to seven days."""
+    @_builtins.property
+    def terms(self) -> Global___WorkerTerms:
+        """See JoinTokenRecord."""
+
     def __init__(
         self,
         *,
@@ -113,10 +132,11 @@ class CreateJoinToken(_message.Message):
         node_id: _builtins.str = ...,
         uses: _builtins.int = ...,
         ttl_s: _builtins.float = ...,
+        terms: Global___WorkerTerms | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "public_key", b"public_key", "ttl_s", b"ttl_s", "uses", b"uses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "public_key", b"public_key", "terms", b"terms", "ttl_s", b"ttl_s", "uses", b"uses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -143,3 +163,69 @@ class RevokeJoinToken(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RevokeJoinToken: _TypeAlias = RevokeJoinToken  # noqa: Y015
+
+@_typing.final
+class WorkerTerms(_message.Message):
+    """The settings that a worker may not choose. In a token, unset ones come from the masters' configuration."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    HOLDS_SHARDS_FIELD_NUMBER: _builtins.int
+    POOLS_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    WEIGHT_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    DEDICATED_FIELD_NUMBER: _builtins.int
+    holds_shards: _builtins.bool
+    """Whether it is a shard worker. Otherwise it is a stateless instance."""
+    weight: _builtins.float
+    """Its weight, until an operator changes that."""
+    zone: _builtins.str
+    """Its failure domain."""
+    dedicated: _builtins.bool
+    """Whether it runs only P0 tasks."""
+    @_builtins.property
+    def pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The pools that it may serve; empty for all."""
+
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Its labels."""
+
+    def __init__(
+        self,
+        *,
+        holds_shards: _builtins.bool = ...,
+        pools: _abc.Iterable[_builtins.str] | None = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        weight: _builtins.float = ...,
+        zone: _builtins.str = ...,
+        dedicated: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dedicated", b"dedicated", "holds_shards", b"holds_shards", "labels", b"labels", "pools", b"pools", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WorkerTerms: _TypeAlias = WorkerTerms  # noqa: Y015

@@ -38,7 +38,7 @@ class JournalHead(_message.Message):
     FINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
     CALLER_ID_FIELD_NUMBER: _builtins.int
     token: _builtins.str
-    """Names the journal's other rows. Random, so that a later journal of the same task id shares none."""
+    """Names the journal's other rows. A hash of the task id, then a random part, so that a later journal shares none."""
     submitted_unix_ms: _builtins.int
     """When the task was first submitted."""
     run_unix_ms: _builtins.int

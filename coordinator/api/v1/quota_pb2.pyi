@@ -171,6 +171,7 @@ class ReserveQuota(_message.Message):
     HOLD_FIELD_NUMBER: _builtins.int
     TTL_S_FIELD_NUMBER: _builtins.int
     IS_SLICE_FIELD_NUMBER: _builtins.int
+    GRANT_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """Empty for system work, which has no user limits and may use the system reserve."""
     instance: _builtins.str
@@ -179,6 +180,8 @@ class ReserveQuota(_message.Message):
     """Unless it is settled or renewed in this time, `hold` is charged in full. 0 means 60; at most 3,600."""
     is_slice: _builtins.bool
     """Reduce `hold` to a quarter of what is available, instead of refusing it."""
+    grant: _builtins.bytes
+    """A signed Grant for `user`. Required from a stateless instance, whose reservation ids must start with "ID/"."""
     @_builtins.property
     def spend(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
         """Amounts to charge now, by resource."""
@@ -196,10 +199,11 @@ class ReserveQuota(_message.Message):
         hold: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
         ttl_s: _builtins.float = ...,
         is_slice: _builtins.bool = ...,
+        grant: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "instance", b"instance", "is_slice", b"is_slice", "spend", b"spend", "ttl_s", b"ttl_s", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "hold", b"hold", "instance", b"instance", "is_slice", b"is_slice", "spend", b"spend", "ttl_s", b"ttl_s", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -72,6 +72,7 @@ class WriteRequest(_message.Message):
     DELETE_USER_FIELD_NUMBER: _builtins.int
     STARTS_JOURNAL_FIELD_NUMBER: _builtins.int
     INCLUDE_HIDDEN_FIELD_NUMBER: _builtins.int
+    GRANT_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The user, 1 to 512 bytes of UTF-8."""
     request_id: _builtins.str
@@ -84,6 +85,8 @@ class WriteRequest(_message.Message):
     """The write starts a task journal. It is refused while the user's journals exceed the shard's budget."""
     include_hidden: _builtins.bool
     """Allows the user's hidden keys, which hold task journals. Not for applications."""
+    grant: _builtins.bytes
+    """A signed Grant (keys.proto). Required from a stateless instance, and otherwise ignored."""
     @_builtins.property
     def mutations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Mutation]:
         """The changes, with at most one per key."""
@@ -98,10 +101,11 @@ class WriteRequest(_message.Message):
         delete_user: _builtins.bool = ...,
         starts_journal: _builtins.bool = ...,
         include_hidden: _builtins.bool = ...,
+        grant: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_user", b"delete_user", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "mutations", b"mutations", "request_id", b"request_id", "starts_journal", b"starts_journal", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_user", b"delete_user", "grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "mutations", b"mutations", "request_id", b"request_id", "starts_journal", b"starts_journal", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -178,6 +182,7 @@ class ReadRequest(_message.Message):
     STALE_FIELD_NUMBER: _builtins.int
     IS_FORWARDED_FIELD_NUMBER: _builtins.int
     INCLUDE_HIDDEN_FIELD_NUMBER: _builtins.int
+    GRANT_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The user."""
     stale: _builtins.bool
@@ -186,6 +191,8 @@ class ReadRequest(_message.Message):
     """As in WriteRequest."""
     include_hidden: _builtins.bool
     """Allows the user's hidden keys, which hold task journals. Not for applications."""
+    grant: _builtins.bytes
+    """A signed Grant (keys.proto). Required from a stateless instance, and otherwise ignored."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys; 1,000 at most."""
@@ -198,10 +205,11 @@ class ReadRequest(_message.Message):
         stale: _builtins.bool = ...,
         is_forwarded: _builtins.bool = ...,
         include_hidden: _builtins.bool = ...,
+        grant: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "keys", b"keys", "stale", b"stale", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "keys", b"keys", "stale", b"stale", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -252,6 +260,7 @@ class ScanRequest(_message.Message):
     STALE_FIELD_NUMBER: _builtins.int
     IS_FORWARDED_FIELD_NUMBER: _builtins.int
     INCLUDE_HIDDEN_FIELD_NUMBER: _builtins.int
+    GRANT_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The user."""
     from_key: _builtins.str
@@ -266,6 +275,8 @@ class ScanRequest(_message.Message):
     """As in WriteRequest."""
     include_hidden: _builtins.bool
     """Allows the user's hidden keys, which hold task journals. Not for applications."""
+    grant: _builtins.bytes
+    """A signed Grant (keys.proto). Required from a stateless instance, and otherwise ignored."""
     def __init__(
         self,
         *,
@@ -276,10 +287,11 @@ class ScanRequest(_message.Message):
         stale: _builtins.bool = ...,
         is_forwarded: _builtins.bool = ...,
         include_hidden: _builtins.bool = ...,
+        grant: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_key", b"from_key", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "limit", b"limit", "prefix", b"prefix", "stale", b"stale", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_key", b"from_key", "grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "limit", b"limit", "prefix", b"prefix", "stale", b"stale", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -95,7 +95,7 @@ def take_survey(session: Session) -> Survey:
         with suppress(CoordinatorError):  # The probes report daemons that do not answer.
             statuses = session.client(ClusterClient).access.statuses()
             for daemon in survey.daemons:
-                status = statuses.get(f"{daemon.role.value}/{daemon.id}")
+                status = statuses.get(f"{daemon.role.value}/{daemon.id}") or statuses.get(f"instance/{daemon.id}")
                 if status is not None and not isinstance(status, CoordinatorError):
                     daemon.certificate_problem = status.problem
     if not survey.daemons:

@@ -17,6 +17,7 @@ from coordinator.common.rpc.loop_thread import LoopThread
 from coordinator.common.rpc.masters import Masters
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLinks
+from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials
 
 T = TypeVar("T")
@@ -36,6 +37,8 @@ class Connection:
         rng = rng or random.Random()
         self.masters = Masters(addresses, timeout_s=timeout_s, credentials=credentials, rng=rng)
         self.workers = WorkerLinks(credentials)
+        self.instances = WorkerLinks(credentials, Role.INSTANCE)
+        """Only for asking stateless workers about themselves."""
         self.state_calls = StateCalls(self.masters, self.workers, rng)
         self.thread = LoopThread("cluster-client", self.close)
         """Runs the calls of blocking namespaces. It starts with the first one."""
@@ -43,6 +46,7 @@ class Connection:
         self._closers: list[Callable[[], Awaitable[None]]] = [
             self.masters.close,
             self.workers.close,
+            self.instances.close,
             self.state_calls.close,
         ]
 

@@ -90,10 +90,11 @@ class WorkerLink:
 
 
 class WorkerLinks:
-    """A pool of worker connections. Bound to one event loop."""
+    """A pool of connections to workers that prove `role`. Bound to one event loop."""
 
-    def __init__(self, credentials: Credentials | None) -> None:
+    def __init__(self, credentials: Credentials | None, role: Role = Role.WORKER) -> None:
         self._credentials = credentials
+        self._role = role
         self._links: dict[str, WorkerLink] = {}
         self._generation = 0
         self._retired: list[WorkerLink] = []
@@ -141,7 +142,7 @@ class WorkerLinks:
             self._links, self._generation = {}, generation
         link = self._links.get(address)
         if link is None:
-            channel = open_channel(address, channel_options(), self._credentials, Role.WORKER)
+            channel = open_channel(address, channel_options(), self._credentials, self._role)
             stub = state_pb2_grpc.StateServiceStub(channel)
             link = self._links[address] = WorkerLink(
                 address,

@@ -11,29 +11,32 @@ from functools import cache
 
 from coordinator.common.feature_list import load_parts
 from coordinator.common.model.errors import Forbidden, Unauthenticated
-from coordinator.common.tls.certificates import Identity, Role
+from coordinator.common.tls.certificates import WORKER_ROLES, Identity, Role
 
 READERS = frozenset({Role.OPERATOR, Role.READER, Role.SERVICE, Role.WORKER, Role.MASTER})
+EVERYBODY = frozenset(Role)
+"""Includes stateless instances, which READERS does not. Use it only for what an instance cannot work without."""
 OPERATORS = frozenset({Role.OPERATOR, Role.MASTER})
 SUBMITTERS = frozenset({Role.OPERATOR, Role.SERVICE, Role.MASTER})
-_EVERYBODY = frozenset(Role)
-# Workers need user state because they host applications and forward calls. Readers may see only its size.
+# Shard workers need user state because they host dispatchers and forward calls. Readers may see only its size.
 _STATE_CONTENTS = frozenset({Role.OPERATOR, Role.SERVICE, Role.WORKER})
 _STATE_SIZES = _STATE_CONTENTS | {Role.READER}
+# An instance needs a grant for each operation (worker_agent/state/service.py).
+_STATE_OPERATIONS = _STATE_CONTENTS | {Role.INSTANCE}
 
 _CLUSTER = "/coordinator.api.v1.ClusterService/"
 _STATE = "/coordinator.api.v1.StateService/"
 
 _CORE_ROLES: dict[str, frozenset[Role]] = {
-    _CLUSTER + "GetStatus": READERS,
+    _CLUSTER + "GetStatus": EVERYBODY,
     _CLUSTER + "ListMasters": READERS,
     _CLUSTER + "GetMaster": READERS,
-    _CLUSTER + "ListNodes": READERS,
+    _CLUSTER + "ListNodes": EVERYBODY,
     _CLUSTER + "DrainNode": OPERATORS,
     _CLUSTER + "UndrainNode": OPERATORS,
     _CLUSTER + "RemoveNode": OPERATORS,
     _CLUSTER + "SetNodeWeight": OPERATORS,
-    _CLUSTER + "ListShards": READERS,
+    _CLUSTER + "ListShards": EVERYBODY,
     _CLUSTER + "LocateKeys": READERS,
     _CLUSTER + "SplitShard": OPERATORS,
     _CLUSTER + "MergeShards": OPERATORS,
@@ -50,24 +53,25 @@ _CORE_ROLES: dict[str, frozenset[Role]] = {
     _CLUSTER + "Backup": OPERATORS,
     _CLUSTER + "FinishRestore": OPERATORS,
     _CLUSTER + "StreamEvents": READERS,
-    _STATE + "Write": _STATE_CONTENTS,
-    _STATE + "Read": _STATE_CONTENTS,
-    _STATE + "Scan": _STATE_CONTENTS,
+    _STATE + "Write": _STATE_OPERATIONS,
+    _STATE + "Read": _STATE_OPERATIONS,
+    _STATE + "Scan": _STATE_OPERATIONS,
     _STATE + "DescribeUser": _STATE_SIZES,
-    _STATE + "Execute": _STATE_CONTENTS,
-    _STATE + "Pipeline": _STATE_CONTENTS,
+    _STATE + "Execute": _STATE_OPERATIONS,
+    _STATE + "Pipeline": _STATE_OPERATIONS,
     _STATE + "ListUsers": _STATE_CONTENTS,
     _STATE + "ExportUsers": frozenset({Role.OPERATOR}),
     _STATE + "ImportUsers": frozenset({Role.OPERATOR}),
     # Each call in a batch is authorized separately.
-    "/coordinator.api.v1.BatchService/CallBatch": READERS,
+    "/coordinator.api.v1.BatchService/CallBatch": EVERYBODY,
     "/coordinator.api.v1.ReplicationService/Open": frozenset({Role.WORKER}),
-    "/coordinator.api.v1.SessionService/Open": frozenset({Role.WORKER}),
-    "/grpc.health.v1.Health/Check": _EVERYBODY,
-    "/grpc.health.v1.Health/List": _EVERYBODY,
-    "/grpc.health.v1.Health/Watch": _EVERYBODY,
+    "/coordinator.api.v1.SessionService/Open": frozenset(WORKER_ROLES),
+    "/grpc.health.v1.Health/Check": EVERYBODY,
+    "/grpc.health.v1.Health/List": EVERYBODY,
+    "/grpc.health.v1.Health/Watch": EVERYBODY,
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": READERS,
 }
+_SERVED_BY_INSTANCES = ("/coordinator.api.v1.DaemonAccessService/", "/grpc.")
 
 
 @cache
@@ -89,6 +93,13 @@ def is_audited(method: str) -> bool:
         return False
     is_for_operators = allowed_roles().get(method, READERS) <= OPERATORS
     return is_for_operators or name in ("TriggerJob", "ResolveDeadLetters", "RenewCertificate", "RegisterApp")
+
+
+def check_served(server: Identity, method: str) -> None:
+    """Raise Forbidden if an instance is asked for more than its own status. It would forward with its own identity."""
+    if server.role is Role.INSTANCE and not method.startswith(_SERVED_BY_INSTANCES):
+        call = method.rpartition(".")[2]
+        raise Forbidden(f"{server.id} is a stateless instance and does not serve {call}; call a shard worker")
 
 
 def check(caller: Identity | None, cluster: str, method: str) -> None:

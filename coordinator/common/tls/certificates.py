@@ -3,7 +3,8 @@
 A leaf identifies its holder with the subject alternative name `coordinator://CLUSTER/ROLE/ID`. Server certificates also
 have two DNS names that no public CA issues: `ID.ROLE.CLUSTER.coordinator` and `ROLE.CLUSTER.coordinator`. Clients
 verify the first to reach a specific peer, and the second to reach any daemon of a role. Addresses are never verified,
-so they can change without new certificates.
+so they can change without new certificates. An instance lacks the name of the worker role, so it cannot pose as a shard
+worker. A shard worker has the name of the instance role too, so that a proxy can verify all gateways by one name.
 
 The CA certificate has the URI `coordinator://CLUSTER` and signs only for that cluster. Keys use the P-256 curve.
 Private keys are written with mode 0600 and never appear in messages or logs.
@@ -33,9 +34,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.common.model.options import check_id
 from coordinator.common.runtime.files import PRIVATE_FILE_MODE, replace_file, touch_private
+from coordinator.common.tls.terms import URI_PREFIX, decode_terms, encode_terms, validate_terms
 
 SCHEME = "coordinator"
 CA_NAME = "authority"
@@ -69,6 +72,11 @@ class Role(enum.Enum):
 WORKER_ROLES = (Role.WORKER, Role.INSTANCE)
 """These share their ids, revocations and file names."""
 DAEMON_ROLES = (Role.MASTER, *WORKER_ROLES)
+
+
+def id_space(role: Role) -> Role:
+    """Return the role under which a holder's id is known. An instance is a kind of worker."""
+    return Role.WORKER if role is Role.INSTANCE else role
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +121,7 @@ def role_dns_name(cluster: str, role: Role) -> str:
 
 def id_dns_name(identity: Identity) -> str:
     """Return the DNS name unique to one daemon's certificate."""
-    return f"{_dns_label(identity.id)}.{role_dns_name(identity.cluster, identity.role)}"
+    return f"{_dns_label(identity.id)}.{role_dns_name(identity.cluster, id_space(identity.role))}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +135,7 @@ class CertificateFiles:
 
 def leaf_files(directory: Path, role: Role, identifier: str) -> CertificateFiles:
     """Return the paths for one identity in a certificate directory."""
-    name = f"{role.value}-{identifier}"
+    name = f"{id_space(role).value}-{identifier}"
     return CertificateFiles(ca_files(directory)[0], directory / f"{name}.crt", directory / f"{name}.key")
 
 
@@ -208,7 +216,13 @@ def install_next_key(directory: Path, pem: bytes) -> None:
 
 
 def issue(
-    directory: Path, identity: Identity, now: datetime.datetime, days: int = LEAF_DAYS, to: Path | None = None
+    directory: Path,
+    identity: Identity,
+    now: datetime.datetime,
+    days: int = LEAF_DAYS,
+    to: Path | None = None,
+    *,
+    terms: WorkerTerms | None = None,
 ) -> CertificateFiles:
     """Issue a leaf certificate signed by the CA in `directory`, replacing any earlier one for `identity`.
 
@@ -216,7 +230,7 @@ def issue(
     CA. Raises InvalidRequest for an invalid name, and ConfigError if the CA is missing, expired or for another cluster.
     """
     key = ec.generate_private_key(ec.SECP256R1())
-    ca, certificate = sign(directory, identity, key.public_key(), now, days)
+    ca, certificate = sign(directory, identity, key.public_key(), now, days, terms=terms)
     target = to or directory
     target.mkdir(parents=True, exist_ok=True)
     files = leaf_files(target, identity.role, identity.id)
@@ -235,6 +249,7 @@ def sign(
     days: int = LEAF_DAYS,
     *,
     is_enrolled: bool = False,
+    terms: WorkerTerms | None = None,
 ) -> tuple[bytes, bytes]:
     """Certify a public key, and return (trust bundle, leaf certificate) as PEM. Raises the errors of `issue`."""
     _check_name("id", identity.id)
@@ -252,7 +267,12 @@ def sign(
         subject = x509.Name([ENROLLED, *subject])
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    if identity.role in (Role.MASTER, Role.WORKER):
+    if terms is not None:
+        validate_terms(terms)
+        names.append(x509.UniformResourceIdentifier(encode_terms(terms)))
+    if identity.role is Role.WORKER:
+        names.append(x509.DNSName(role_dns_name(identity.cluster, Role.INSTANCE)))
+    if identity.role in DAEMON_ROLES:
         names += [x509.DNSName(id_dns_name(identity)), x509.DNSName(role_dns_name(identity.cluster, identity.role))]
         # For standard tools such as grpcurl and curl, which verify the address that they connect to.
         names += [x509.DNSName("localhost"), *(x509.IPAddress(ip_address(ip)) for ip in ("127.0.0.1", "::1"))]
@@ -381,6 +401,18 @@ def certificate_identity(certificate: x509.Certificate) -> Identity | None:
     identities = [identity for uri in _uris(certificate) if (identity := parse_identity(uri)) is not None]
     # Reject a certificate with several identities, which would let its holder choose.
     return identities[0] if len(identities) == 1 else None
+
+
+def certificate_terms(certificate: x509.Certificate) -> WorkerTerms | None:
+    """Return the terms in a certificate. An instance always has some; a shard worker without any may choose."""
+    identity = certificate_identity(certificate)
+    is_instance = identity is not None and identity.role is Role.INSTANCE
+    uri = next((uri for uri in _uris(certificate) if uri.startswith(URI_PREFIX)), "")
+    if not uri and not is_instance:
+        return None
+    terms = decode_terms(uri) if uri else WorkerTerms()
+    terms.holds_shards, terms.weight = not is_instance, terms.weight or 1.0
+    return terms
 
 
 def _uris(certificate: x509.Certificate) -> list[str]:

@@ -34,6 +34,7 @@ from coordinator.common.tls.certificates import (
     Role,
     describe,
     id_dns_name,
+    id_space,
     leaf_files,
     split_bundle,
 )
@@ -222,7 +223,10 @@ def daemon_credentials(config: ClusterConfig, role: Role, daemon_id: str) -> Cre
             'use "mtls" in production'
         )
         return None
-    return load(leaf_files(Path(config.security.directory), role, daemon_id), config.name, role, daemon_id)
+    files = leaf_files(Path(config.security.directory), role, daemon_id)
+    if (found := describe(files.certificate).identity) and id_space(found.role) is role:
+        role = found.role  # The certificate decides whether a worker is an instance.
+    return load(files, config.name, role, daemon_id)
 
 
 def load_credentials(directory: str | os.PathLike[str], name: str = "", cluster: str = "") -> Credentials:

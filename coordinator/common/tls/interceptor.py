@@ -18,10 +18,11 @@ from typing import Any
 import grpc
 from grpc import aio
 
+from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.model.errors import Forbidden, OutcomeUnknown, Unauthenticated
 from coordinator.common.runtime.grpc_handlers import Context, Continuation, RpcFunction, method_name, wrap_handler
 from coordinator.common.tls import attribution, audit
-from coordinator.common.tls.authorization import check, is_audited
+from coordinator.common.tls.authorization import check, check_served, is_audited
 from coordinator.common.tls.certificates import Identity, Role
 from coordinator.common.tls.credentials import Credentials
 from coordinator.common.tls.policy import Peer, parse_peer
@@ -118,6 +119,7 @@ class AuthorizationInterceptor(aio.ServerInterceptor):
         if (credentials := self._credentials) is None:
             return
         check(peer.identity if peer else None, credentials.identity.cluster, method)
+        check_served(credentials.identity, method)
         assert peer is not None
         if self._is_outsider(peer) and not credentials.find_problem(peer):
             await self._wait_for_membership(peer, credentials)
@@ -192,3 +194,8 @@ def instance_of(context: Context) -> str:
     """Return the caller's id if it is a stateless instance, and "" for any other caller or on a plaintext port."""
     caller = caller_of(context)
     return caller.id if caller and caller.role is Role.INSTANCE else ""
+
+
+def terms_of_caller(context: Context) -> WorkerTerms | None:
+    """Return the terms in the caller's certificate, which must not be modified, or None if it has none."""
+    return peer.terms if (peer := peer_of(context)) else None

@@ -8,8 +8,10 @@ from functools import lru_cache
 from cryptography import x509
 
 from coordinator.api.v1.access_pb2 import AccessPolicy
+from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.tls import certificates
-from coordinator.common.tls.certificates import Identity, Role
+from coordinator.common.tls.certificates import WORKER_ROLES, Identity, Role, id_space
+from coordinator.common.tls.terms import bind_key
 
 CACHE_SIZE = 4_096
 JOIN_MS_MAX = 60_000
@@ -24,7 +26,8 @@ class Peer:
     identity: Identity | None
     issued_ms: int
     enrolled_key: bytes
-    """The key hash if the certificate came from a join token; otherwise empty."""
+    """A hash of its key and terms if the certificate came from a join token; otherwise empty."""
+    terms: WorkerTerms | None = None
 
     @property
     def name(self) -> str:
@@ -36,8 +39,9 @@ class Peer:
 def parse_peer(encoded: bytes) -> Peer:
     """Parse a PEM or DER certificate. Raises ValueError."""
     leaf = (x509.load_der_x509_certificate if encoded[:1] == b"\x30" else x509.load_pem_x509_certificate)(encoded)
-    key = certificates.key_hash(leaf.public_key()) if certificates.ENROLLED in leaf.subject else b""
-    return Peer(leaf, certificates.certificate_identity(leaf), certificates.issued_ms(leaf), key)
+    terms = certificates.certificate_terms(leaf)
+    key = bind_key(certificates.key_hash(leaf.public_key()), terms) if certificates.ENROLLED in leaf.subject else b""
+    return Peer(leaf, certificates.certificate_identity(leaf), certificates.issued_ms(leaf), key, terms)
 
 
 @lru_cache(CACHE_SIZE)
@@ -63,18 +67,20 @@ class Policy:
     def is_revoked(self, peer: Peer) -> bool:
         """Return whether the certificate was first issued before its identity's latest revocation."""
         holder = peer.identity
-        return holder is not None and peer.issued_ms <= self._revoked_ms.get((holder.role.value, holder.id), 0)
+        return holder is not None and peer.issued_ms <= self._revoked_ms.get(
+            (id_space(holder.role).value, holder.id), 0
+        )
 
     def is_outsider(self, peer: Peer, server: Role) -> bool:
         """Return whether a daemon with the role `server` must refuse this worker as a non-member.
 
         Masters accept a certificate from `certs issue` without membership, because that is how its holder joins.
         """
-        if peer.identity is None or peer.identity.role is not Role.WORKER:
+        if peer.identity is None or peer.identity.role not in WORKER_ROLES:
             return False
         if peer.enrolled_key and self._enrolled_keys.get(peer.identity.id) != peer.enrolled_key:
             return True
-        return server is Role.WORKER and peer.identity.id not in self._members
+        return server in WORKER_ROLES and peer.identity.id not in self._members
 
     def may_have_joined(self, peer: Peer) -> bool:
         """Return whether an outsider could be a member under a newer policy."""

@@ -9,9 +9,13 @@ import datetime
 from collections.abc import Iterable
 from pathlib import Path
 
-from coordinator.common.config.settings import ClusterConfig
+from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.common.config.loader import worker_settings
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.tls.certificates import Identity, Role, ca_files, create_ca, describe, issue, leaf_files
+from coordinator.common.tls.policy import parse_peer
+from coordinator.common.tls.terms import complete_terms
 
 OPERATOR = "admin"
 """The id of the generated operator certificate."""
@@ -34,9 +38,34 @@ def ensure(directory: Path, cluster: str, daemons: Iterable[tuple[Role, str]]) -
 def ensure_cluster(directory: Path, config: ClusterConfig, workers: Iterable[str] = ()) -> None:
     """Ensure certificates for the configured masters and workers, any extra `workers`, and one operator."""
     daemons = [(Role.MASTER, master.id) for master in config.masters]
-    worker_ids = dict.fromkeys([*(worker.id for worker in config.workers), *workers])
-    daemons += [(Role.WORKER, worker_id) for worker_id in worker_ids]
     ensure(directory, config.name, [*daemons, (Role.OPERATOR, OPERATOR)])
+    now = datetime.datetime.now(datetime.UTC)
+    for worker_id in dict.fromkeys([*(worker.id for worker in config.workers), *workers]):
+        settings = worker_settings(config, worker_id)
+        if not has_worker_certificate(directory, config.name, settings, now):
+            issue_worker(directory, config.name, settings, now)
+
+
+def issue_worker(
+    directory: Path, cluster: str, settings: WorkerSettings, now: datetime.datetime, to: Path | None = None
+) -> None:
+    """Issue a configured worker's certificate. A stateless worker becomes an instance, with its settings as terms."""
+    role = Role.INSTANCE if settings.stateless else Role.WORKER
+    issue(directory, Identity(cluster, role, settings.id), now, to=to, terms=_terms(settings))
+
+
+def has_worker_certificate(directory: Path, cluster: str, settings: WorkerSettings, now: datetime.datetime) -> bool:
+    """Return whether a worker's certificate fits its settings. One that turns stateless may have shards to hand off."""
+    if has_valid_certificate(directory, Identity(cluster, Role.WORKER, settings.id), now):
+        return True
+    if not has_valid_certificate(directory, Identity(cluster, Role.INSTANCE, settings.id), now):
+        return False
+    path = leaf_files(directory, Role.INSTANCE, settings.id).certificate
+    return parse_peer(path.read_bytes()).terms == _terms(settings)
+
+
+def _terms(settings: WorkerSettings) -> WorkerTerms | None:
+    return complete_terms(WorkerTerms(), settings) if settings.stateless else None
 
 
 def has_valid_certificate(directory: Path, identity: Identity, now: datetime.datetime) -> bool:

@@ -83,11 +83,12 @@ class AsyncQuotasClient(Namespace):
         return await self._get_usage(GetQuotaUsageRequest(top=limit))
 
     async def reserve(
-        self, user: str, tokens: float = 0, *, instance: str = "", ttl_s: float = DEFAULT_TTL_S
+        self, user: str, tokens: float = 0, *, instance: str = "", ttl_s: float = DEFAULT_TTL_S, grant: bytes = b""
     ) -> QuotaDecision:
         """Reserve an estimate of tokens, one request and one concurrent call.
 
         If the decision is `allowed`, settle or renew its `reservation_id` within `ttl_s`, or the estimate is charged.
+        Only a stateless instance needs a `grant`.
 
         Raises:
             QuotaTooSmall: The estimate exceeds what a limit can ever allow.
@@ -95,7 +96,9 @@ class AsyncQuotasClient(Namespace):
         check_amount("tokens", tokens)
         hold = {"tokens": tokens, "concurrency": 1}
         return await self.router.reserve(
-            quota_pb2.ReserveQuota(user=user, instance=instance, spend={"requests": 1}, hold=hold, ttl_s=ttl_s)
+            quota_pb2.ReserveQuota(
+                user=user, instance=instance, spend={"requests": 1}, hold=hold, ttl_s=ttl_s, grant=grant
+            )
         )
 
     async def settle(self, reservation_id: str, tokens: float) -> None:

@@ -68,7 +68,7 @@ class LedgerRouter:
 
     async def reserve(self, request: ReserveQuota) -> QuotaDecision:
         """Open a reservation under a new id, or learn why it is throttled. Raises CoordinatorError."""
-        reservation_id = secrets.token_hex(12)
+        reservation_id = (f"{request.instance}/" if request.grant else "") + secrets.token_hex(12)
         try:
             return await self.apply(QuotaOperation(reservation_id=reservation_id, reserve=request))
         except (asyncio.CancelledError, CoordinatorError):

@@ -1,7 +1,8 @@
 """The replicated task catalog: its tables, its commands, and the view that callers get. Pure.
 
-The latest registration of a name wins. Definitions outlive their instances, so a pool can scale to zero and two
-versions of an application can overlap. A pool's partition count never changes, because task ids depend on it.
+The latest permitted registration of a name wins (ownership.py). Definitions outlive their instances, so a pool can
+scale to zero and two versions of an application can overlap. A pool's partition count never changes, because task ids
+depend on it.
 Rows are protobuf messages and must not be modified.
 """
 
@@ -14,6 +15,7 @@ from copy import copy
 from coordinator.api.v1.catalog_pb2 import (
     AppInstance,
     Catalog,
+    DeleteDefinitionsRequest,
     PipelineDefinition,
     PoolDefinition,
     RegisterApp,
@@ -30,6 +32,7 @@ from coordinator.core.machine.feature import MachinePart
 from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Table
 from coordinator.features.tasks.model import BROKER_LOSS_SHOWN_MS, CLASSES
+from coordinator.features.tasks.ownership import check_ownership
 
 REGISTRATION_BYTES_MAX = 512 << 10
 DEFINITIONS_BYTES_MAX = 8 << 20
@@ -102,6 +105,8 @@ def _register_app(draft: Draft, command: RegisterApp) -> None:
     if node and current and node.is_serving and node.incarnation == current.incarnation != app.instance.incarnation:
         # A second process with the same id must not displace the first. After a crash, the new session ends this.
         raise Refused(RefusalReason.STALE, f"another process is still registered as worker {node.id}")
+    if command.HasField("terms"):
+        check_ownership(app, command.terms, TASKS.of(draft), PIPELINES.of(draft))
     for task in app.tasks:
         PIPELINES.delete(draft, task.name)
         TASKS.put(draft, copy(task))
@@ -116,6 +121,21 @@ def _register_app(draft: Draft, command: RegisterApp) -> None:
     if draft.changes:
         slots = ", ".join(f"{pool}={count}" for pool, count in sorted(app.instance.slots.items()))
         draft.record("app", app.instance.id, f"registered {app.instance.app} (slots: {slots or 'none'})")
+
+
+def _delete_definitions(draft: Draft, command: DeleteDefinitionsRequest) -> None:
+    names = sorted(set(command.names))
+    for name in names:
+        if name not in TASKS.of(draft) and name not in PIPELINES.of(draft):
+            advice = "see `clusterctl tasks catalog`"
+            raise Refused(RefusalReason.NOT_FOUND, f"there is no task or pipeline {name[:100]!r}; {advice}")
+        TASKS.delete(draft, name)
+        PIPELINES.delete(draft, name)
+        draft.record("app", name, "definition deleted")
+    for name, pipeline in sorted(PIPELINES.of(draft).items()):
+        for stage in pipeline.stages:
+            if stage.task in names:
+                raise Refused(RefusalReason.PRECONDITION, f"pipeline {name!r} uses {stage.task!r}; delete it too")
 
 
 def _check_definitions(draft: Draft) -> None:
@@ -183,7 +203,10 @@ def _validate(state: State) -> None:
 
 
 PART = MachinePart(
-    handlers={1: {"register_app": _register_app, "record_broker_loss": _record_broker_loss}},
+    handlers={
+        1: {"register_app": _register_app, "record_broker_loss": _record_broker_loss},
+        2: {"delete_definitions": _delete_definitions},
+    },
     tables=(TASKS, PIPELINES, POOLS, INSTANCES),
     on_node_removed=INSTANCES.delete,
     forget_workers=_forget_workers,

@@ -215,6 +215,16 @@ class AsyncTasksClient(Namespace):
         """Return the task and pipeline definitions, and the instances that run them."""
         return await self._router.catalog.refresh()
 
+    async def undefine(self, *names: str) -> None:
+        """Delete task and pipeline definitions, so that new submissions fail. Queued tasks are kept.
+
+        Raises:
+            Refused: A name is unknown, or a remaining pipeline uses it. Nothing is deleted.
+        """
+        request = catalog_pb2.DeleteDefinitionsRequest(names=names, request_id=new_request_id())
+        await self._masters.call(lambda link: link.stub(CatalogServiceStub).DeleteDefinitions, request)
+        await self._router.catalog.refresh()
+
     def _accepted(self, outcome: task_pb2.SubmitOutcome) -> AsyncTaskHandle:
         return AsyncTaskHandle(self._router, outcome.id, outcome.is_duplicate)
 
@@ -234,6 +244,7 @@ class TasksClient(BlockingNamespace[AsyncTasksClient]):
     submit_many = blocking_handle(AsyncTasksClient.submit_many, _blocking_outcomes)
     list = blocking(AsyncTasksClient.list)
     catalog = blocking(AsyncTasksClient.catalog)
+    undefine = blocking(AsyncTasksClient.undefine)
 
     def handle(self, task_id: str) -> TaskHandle:
         """Return a handle for a task that any client submitted, without contacting the cluster."""

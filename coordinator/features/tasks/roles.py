@@ -26,4 +26,5 @@ ROLES = {
     "/coordinator.api.v1.DispatchService/GetTaskStates": frozenset({Role.WORKER}),
     _CATALOG + "GetCatalog": READERS | _WORKERS,
     _CATALOG + "RegisterApp": _WORKERS,
+    _CATALOG + "DeleteDefinitions": OPERATORS,
 }

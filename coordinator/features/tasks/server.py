@@ -10,12 +10,17 @@ from copy import copy
 
 from coordinator.api.v1 import catalog_pb2, cluster_pb2, command_pb2, metrics_pb2, session_pb2
 from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceServicer, add_CatalogServiceServicer_to_server
-from coordinator.common.model.errors import CoordinatorError, Forbidden
+from coordinator.common.model import NodeState
+from coordinator.common.model.errors import CoordinatorError, Forbidden, RefusalReason, Refused
 from coordinator.common.rpc import digests
-from coordinator.common.tls.interceptor import caller_of
+from coordinator.common.tls.interceptor import caller_of, terms_of_caller
+from coordinator.common.tls.terms import require_pools
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, ServerPart, Service
 from coordinator.features.tasks import catalog
+
+SESSION_WAIT_S = 2.0
+SESSION_POLL_S = 0.02
 
 
 class CatalogService(CatalogServiceServicer):
@@ -73,10 +78,36 @@ class CatalogService(CatalogServiceServicer):
         catalog.check_registration(request)  # Keeps oversized requests out of the log.
         if (caller := caller_of(context)) and caller.id != request.instance.id:
             raise Forbidden(f"{caller.uri} may not register an app for instance {request.instance.id!r}")
+        require_pools(request.instance.id, catalog.pool_names(request), terms := terms_of_caller(context))
+        await self._wait_for_session(request.instance, context)
         partitions = {name: self._master.config.tasks.pool(name).partitions for name in catalog.pool_names(request)}
-        command = command_pb2.Command(register_app=catalog_pb2.RegisterApp(app=request, partitions=partitions))
-        await self._master.submit(command, request.request_id, context)
+        command = command_pb2.Command(
+            register_app=catalog_pb2.RegisterApp(app=request, partitions=partitions, terms=terms)
+        )
+        try:
+            await self._master.submit(command, request.request_id, context)
+        except Refused as error:
+            if error.reason is RefusalReason.PRECONDITION:  # The definition belongs to another pool.
+                raise Forbidden(str(error)) from None
+            raise
         return catalog_pb2.RegisterAppResponse()
+
+    async def _wait_for_session(self, instance: catalog_pb2.AppInstance, context: Call) -> None:
+        """Raise Forbidden unless the process is a live member. A starting one opens its session at the same time."""
+        for _ in range(round(SESSION_WAIT_S / SESSION_POLL_S)):
+            node = (await self._master.read(cluster_pb2.CONSISTENCY_STALE, context)).nodes.get(instance.id)
+            if node and node.incarnation == instance.incarnation and node.state not in (NodeState.DOWN, NodeState.LEFT):
+                return
+            await asyncio.sleep(SESSION_POLL_S)
+        await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)  # Without a leader, say that instead.
+        raise Forbidden(f"this process of worker {instance.id} has no session; it must join before it registers an app")
+
+    async def DeleteDefinitions(
+        self, request: catalog_pb2.DeleteDefinitionsRequest, context: Call
+    ) -> catalog_pb2.DeleteDefinitionsResponse:
+        """Delete task and pipeline definitions."""
+        await self._master.submit(command_pb2.Command(delete_definitions=request), request.request_id, context)
+        return catalog_pb2.DeleteDefinitionsResponse()
 
 
 class LossRecorder:

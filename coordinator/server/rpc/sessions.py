@@ -22,11 +22,15 @@ from typing import Any
 from grpc import aio
 
 from coordinator.api.v1 import session_pb2, session_pb2_grpc
+from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Overloaded
 from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.runtime.send_queue import SendQueue
-from coordinator.common.tls.interceptor import caller_of
+from coordinator.common.tls import audit
+from coordinator.common.tls.interceptor import caller_of, terms_of_caller
 from coordinator.core.control import interface
+from coordinator.core.machine.state import State
+from coordinator.server.rpc.session_terms import check_hello, confine_report
 
 PROTOCOL_VERSION = 1
 OUTGOING_MAX = 4_096
@@ -223,8 +227,10 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
         cluster_name: str,
         redirect_unless_leading: Callable[[], Awaitable[session_pb2.Redirect | None]],
         budget: LoopBudget,
+        state: Callable[[], State],
     ) -> None:
         self._hub = hub
+        self._state = state
         self._budget = budget
         self._cluster_name = cluster_name
         self._redirect_unless_leading = redirect_unless_leading
@@ -243,7 +249,8 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
         if caller is not None and caller.id != hello.node.id:
             _log.warning("session of worker %r refused: its certificate belongs to %s", hello.node.id, caller.uri)
             raise Forbidden(f"{caller.uri} may not open a session as worker {hello.node.id!r}, only as {caller.id!r}")
-        problem = self._check_hello(hello)
+        terms = terms_of_caller(context)
+        problem = self._check_hello(hello) or self._check_terms(hello, terms, context.peer())
         if problem:
             _log.warning("session of worker %r refused: %s", hello.node.id, problem)
             farewell = session_pb2.Farewell(reason=problem, final=True)
@@ -254,7 +261,18 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
             lost = session_pb2.Redirect(reason="this master lost leadership")
             await context.write(session_pb2.OpenResponse(redirect=lost))
             return
-        await self._run(session, request_iterator, context)
+        await self._run(session, request_iterator, context, terms)
+
+    def _check_terms(self, hello: session_pb2.Hello, terms: WorkerTerms | None, address: str) -> str:
+        """Return how a Hello departs from the worker's terms, or an empty string."""
+        try:
+            if terms is not None:
+                check_hello(hello, terms, self._state())
+        except Forbidden as error:
+            role = "worker" if terms and terms.holds_shards else "instance"
+            audit.refused(f"{role}/{hello.node.id}", "SessionService/Open", str(error), address)
+            return str(error)
+        return ""
 
     def _check_hello(self, hello: session_pb2.Hello) -> str:
         """Return the reason to reject a Hello permanently, or an empty string if it is valid."""
@@ -279,10 +297,11 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
         session: Session,
         request_iterator: AsyncIterator[session_pb2.OpenRequest],
         context: aio.ServicerContext[session_pb2.OpenRequest, session_pb2.OpenResponse],
+        terms: WorkerTerms | None,
     ) -> None:
         """Relay messages in both directions until either side ends the stream."""
         writer = asyncio.create_task(session.pump(context.write, self._hub.assignment, self._budget))
-        reader = asyncio.create_task(self._read(session, request_iterator))
+        reader = asyncio.create_task(self._read(session, request_iterator, terms))
         overflowed = asyncio.create_task(session.overflowed.wait())
         tasks: tuple[asyncio.Task[Any], ...] = (writer, reader, overflowed)
         try:
@@ -300,9 +319,11 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
                 f"send queue overflowed because worker {session.node_id} did not read its session; reconnect"
             )
 
-    async def _read(self, session: Session, request_iterator: AsyncIterator[session_pb2.OpenRequest]) -> None:
+    async def _read(
+        self, session: Session, request_iterator: AsyncIterator[session_pb2.OpenRequest], terms: WorkerTerms | None
+    ) -> None:
         async for request in request_iterator:
-            event = _to_event(session, request)
+            event = _to_event(session, request) if terms is None or confine_report(request, terms) else None
             if event is not None:
                 self._hub.report(session, event)
             await self._budget.wait()

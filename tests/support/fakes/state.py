@@ -210,7 +210,7 @@ class LocalState:
     """The real StateCore on a host, without a network."""
 
     def __init__(self, host: FakeHost, settings: StateSettings | None = None) -> None:
-        self.core = StateService(host, settings or StateSettings(), "w1", None).core
+        self.core = StateService(host, settings or StateSettings(), "w1", None, lambda *_: None).core
 
     async def send(self, request: state_pb2.ReadRequest | state_pb2.ScanRequest | state_pb2.WriteRequest) -> Any:
         """Serve a request as the state client would."""
@@ -230,7 +230,7 @@ class FakeWorker:
         self.host = host
         self.calls: list[tuple[str, str]] = []
         """The method and status of each finished call."""
-        self.service = StateService(host, settings or StateSettings(), node_id, None)
+        self.service = StateService(host, settings or StateSettings(), node_id, None, lambda *_: None)
         self.core = self.service.core
         self.asked: list[str] = []
         """The kind of each operation requested by clients or other workers, whether single or batched."""

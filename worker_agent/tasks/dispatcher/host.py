@@ -7,6 +7,7 @@ even in a pool without instances. It stops as soon as the shard has another prim
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
@@ -49,6 +50,7 @@ class Dispatchers:
         clock: ClusterClock,
         quotas: PolicyCache,
         grants: Grants,
+        instance_weight: Callable[[str], float],
     ) -> None:
         # Report a missing library at start-up, and keep its slow import out of a failover.
         for url in set(map(config.tasks.queues.url, model.QUEUES)) - {"embedded"}:
@@ -56,6 +58,7 @@ class Dispatchers:
         self.worker_id = worker_id
         self.router = router
         self.grants = grants
+        self.instance_weight = instance_weight
         self.metrics = TaskMetrics(self.stats)
         self._config = config
         self._journals = journals

@@ -10,10 +10,12 @@ from coordinator.api.v1 import dispatch_pb2, dispatch_pb2_grpc, task_pb2, task_p
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, OutcomeUnknown
 from coordinator.common.runtime.grpc_errors import encode_error
 from coordinator.common.runtime.grpc_handlers import Context
-from coordinator.common.tls.interceptor import caller_of
+from coordinator.common.tls.interceptor import caller_of, terms_of_caller
+from coordinator.common.tls.terms import require_pools
 from coordinator.features.tasks import model
 from worker_agent.tasks.dispatcher import queries
 from worker_agent.tasks.dispatcher.host import Dispatchers
+from worker_agent.tasks.dispatcher.terms import confine_frame
 
 
 class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchServiceServicer):
@@ -153,6 +155,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             raise InvalidRequest("the first frame must have a hello and a status")
         if (caller := caller_of(context)) and caller.id != first.hello.instance_id:
             raise Forbidden(f"{caller.uri} may not attach as instance {first.hello.instance_id!r}")
+        instance_id, terms = first.hello.instance_id, terms_of_caller(context)
+        require_pools(instance_id, [first.hello.partition.rpartition(".")[0]], terms)
+        confine_frame(first, terms, self._dispatchers.instance_weight(instance_id))
         dispatcher = await self._dispatchers.get(first.hello.partition)
         stream = dispatcher.attach(first)
         closed = OutcomeUnknown("the executor closed the stream")
@@ -160,6 +165,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         async def read() -> None:
             try:
                 async for frame in frames:
+                    confine_frame(frame, terms, self._dispatchers.instance_weight(instance_id))
                     dispatcher.receive(stream, frame)
             except CoordinatorError as error:
                 stream.outbox.put_nowait(error)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol, TypeAlias, assert_never, cast
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptRef, AttemptResult, TaskAssignment
-from coordinator.api.v1.state_pb2 import Item
+from coordinator.api.v1.state_pb2 import Item, ReadRequest, ScanRequest, WriteRequest
 from coordinator.common.model.errors import (
     CoordinatorError,
     Expired,
@@ -96,8 +96,9 @@ class Attempt:
         self._assignment = assignment
         self._stream = stream
         self._services = services
+        self._journals = Journals(self._send, services.journals.clock)
         self._journal = JournalWriter(
-            services.journals,
+            self._journals,
             assignment,
             services.settings.history_bytes_max,
             may_be_rewound=services.settings.queues.backend(model.CLASSES[assignment.priority].queue) == "redis",
@@ -112,13 +113,17 @@ class Attempt:
         self._reads: dict[str, Item] = {}
         self._calls: set[asyncio.Task[Any]] = set()
         self.key = (assignment.task_id, assignment.attempt)
-        self.quotas = AttemptQuotas(services.quotas, assignment)
+        self.quotas = AttemptQuotas(services.quotas, assignment, lambda: self.grant)
         self.awaited_children = 0
         self.task = asyncio.create_task(self._run())
 
     def stop(self, outcome: Outcome, reason: str) -> None:
         """Stop the handler and report this outcome. A commit in progress continues and decides the outcome itself."""
         self._stop_with(AttemptResult(outcome=outcome, error=reason))
+
+    def _send(self, request: ReadRequest | ScanRequest | WriteRequest) -> Awaitable[Any]:
+        request.grant = self.grant
+        return self._services.journals.send(request)
 
     def _stop_with(self, result: AttemptResult) -> None:
         if self._stopped is None:
@@ -236,9 +241,9 @@ class Attempt:
             case ReadState(key):
                 return request.respond(await self._read_state(key))
             case CacheVersion(key):
-                return request.respond((await cache.read(key), cache.tuning))
+                return request.respond((await cache.read(key, self.grant), cache.tuning))
             case CacheInvalidate(key):
-                return request.respond((await cache.invalidate(key), cache.tuning))
+                return request.respond((await cache.invalidate(key, self.grant), cache.tuning))
             case ReadJournal(cursor):
                 return request.respond(await self._read_journal(cursor))
             case Append(entries):
@@ -261,7 +266,7 @@ class Attempt:
 
     async def _read_state(self, key: str) -> str | None:
         if key not in self._reads:
-            item = await self._services.journals.read_key(self._assignment.user, key)
+            item = await self._journals.read_key(self._assignment.user, key)
             # After the read: if it saw this task's own commit, the journal shows that, and the attempt ends here.
             await self._journal.open()
             self._reads.setdefault(key, item)  # Concurrent reads must all return the version that the commit checks.

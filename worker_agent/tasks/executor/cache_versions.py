@@ -18,7 +18,10 @@ from worker_agent.sdk.cache.tuning import CacheTuning
 
 SYSTEM_KEYS = 256
 ROWS_PER_SYSTEM_KEY = 4096
+VERSION_BYTES = 8
 READ_TIMEOUT_S = 2.0
+_USERS = frozenset(f"{CACHE_PREFIX}{index}" for index in range(SYSTEM_KEYS))
+_ROWS = frozenset(map(str, range(ROWS_PER_SYSTEM_KEY)))
 
 
 class CacheVersions:
@@ -29,24 +32,31 @@ class CacheVersions:
         self.tuning = CacheTuning()
         """Assign to this at any time. Each handler process adopts it when it next reads or changes a version."""
 
-    async def read(self, key: str) -> int | None:
+    async def read(self, key: str, grant: bytes) -> int | None:
         """Return a key's version, or None if its shard is unavailable."""
         user, row = _locate(key)
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
-                response = await self._cluster.state.send(ReadRequest(user=user, keys=[row], include_hidden=True))
+                response = await self._cluster.state.send(
+                    ReadRequest(user=user, keys=[row], include_hidden=True, grant=grant)
+                )
         except (CoordinatorError, TimeoutError):
             return None
         return int.from_bytes(response.items[0].value) if response.items else 0
 
-    async def invalidate(self, key: str) -> int:
+    async def invalidate(self, key: str, grant: bytes) -> int:
         """Change a key's version and return it. Raises CoordinatorError."""
         user, row = _locate(key)
-        version = secrets.token_bytes(8)  # A counter would repeat its values after a restore.
-        request = WriteRequest(user=user, request_id=new_request_id(), include_hidden=True)
+        version = secrets.token_bytes(VERSION_BYTES)  # A counter would repeat its values after a restore.
+        request = WriteRequest(user=user, request_id=new_request_id(), include_hidden=True, grant=grant)
         request.mutations.add(key=row, put=version)
         await self._cluster.state.send(request)
         return int.from_bytes(version)
+
+
+def is_version_row(user: str, key: str) -> bool:
+    """Return whether a row is one of the fixed set."""
+    return user in _USERS and key in _ROWS
 
 
 def _locate(key: str) -> tuple[str, str]:

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, session_pb2, task_pb2
+from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model import Clock
@@ -24,6 +25,7 @@ from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.ticks import next_tick
 from coordinator.features.tasks import model
+from coordinator.features.tasks.ownership import own_part
 from worker_agent.quotas.instance import InstanceQuotas
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.resources import SdkSettings
@@ -55,7 +57,9 @@ class Executor:
         cluster: AsyncClusterClient,
         clock: Clock,
         metrics: Callable[[], session_pb2.NodeMetrics],
+        terms: WorkerTerms | None,
     ) -> None:
+        self._terms = terms
         self._settings = settings
         self._lease_s = config.tasks.lease_s
         self._pool_settings = config.tasks.pool
@@ -78,6 +82,8 @@ class Executor:
             self._pause_pool,
         )
         self._registration = catalog_pb2.RegisterAppRequest()
+        self._registered = catalog_pb2.RegisterAppRequest()
+        """The part of the app that was last sent to the masters."""
         self._registration_problem = "the app is not registered yet"
         self._instance = catalog_pb2.AppInstance()
         """This instance's entry in the catalog."""
@@ -186,12 +192,19 @@ class Executor:
         self._attach()
         while True:
             instance = (await self._catalog.get()).instances.get(self._settings.id)
-            if instance is None:  # The masters removed this worker while it was away.
+            # The masters removed this worker while it was away, or another pool has completed one of its pipelines.
+            if instance is None or self._has_new_pipeline():
                 await self._register()
             elif instance != self._instance:
                 self._adopt(instance)
                 self._send_status()
             await next_tick(POLL_S)
+
+    def _has_new_pipeline(self) -> bool:
+        sent = len(self._registered.pipelines)
+        return sent < len(self._registration.pipelines) and sent < len(
+            own_part(self._registration, self._terms, self._catalog.current.tasks).pipelines
+        )
 
     def _adopt(self, instance: catalog_pb2.AppInstance) -> None:
         """Store this instance's catalog entry, and apply the remediations in it."""
@@ -209,7 +222,8 @@ class Executor:
         backoff, ours = Backoff(0.05, 2.0), self._registration.instance
         while True:
             try:
-                await self._cluster.pools.register(self._registration)
+                self._registered = own_part(self._registration, self._terms, (await self._catalog.get()).tasks)
+                await self._cluster.pools.register(self._registered)
                 instance = (await self._catalog.refresh()).instances.get(ours.id)
                 if instance is not None and instance.incarnation == ours.incarnation:
                     break

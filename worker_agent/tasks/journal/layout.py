@@ -11,6 +11,7 @@ can skip what was retracted.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable
 from typing import NamedTuple, Self
 
@@ -40,6 +41,11 @@ class Address(NamedTuple):
     def of(cls, task_id: str, user: str) -> Self:
         """Locate the journal of a task, whose user may be empty."""
         return cls(user or f"{JOURNAL_PREFIX}{key_hash(task_id) % SYSTEM_KEYS}", task_id)
+
+
+def token_prefix(task_id: str) -> str:
+    """Return the start of a task's journal tokens. It lets a shard tell whose rows an instance asks for."""
+    return hashlib.blake2b(task_id.encode(), digest_size=8).hexdigest()
 
 
 def row_key(token: str, log: str, index: int) -> str:

@@ -90,7 +90,7 @@ class Journals:
         task_id = address.task_id
         request = WriteRequest(user=address.owner, request_id=new_request_id(), include_hidden=True)
         request.starts_journal = not fence and not new.state
-        new.token = new.token or secrets.token_hex(8)
+        new.token = new.token or layout.token_prefix(task_id) + secrets.token_hex(8)
         # First, so that a conflict names the fence rather than a state key that a later attempt has committed.
         head_row = request.mutations.add(key=HEAD + task_id, expected_version=fence)
         layout.add_entries(request, new, entries)

@@ -70,11 +70,19 @@ class AsyncAccessClient(Namespace):
         request = cluster_pb2.ListNodesRequest(consistency=STALE)
         views = (await self._masters.call(lambda link: link.cluster.ListNodes, request)).nodes
         nodes = [view.node for view in views if view.node.state != types_pb2.NODE_STATE_LEFT]
-        return await self._list_masters() | {f"worker/{node.id}": node.grpc_address for node in nodes}
+        return await self._list_masters() | {
+            f"{'instance' if node.is_stateless else 'worker'}/{node.id}": node.grpc_address for node in nodes
+        }
 
     async def _ask(self, addresses: dict[str, str], stub: Any, method: str, request: object) -> dict[str, Any]:
+        pools: dict[str, Any] = {
+            "master": self._masters,
+            "worker": self._workers,
+            "instance": self._connection.instances,
+        }
+
         async def ask(name: str, address: str) -> Any:
-            pool = self._masters if name.startswith("master/") else self._workers
+            pool = pools[name.partition("/")[0]]
             try:
                 link = await pool.connect(address, DAEMON_TIMEOUT_S)
                 with translate_rpc_errors(address):

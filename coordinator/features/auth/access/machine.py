@@ -9,13 +9,15 @@ from coordinator.api.v1.access_pb2 import AccessPolicy
 from coordinator.api.v1.access_types_pb2 import Revocation, SetTrustBundle, TrustBundle
 from coordinator.common.model import NodeState
 from coordinator.common.model.errors import RefusalReason, Refused
-from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.certificates import DAEMON_ROLES, Role, id_space
+from coordinator.common.tls.terms import bind_key
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import MachinePart, machine_parts
 from coordinator.core.machine.nodes import check_name
 from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Table
-from coordinator.features.auth.enrolment.machine import ENROLMENTS, delete_all_tokens, revoke_enrolment
+from coordinator.features.auth.enrolment.machine import ENROLMENTS, delete_all_tokens, revoke_enrolment, terms_of
+from coordinator.features.auth.keys.machine import expose_grant_key
 
 
 class AccessChanged(RowChanged[Revocation | TrustBundle]):
@@ -36,7 +38,11 @@ def policy_sources(state: State) -> tuple[object, ...]:
 
 def build_policy(state: State) -> AccessPolicy:
     """Extract the policy that daemons enforce."""
-    keys = {row.node_id: row.key_hash for row in ENROLMENTS.of(state).values() if not row.is_revoked}
+    keys = {
+        row.node_id: bind_key(row.key_hash, terms_of(row))
+        for row in ENROLMENTS.of(state).values()
+        if not row.is_revoked
+    }
     left = {node.id for node in state.nodes.values() if node.state is NodeState.LEFT}
     policy = AccessPolicy(
         cluster_id=state.cluster_id,
@@ -44,6 +50,7 @@ def build_policy(state: State) -> AccessPolicy:
         members=sorted({*state.nodes, *keys} - left),
         enrolled_keys=keys,
         trust_bundle=_trust_bundle(state),
+        weights={node.id: node.weight for node in state.nodes.values() if node.is_stateless and node.weight != 1},
     )
     policy.digest = hashlib.sha256(policy.SerializeToString(deterministic=True)).digest()
     policy.index, policy.time_unix_ms = state.index, state.time_ms
@@ -58,8 +65,11 @@ def _revoke(draft: Draft, command: Revocation) -> None:
     if command.role not in (roles := [role.value for role in Role]):
         raise Refused(RefusalReason.INVALID, f"invalid role {command.role[:64]!r}; use one of {', '.join(roles)}")
     check_name("id", command.id)
-    REVOCATIONS.put(draft, Revocation(role=command.role, id=command.id, revoked_unix_ms=draft.time_ms))
-    if command.role == Role.WORKER.value:
+    role = id_space(Role(command.role))
+    REVOCATIONS.put(draft, Revocation(role=role.value, id=command.id, revoked_unix_ms=draft.time_ms))
+    if role in DAEMON_ROLES:
+        expose_grant_key(draft)
+    if role is Role.WORKER:
         revoke_enrolment(draft, command.id)
     draft.record("certificate", command.id, f"{command.role} certificates revoked")
 
@@ -68,6 +78,7 @@ def _revoke_removed(draft: Draft, node_id: str) -> None:
     # An autoscaled instance loses access with its enrolment. A row for each would grow the table without limit.
     if draft.cluster_version >= 2 and not any(part.manages_node(draft, node_id) for part in machine_parts()):
         REVOCATIONS.put(draft, Revocation(role=Role.WORKER.value, id=node_id, revoked_unix_ms=draft.time_ms))
+        expose_grant_key(draft)
 
 
 def _set_trust_bundle(draft: Draft, command: SetTrustBundle) -> None:

@@ -1,13 +1,13 @@
 """Which roles may call the access methods."""
 
-from coordinator.common.tls.authorization import OPERATORS, READERS
+from coordinator.common.tls.authorization import EVERYBODY, OPERATORS, READERS
 
 _ACCESS = "/coordinator.api.v1.AccessService/"
 _DAEMON = "/coordinator.api.v1.DaemonAccessService/"
 
 ROLES = {
-    _ACCESS + "GetAccessPolicy": READERS,
-    _ACCESS + "RenewCertificate": READERS,
+    _ACCESS + "GetAccessPolicy": EVERYBODY,
+    _ACCESS + "RenewCertificate": EVERYBODY,
     _ACCESS + "RevokeCertificates": OPERATORS,
     _ACCESS + "SetTrustBundle": OPERATORS,
     _ACCESS + "InstallCaKey": OPERATORS,

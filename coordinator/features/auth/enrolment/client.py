@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import Literal
 
 from coordinator.api.v1 import enrolment_pb2
 from coordinator.api.v1.enrolment_pb2_grpc import EnrolmentServiceStub
-from coordinator.api.v1.enrolment_types_pb2 import CreateJoinToken
+from coordinator.api.v1.enrolment_types_pb2 import CreateJoinToken, WorkerTerms
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 from coordinator.common.rpc.masters import new_request_id
@@ -16,10 +19,36 @@ from coordinator.features.auth.enrolment.token import DEFAULT_TTL_S, PREFIX, Joi
 class AsyncJoinTokensClient(Namespace):
     """`cluster.join_tokens`: tokens that admit new workers."""
 
-    async def create(self, *, node_id: str = "", uses: int = 1, ttl_s: float = DEFAULT_TTL_S) -> tuple[JoinToken, str]:
-        """Create a token, and return it with the comma-separated addresses to join. Its secret is never sent."""
+    async def create(
+        self,
+        *,
+        role: Literal["instance", "worker"] = "instance",
+        node_id: str = "",
+        uses: int = 1,
+        ttl_s: float = DEFAULT_TTL_S,
+        pools: Sequence[str] = (),
+        labels: Mapping[str, str] | None = None,
+        weight: float | None = None,
+        zone: str = "",
+        dedicated: bool = False,
+    ) -> tuple[JoinToken, str]:
+        """Create a token, and return it with the comma-separated addresses to join. Its secret is never sent.
+
+        The token fixes the worker's role, and its settings from `pools` to `dedicated`. Those that are not given come
+        from the masters' configuration. An "instance" is stateless; a "worker" holds shards and can read all state.
+        """
+        if role not in ("instance", "worker"):
+            raise InvalidRequest(f'invalid role {role!r}; use "instance" or "worker"')
+        terms = WorkerTerms(
+            holds_shards=role == "worker",
+            pools=[pools] if isinstance(pools, str) else pools,
+            labels=labels,
+            weight=weight,
+            zone=zone,
+            dedicated=dedicated,
+        )
         token = JoinToken()
-        command = CreateJoinToken(public_key=token.public_key, node_id=node_id, uses=uses, ttl_s=ttl_s)
+        command = CreateJoinToken(public_key=token.public_key, node_id=node_id, uses=uses, ttl_s=ttl_s, terms=terms)
         request = enrolment_pb2.CreateJoinTokenRequest(token=command, request_id=new_request_id())
         response = await self._masters.call(lambda link: link.stub(EnrolmentServiceStub).CreateJoinToken, request)
         return replace(token, ca_hash=response.ca_hash), ",".join(response.addresses)

@@ -96,7 +96,7 @@ def join_cluster(addresses: str, token_text: str, node_id: str, directory: Path)
             if not saved.token_id:
                 raise
             _log.warning("%s; using the existing certificate", error)
-    identity = credentials.load(files, role=Role.WORKER, identifier=node_id) if saved.ca_hash else None
+    identity = credentials.load(files, identifier=node_id) if saved.ca_hash else None
     try:
         timeout_s = 0 if saved.toml else JOIN_TIMEOUT_S
         saved.toml = _ask_any(saved.grpc_addresses, partial(_fetch_config, node_id, identity), timeout_s)

@@ -9,11 +9,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from copy import copy
 
-from coordinator.api.v1.enrolment_types_pb2 import CreateJoinToken, Enrolment, JoinTokenRecord, RevokeJoinToken
+from coordinator.api.v1.enrolment_types_pb2 import (
+    CreateJoinToken,
+    Enrolment,
+    JoinTokenRecord,
+    RevokeJoinToken,
+    WorkerTerms,
+)
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.model.options import DAY_S, check_id
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import MachinePart
+from coordinator.core.machine.shard_index import shards_naming
 from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Table
 from coordinator.features.auth.enrolment.token import KEY_BYTES, token_id
@@ -43,6 +50,7 @@ def add_token(draft: Draft, command: CreateJoinToken) -> str:
         node_id=command.node_id,
         uses_left=command.uses,
         expires_unix_ms=draft.time_ms + round(command.ttl_s * 1_000),
+        terms=command.terms if command.HasField("terms") else None,
     )
     if token.id in JOIN_TOKENS.of(draft):
         raise Refused(RefusalReason.ALREADY_EXISTS, f"join token {token.id} exists; generate a new key")
@@ -72,6 +80,11 @@ def check_enrolment(state: State | Draft, claim: Enrolment, now_ms: int) -> None
             raise reserved_id(claim.node_id)
         return
     if current is not None and current.key_hash == claim.key_hash:
+        if current.terms != claim.terms and not token.node_id:  # Changing a worker's terms must be deliberate.
+            raise reserved_id(claim.node_id)
+        held = (claim.node_id in shard.replicas for shard in shards_naming(state, claim.node_id))
+        if claim.HasField("terms") and not claim.terms.holds_shards and any(held):
+            raise Refused(RefusalReason.PRECONDITION, f"worker {claim.node_id} holds shards; use --role worker")
         return
     name = claim.node_id.casefold()
     if name in map(str.casefold, state.nodes):
@@ -82,6 +95,11 @@ def check_enrolment(state: State | Draft, claim: Enrolment, now_ms: int) -> None
     reserved = [*enrolments, *(other.node_id for other in tokens.values() if other.expires_unix_ms > now_ms)]
     if not token.node_id and name in map(str.casefold, reserved):
         raise reserved_id(claim.node_id)
+
+
+def terms_of(enrolment: Enrolment) -> WorkerTerms | None:
+    """Return the terms in an enrolled worker's certificate."""
+    return enrolment.terms if enrolment.HasField("terms") else None
 
 
 def reserved_id(node_id: str) -> Refused:

@@ -1,7 +1,7 @@
 """Which roles may call the enrolment methods."""
 
 from coordinator.common.tls.authorization import OPERATORS
-from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.certificates import WORKER_ROLES
 
 _SERVICE = "/coordinator.api.v1.EnrolmentService/"
 
@@ -9,5 +9,5 @@ ROLES = {
     _SERVICE + "CreateJoinToken": OPERATORS,
     _SERVICE + "ListJoinTokens": OPERATORS,
     _SERVICE + "RevokeJoinToken": OPERATORS,
-    _SERVICE + "GetWorkerConfig": frozenset({Role.WORKER}),
+    _SERVICE + "GetWorkerConfig": frozenset(WORKER_ROLES),
 }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 from google.protobuf.message import DecodeError
 
@@ -12,15 +12,16 @@ from coordinator.api.v1 import enrolment_pb2 as api
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE, CONSISTENCY_STALE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.enrolment_pb2_grpc import EnrolmentServiceServicer, add_EnrolmentServiceServicer_to_server
-from coordinator.api.v1.enrolment_types_pb2 import Enrolment, RevokeJoinToken
+from coordinator.api.v1.enrolment_types_pb2 import Enrolment, RevokeJoinToken, WorkerTerms
 from coordinator.common.config.loader import render, worker_settings
 from coordinator.common.config.schema import list_options
-from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig, DiscoverySettings
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest, Refused, Unauthenticated
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import key_hash, requested_key
 from coordinator.common.tls.interceptor import peer_of
+from coordinator.common.tls.terms import complete_terms, validate_terms, with_terms
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, ServerPart, Service
 from coordinator.features.auth.enrolment.machine import (
@@ -29,6 +30,7 @@ from coordinator.features.auth.enrolment.machine import (
     JOIN_TOKENS,
     check_enrolment,
     reserved_id,
+    terms_of,
 )
 from coordinator.features.auth.enrolment.signing import read_ca_hash, sign_worker
 from coordinator.features.auth.enrolment.token import JOIN_PATH, is_signed_by
@@ -50,6 +52,7 @@ class EnrolmentService(EnrolmentServiceServicer):
         config = self._master.config
         if request.token.node_id:
             worker_settings(config, request.token.node_id)  # Rejects a master's id.
+        validate_terms(request.token.terms)
         ca_hash = await in_thread(read_ca_hash, config)
         await self._master.submit(Command(create_join_token=request.token), request.request_id, context)
         return api.CreateJoinTokenResponse(ca_hash=ca_hash, addresses=[each.http_address for each in config.masters])
@@ -69,24 +72,37 @@ class EnrolmentService(EnrolmentServiceServicer):
             raise InvalidRequest("node_id is empty; send the worker's id")
         state = await self._master.read(CONSISTENCY_LINEARIZABLE, context)
         enrolment, peer = ENROLMENTS.of(state).get(request.node_id), peer_of(context)
-        if peer and peer.name != f"worker/{request.node_id}":
+        if peer and peer.identity and peer.identity.id != request.node_id:
             raise Forbidden(f"{peer.name} may only read its own configuration")
         if enrolment is None or (peer and key_hash(peer.certificate.public_key()) != enrolment.key_hash):
             raise Forbidden(
                 f"worker {request.node_id} is not enrolled with this key, or was removed; join with a new token"
             )
-        config = worker_config(self._master.config, request.node_id)
+        config = worker_config(self._master.config, request.node_id, terms_of(enrolment))
         return api.GetWorkerConfigResponse(toml=render(config, all_secrets=True))
 
 
-def worker_config(config: ClusterConfig, node_id: str) -> ClusterConfig:
+def worker_config(config: ClusterConfig, node_id: str, terms: WorkerTerms | None) -> ClusterConfig:
     """Return the settings that one worker needs, with its own in [worker]."""
+    settings = worker_settings(config, node_id)
+    if terms is not None:
+        settings = with_terms(settings, terms)
+        config = config if terms.holds_shards else without_shard_secrets(config)
     return replace(
         config,
         cron=replace(config.cron, jobs=()),
-        worker=worker_settings(config, node_id),
+        worker=settings,
         **{option.name: option.default for option in list_options(ClusterConfig) if option.name in MASTER_SECTIONS},
     )
+
+
+def without_shard_secrets(config: ClusterConfig) -> ClusterConfig:
+    """Remove the brokers' URLs and the Consul token. They would let an instance reach every task and daemon."""
+    queues = config.tasks.queues
+    # An executor still needs to know which kind of backend a queue has.
+    urls = {name: f"{url.partition('://')[0]}://withheld" for name, url in asdict(queues).items() if "://" in url}
+    discovery = DiscoverySettings() if config.discovery.consul.token else config.discovery
+    return replace(config, tasks=replace(config.tasks, queues=replace(queues, **urls)), discovery=discovery)
 
 
 class _AnonymousReads:
@@ -131,12 +147,13 @@ async def _join(master: Master, body: bytes) -> bytes:
     if worker_settings(master.config, request.node_id) in master.config.workers and not token.node_id:
         raise reserved_id(request.node_id)
     key = requested_key(request.signing_request)
-    claim = Enrolment(node_id=request.node_id, key_hash=key_hash(key), token_id=token.id)
+    terms = complete_terms(token.terms, worker_settings(master.config, request.node_id))
+    claim = Enrolment(node_id=request.node_id, key_hash=key_hash(key), token_id=token.id, terms=terms)
     state = await master.read(CONSISTENCY_LINEARIZABLE, None)
     check_enrolment(state, claim, master.clock.wall_ms())
     try:
         # Sign first, so that a master without the CA key does not use up the token.
-        ca, certificate = await in_thread(sign_worker, master.config, claim.node_id, key)
+        ca, certificate = await in_thread(sign_worker, master.config, claim.node_id, key, terms)
     except ConfigError as error:
         _log.warning("cannot enrol worker %s: %s", claim.node_id, error)
         raise ConfigError(

@@ -12,6 +12,7 @@ from functools import partial
 
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
 from coordinator.api.v1.command_pb2 import Command
+from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.api.v1.provisioning_types_pb2 import ReplaceInstance
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.core.machine.state import State
@@ -122,7 +123,13 @@ class _PoolDriver:
             tokens = {name: JoinToken() for name in plan.start}
             for name, token in tokens.items():
                 ttl_s = self._scope.settings.start_timeout_s
-                plan.update.tokens.add(public_key=token.public_key, node_id=name, uses=1, ttl_s=ttl_s)
+                plan.update.tokens.add(
+                    public_key=token.public_key,
+                    node_id=name,
+                    uses=1,
+                    ttl_s=ttl_s,
+                    terms=WorkerTerms(pools=[self._scope.pool]),
+                )
             command = Command(update_instances=plan.update, cause=f"provisioning/{self._scope.pool}/{state.index}")
             await self._master.submit(command, "", None)
             for name, token in tokens.items():

@@ -272,3 +272,20 @@ def catalog(session: Session) -> None:
     """
     response = session.client(TasksClient).catalog()
     session.show(response, lambda: formatting.catalog_table(response))
+
+
+@tasks.command()
+@click.argument("names", metavar="NAME...", nargs=-1, required=True)
+@pass_session
+def undefine(session: Session, names: tuple[str, ...]) -> None:
+    """Delete task or pipeline definitions.
+
+    New submissions fail, and so do pipeline items that reach a deleted stage. Queued tasks still run if an instance has
+    the handler, and otherwise expire. A worker whose app still has the name registers it again when it restarts.
+
+    \b
+    Examples:
+      clusterctl tasks undefine old_summary
+    """
+    session.client(TasksClient).undefine(*names)
+    session.show({"deleted": list(names)}, lambda: f"Deleted {', '.join(names)}.")

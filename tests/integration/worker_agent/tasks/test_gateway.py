@@ -191,7 +191,7 @@ async def test_a_stopping_gateway_answers_every_request(http: Http, cluster: Loc
     assert f"https://{address}" in clusterctl(cluster, "lb render traefik")
     tls: dict[str, Any] = {
         "ssl": ssl.create_default_context(cafile=ca_files(cluster.certificates)[0]),
-        "server_hostname": role_dns_name(cluster.config.name, Role.WORKER),
+        "server_hostname": role_dns_name(cluster.config.name, Role.INSTANCE),
     }
     async with Http(f"https://{address}", headers=http.headers) as stopping:
 

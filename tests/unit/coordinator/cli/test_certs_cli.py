@@ -15,7 +15,7 @@ from coordinator.cli import main as cli_main
 from coordinator.cli.certs import certs_text
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.loader import parse, render
-from coordinator.common.config.settings import ClusterConfig, MasterSettings, SecuritySettings
+from coordinator.common.config.settings import ClusterConfig, MasterSettings, SecuritySettings, WorkerSettings
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.common.rpc.locator import CERTIFICATES_VARIABLE
@@ -190,14 +190,14 @@ def test_node_join_issues_a_certificate_or_names_the_missing_file(tmp_path: Path
     """A worker's certificate is issued if the CA key is present; otherwise the error names the file needed."""
     ensure(tmp_path / "ours", "fleet", [(Role.OPERATOR, "ann")])
     first = LocalWorker("w4", tmp_path / "w4")
-    first.ensure_certificate("fleet", tmp_path / "ours")
+    first.ensure_certificate("fleet", tmp_path / "ours", WorkerSettings("w4"))
     assert has_valid_certificate(first.certificates, Identity("fleet", Role.WORKER, "w4"), NOW)
     assert not list(first.certificates.glob("operator-*"))
     assert first.operator_certificates() == tmp_path / "ours"
     (tmp_path / "ours" / "authority.key").unlink()
-    first.ensure_certificate("fleet", tmp_path / "ours")
+    first.ensure_certificate("fleet", tmp_path / "ours", WorkerSettings("w4"))
     with pytest.raises(LocalError, match=r"worker-w5.crt.*authority.key.*--id w5"):
-        LocalWorker("w5", tmp_path / "w5").ensure_certificate("fleet", tmp_path / "ours")
+        LocalWorker("w5", tmp_path / "w5").ensure_certificate("fleet", tmp_path / "ours", WorkerSettings("w5"))
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no modes")

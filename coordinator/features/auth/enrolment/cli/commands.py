@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 from coordinator.common.console.formatting import ahead, duration
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, table
 from coordinator.common.console.times import parse_duration_s
+from coordinator.features.auth.enrolment.cli.options import terms_options
 from coordinator.features.auth.enrolment.client import JoinTokensClient
 from coordinator.features.auth.enrolment.token import DEFAULT_TTL_S
 
-COLUMNS = (Column("ID"), Column("WORKER"), Column("USES LEFT"), Column("EXPIRES"))
+COLUMNS = (Column("ID"), Column("WORKER"), Column("ROLE"), Column("POOLS"), Column("USES LEFT"), Column("EXPIRES"))
 
 
 @click.group("join-tokens", cls=Group)
@@ -20,28 +23,39 @@ def join_tokens() -> None:
 
 
 @join_tokens.command()
+@click.option(
+    "--role",
+    type=click.Choice(["instance", "worker"]),
+    default="instance",
+    show_default=True,
+    help="An instance only runs tasks. A worker also holds shards and runs cron jobs.",
+)
 @click.option("--id", "node_id", default="", metavar="NODE", help="Admit only this worker (default: any unused id).")
 @click.option("--uses", type=click.IntRange(1, 100_000), default=1, show_default=True, help="Workers to admit.")
 @click.option("--ttl", metavar="DURATION", default=f"{DEFAULT_TTL_S / 60:g}m", show_default=True, help="Lifetime.")
+@terms_options
 @pass_session
-def create(session: Session, node_id: str, uses: int, ttl: str) -> None:
+def create(session: Session, /, node_id: str, uses: int, ttl: str, **terms: Any) -> None:
     """Create a join token and print it.
 
-    Keep it secret: a worker can read and write all user state.
+    The token fixes the role, pools, labels, weight and zone. What you leave out comes from the masters' configuration.
+    Keep it secret: an instance sees the users whose tasks it runs, and a worker can read and write all user state.
 
     \b
     Examples:
-      clusterctl join-tokens create
-      clusterctl join-tokens create --uses 20 --ttl 2h
+      clusterctl join-tokens create --pool gpt --uses 20 --ttl 2h
+      clusterctl join-tokens create --role worker --id w4 --zone b
     """
     ttl_s = parse_duration_s(ttl)
     if ttl_s is None:
         raise click.BadParameter(f'{ttl!r} is not a duration; use "90s", "15m" or "2h"', param_hint="--ttl")
-    token, addresses = session.client(JoinTokensClient).create(node_id=node_id, uses=uses, ttl_s=ttl_s)
+    token, addresses = session.client(JoinTokensClient).create(node_id=node_id, uses=uses, ttl_s=ttl_s, **terms)
     session.show({"id": token.id, "token": token.encode(), "join": addresses, "ttl_s": ttl_s}, token.encode)
     if session.output == "table":
         command = f"worker-agent --id {node_id or 'NODE'} --join {addresses} --token TOKEN"
-        click.echo(f"Token {token.id} expires in {duration(ttl_s)}. On the new machine, run:\n  {command}", err=True)
+        role = "a shard worker" if terms["role"] == "worker" else "a stateless instance (see --role)"
+        click.echo(f"Token {token.id} admits {role} and expires in {duration(ttl_s)}.", err=True)
+        click.echo(f"On the new machine, run:\n  {command}", err=True)
 
 
 @join_tokens.command("list")
@@ -55,7 +69,14 @@ def list_tokens(session: Session) -> None:
     """
     response = session.client(JoinTokensClient).list()
     rows = [
-        [token.id, token.node_id or "any", str(token.uses_left), ahead(token.expires_unix_ms, now_unix_ms())]
+        [
+            token.id,
+            token.node_id or "any",
+            "worker" if token.terms.holds_shards else "instance",
+            ",".join(token.terms.pools) or "any",
+            str(token.uses_left),
+            ahead(token.expires_unix_ms, now_unix_ms()),
+        ]
         for token in response.tokens
     ]
     session.show(response, lambda: table(COLUMNS, rows) if rows else "No join tokens.")

@@ -113,7 +113,7 @@ def _configure(session: Session, listen: str, certificate: str | None, ca_file: 
     edge = Edge(listen=listen, certificate=_proxy_path(certificate) if certificate else "")
     if (credentials := session.credentials()) is None:
         return edge
-    server_name = role_dns_name(credentials.identity.cluster, Role.WORKER)
+    server_name = role_dns_name(credentials.identity.cluster, Role.INSTANCE)
     return replace(edge, ca_file=_proxy_path(ca_file or credentials.files.ca), server_name=server_name)
 
 

@@ -50,7 +50,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def join(cluster: LocalCluster, directory: Path, name: str) -> Credentials:
-    token, address = cluster.client().join_tokens.create(node_id=name)
+    token, address = cluster.client().join_tokens.create(role="worker", node_id=name)
     join_cluster(address, token.encode(), name, directory)
     return load(leaf_files(directory / "certificates", Role.WORKER, name))
 

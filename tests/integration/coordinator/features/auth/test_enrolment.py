@@ -58,7 +58,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 def test_a_token_admits_one_worker_without_the_masters_secrets(cluster: LocalCluster, tmp_path: Path) -> None:
     """An interrupted join can be repeated, and a restart needs no token."""
-    token, address = cluster.client().join_tokens.create()
+    token, address = cluster.client().join_tokens.create(role="worker")
     config = join_cluster(address, token.encode(), "new", tmp_path / "a")
     assert config.masters == cluster.config.masters
     (tmp_path / "a" / "join.json").unlink()
@@ -107,7 +107,7 @@ def test_requests_and_responses_cannot_be_altered(cluster: LocalCluster, tmp_pat
 
     response = JoinResponse.FromString(requests.post(url, request.SerializeToString()).content)
     leaf = x509.load_pem_x509_certificate(response.certificate)
-    assert certificate_identity(leaf) == Identity("local", Role.WORKER, "x")
+    assert certificate_identity(leaf) == Identity("local", Role.INSTANCE, "x")
     ensure(tmp_path, "local", [])
     ours, foreign = response.ca_certificate, (tmp_path / "authority.crt").read_bytes()
     response.ca_certificate = ours + foreign

@@ -222,10 +222,18 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
     changes |= {"ChangeAlertRules", "CreateSilence", "DeleteSilence", "TestAlertChannels"}
     changes |= {"ChangeSettings", "AbortMove", "ApplyJobs", "DeleteJob", "SetJobPaused", "TransferLeadership", "Backup"}
     changes |= {"ReplaceMaster", "CancelLaunches", "FinishRestore", "CreateToken", "ListTokens", "RevokeToken"}
+    changes |= {"DeleteDefinitions"}
+    for_instances = {"GetStatus", "ListNodes", "ListShards", "CallBatch", "GetAccessPolicy", "RenewCertificate"}
+    for_instances |= {"GetWorkerConfig", "GetCatalog", "RegisterApp", "Attach", "SyncTokens", "GetQuotaPolicy"}
+    for_instances |= {"Write", "Read", "Scan", "Execute", "Pipeline", "ApplyQuota"}
     for method in authorization.allowed_roles():
         name = method.rsplit("/", 1)[1]
         for role in Role:
-            if name in ("Open", "Attach", "GetTaskStates", "GetWorkerConfig"):
+            if role is Role.INSTANCE:
+                expected = name in for_instances or any(
+                    each in method for each in ("Session", "Health", ".TaskService")
+                )
+            elif name in ("Open", "Attach", "GetTaskStates", "GetWorkerConfig", "GetClusterKeys", "RegisterApp"):
                 expected = role is Role.WORKER
             elif name in ("ExportUsers", "ImportUsers"):
                 expected = role is Role.OPERATOR
@@ -244,8 +252,6 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                 expected = role is not Role.READER
             elif name in ("ResolveDeadLetters", "SyncTokens"):
                 expected = role in (Role.OPERATOR, Role.WORKER, Role.MASTER)
-            elif name == "RegisterApp":
-                expected = role in (Role.WORKER, Role.MASTER)
             elif name == "TriggerJob":
                 expected = role in (Role.OPERATOR, Role.SERVICE, Role.MASTER)
             else:

@@ -1,0 +1,38 @@
+"""Hold what a worker reports in its session to the terms in its certificate. Pure."""
+
+from __future__ import annotations
+
+from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.session_pb2 import Hello, OpenRequest
+from coordinator.common.model.errors import Forbidden
+from coordinator.common.tls.terms import allows_pool, require_term
+from coordinator.core.machine.shard_index import shards_naming
+from coordinator.core.machine.state import State
+
+
+def check_hello(hello: Hello, terms: WorkerTerms, state: State) -> None:
+    """Raise Forbidden unless the worker describes itself as its terms do."""
+    node = hello.node
+    require_term(node.id, "stateless", node.is_stateless, not terms.holds_shards)
+    require_term(node.id, "weight", node.weight, terms.weight)
+    require_term(node.id, "zone", node.zone, terms.zone)
+    require_term(node.id, "labels", dict(node.labels), dict(terms.labels))
+    if not terms.holds_shards:
+        if any(node.id in shard.replicas for shard in shards_naming(state, node.id)):
+            raise Forbidden(f"worker {node.id} still holds shards; drain it before making it an instance")
+        hello.ClearField("launches")
+
+
+def confine_report(request: OpenRequest, terms: WorkerTerms) -> bool:
+    """Remove what an instance may not report: shards, cron runs, dispatchers and other pools. Return if any remains."""
+    if terms.holds_shards or request.WhichOneof("message") in ("goodbye", "hello"):
+        return True
+    if not request.HasField("heartbeat"):
+        return False
+    heartbeat = request.heartbeat
+    heartbeat.ClearField("launches")
+    heartbeat.ClearField("partition_samples")
+    for index, sample in reversed(list(enumerate(heartbeat.samples))):
+        if sample.scope == "pool" and not allows_pool(terms, sample.name):
+            del heartbeat.samples[index]
+    return True

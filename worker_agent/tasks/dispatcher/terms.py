@@ -1,0 +1,26 @@
+"""Hold an executor's frames to the terms in its certificate. Pure."""
+
+from __future__ import annotations
+
+from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
+from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.common.model.errors import InvalidRequest
+
+
+def confine_frame(frame: ExecutorFrame, terms: WorkerTerms | None, weight: float) -> None:
+    """Replace what an instance may not choose. `weight` is the one that the masters have for it.
+
+    Raises:
+        InvalidRequest: The frame has a number that would stop the dispatcher.
+    """
+    if terms is None or terms.holds_shards:
+        return
+    status = frame.status
+    numbers = [frame.pool_pause_s, status.cpu_percent, status.memory_percent, status.thinking_ms]
+    for result in frame.results:
+        numbers += (result.retry_after_s, result.tokens, result.submitted_unix_ms)
+    for number in numbers:
+        if not abs(number) < 1e15:
+            raise InvalidRequest(f"the frame has the number {number:g}; send finite times and amounts")
+    if frame.HasField("status"):
+        status.weight, status.is_dedicated = weight, terms.dedicated
