@@ -111,7 +111,10 @@ def test_a_service_token_cannot_exceed_its_tasks_and_class(
     cluster: LocalCluster, call: Gateway, client: ClusterClient
 ) -> None:
     """The highest class also holds for default classes, pipeline stages, children and its user tokens."""
-    run = lambda command, **options: CliRunner().invoke(cli, command.split(), **options).stdout.strip()  # noqa: E731
+
+    def run(command: str, **options: Any) -> str:
+        return CliRunner().invoke(cli, command.split(), **options).stdout.strip()
+
     limits = "--task relay --task delegate --task gone --priority-max P3"
     token = run(f"--config {cluster.config_path} tokens create limited {limits}")
     assert "delegate, gone, relay; up to P3" in run(f"--config {cluster.config_path} tokens list")
@@ -189,28 +192,28 @@ async def test_a_gateway_has_no_authority_of_its_own(cluster: LocalCluster, serv
     """With an instance's certificate, a call needs a token or a grant, and the dispatcher enforces its scope."""
     security = replace(cluster.config.security, directory=str(cluster.certificates))
     credentials = daemon_credentials(replace(cluster.config, security=security), Role.WORKER, "w2")
-    address = next(node.grpc_address for node in cluster.client().nodes.list().nodes if node.id == "w1")
+    address = next(each.node.grpc_address for each in cluster.client().nodes.list().nodes if each.node.id == "w1")
     task_id = cluster.client().tasks.submit("whoami", user="bob").id
     ann = task_pb2.TaskCredential(token=mint_user_token(service, "ann"))
     async with open_channel(address, [], credentials, Role.WORKER) as channel:
         tasks: Any = task_pb2_grpc.TaskServiceStub(channel)
-        for method, fields in {
-            **dict.fromkeys(["GetTask", "CancelTask", "ReadJournal", "StreamTask"], {"id": task_id}),  # noqa: RUF024
-            **dict.fromkeys(["ResolveDeadLetters", "GetTaskWaits"], {"ids": [task_id]}),  # noqa: RUF024
-            "ListTasks": {},
-            "GetPoolStats": {},
-        }.items():
+        calls: dict[str, Any] = {
+            name: {"id": task_id} for name in ("GetTask", "CancelTask", "ReadJournal", "StreamTask")
+        }
+        calls |= {name: {"ids": [task_id]} for name in ("ResolveDeadLetters", "GetTaskWaits")}
+        for method, fields in (calls | {"ListTasks": {}, "GetPoolStats": {}}).items():
             for partition in ("", "default.0"):
                 rpc = getattr(tasks, method)(getattr(task_pb2, f"{method}Request")(partition=partition, **fields))
                 with pytest.raises(grpc.aio.AioRpcError, match="PERMISSION_DENIED"):
                     await (rpc.read() if method == "StreamTask" else rpc)
         with pytest.raises(grpc.aio.AioRpcError, match="PERMISSION_DENIED"):
-            await tasks.SubmitTasks(task_pb2.SubmitTasksRequest(tasks=[{"name": "whoami"}]))
+            await tasks.SubmitTasks(task_pb2.SubmitTasksRequest(tasks=[task_pb2.TaskSubmission(name="whoami")]))
         waits = tasks.WaitTasks(task_pb2.WaitTasksRequest(ids=[task_id], partition="default.0"))
         assert [each.errors[task_id].code async for each in waits] == ["Forbidden"]
         forged: list[dict[str, Any]] = [{"credential": {}}, {"credential": {"grant": b"x" * 40}}, {"user": "bob"}]
         forged += [{"id": MISSING}, {"parent_id": task_id}, {"caller_id": task_id}, {"pipeline": {}}]
-        items = [{"name": "whoami", "user": "ann", "credential": ann} | fields for fields in [*forged, {}]]
+        valid: dict[str, Any] = {"name": "whoami", "user": "ann", "credential": ann}
+        items = [task_pb2.TaskSubmission(**valid | fields) for fields in [*forged, {}]]
         response = await tasks.SubmitTasks(task_pb2.SubmitTasksRequest(tasks=items, partition="default.0"))
         assert [each.error.code for each in response.outcomes] == ["Forbidden"] * len(forged) + [""]
 
@@ -220,7 +223,10 @@ def test_a_sign_in_link_works_once_and_only_on_the_dashboard(
 ) -> None:
     """Of concurrent uses, one wins. Tokens with limits get no session."""
     with running_dashboard(cluster) as address:
-        sign_in = lambda secret: Visitor(f"http://{address}").post("/login", token=secret).status_code  # noqa: E731
+
+        def sign_in(secret: str) -> int:
+            return Visitor(f"http://{address}").post("/login", token=secret).status_code
+
         code = sign_in_link(client.tokens, address).partition("#")[2]
         call(code, "GET tasks", 403)
         call(mint_user_token(code, "ann"), "GET tasks", 403)

@@ -136,7 +136,7 @@ async def no_names(names: list[str]) -> list[str]:
 app.pipeline("to_serial", no_names, serial_call)
 
 
-@app.task
+@app.task(cross_user=True)
 async def await_named(ctx: Context, path: str, give_up_s: float | None = None) -> Any:
     """Wait for the task whose id appears in a file. After giving up, wait until the file is gone."""
     file = Path(path)

@@ -57,7 +57,7 @@ class Token:
 def encode_scope(scope: Scope) -> token_types_pb2.TokenScope:
     """Encode a stored token's scope."""
     return token_types_pb2.TokenScope(
-        user=scope.user,
+        user=scope.user or "",
         tasks=sorted(scope.tasks or ()),
         priority_max=scope.priority_max,
         allow_no_user=not scope.needs_user,

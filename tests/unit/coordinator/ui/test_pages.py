@@ -15,6 +15,7 @@ from coordinator.api.v1.scaling_types_pb2 import ScalingDecision
 from coordinator.api.v1.types_pb2 import MOVE_PHASE_COPYING, Event, Move, Shard
 from coordinator.client import AsyncClusterClient
 from coordinator.common.model import SystemClock
+from coordinator.common.model.scope import Scope
 from coordinator.features.auth.tokens.model import Token
 from coordinator.ui.cache import ReadCache
 from coordinator.ui.charts import scaling_figure
@@ -28,7 +29,7 @@ TEMPLATES = create_environment()
 
 
 async def render(page: Page, cluster: AsyncClusterClient, cache: ReadCache) -> str:
-    user = User(Token("ann", "operator", b"", 0, 0), "", "")
+    user = User(Token("ann", "operator", b"", 0, 0, Scope(), b""), "", "")
     view = View(cluster, cache, user, {"id": "x", "job": "x", "time": "1"}, SystemClock().wall_ms())
     context = await page.load(view) | {"refusals": (), "plotly_url": "", "actions": {a.name: a for a in ACTIONS}}
     return TEMPLATES.get_template(page.template).render(context, view=view, path=page.path, outages=view.failures)

@@ -59,7 +59,7 @@ async def test_a_cycle_counts_only_if_it_is_read_twice(later: TaskWaits, monkeyp
             return Task()
 
     router: Any = Router()
-    waits = cycles.Waits(router, lambda: None)
-    (outcome,) = await asyncio.gather(waits.wait("a", 1, "b"), return_exceptions=True)
+    waits = cycles.Waits(lambda: None)
+    (outcome,) = await asyncio.gather(waits.wait(router, "a", 1, "b"), return_exceptions=True)
     await asyncio.gather(*waits.background)
     assert isinstance(outcome, WaitCycle if later == first else Task)

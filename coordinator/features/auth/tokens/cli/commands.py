@@ -50,7 +50,7 @@ def tokens() -> None:
 @_PRIORITY_MAX
 @click.option("--allow-no-user", is_flag=True, help="Allow tasks without a user, to which no per-user quota applies.")
 @pass_session
-def create(session: Session, name: str, role: str, ttl: str, **scope: Any) -> None:
+def create(session: Session, /, name: str, role: str, ttl: str, **scope: Any) -> None:
     """Create a token and print its secret.
 
     The cluster stores only a hash, so the secret cannot be shown again.
@@ -74,7 +74,7 @@ def create(session: Session, name: str, role: str, ttl: str, **scope: Any) -> No
 @_PRIORITY_MAX
 @click.option("--ttl", metavar="DURATION", default=f"{DEFAULT_USER_TTL_S // 60}m", show_default=True, help="Up to 1d.")
 @pass_session
-def mint(session: Session, user: str, ttl: str, **scope: Any) -> None:
+def mint(session: Session, /, user: str, ttl: str, **scope: Any) -> None:
     """Print a short-lived token for one user.
 
     It is signed with the service token on standard input, and never allows more than that token. This command does not

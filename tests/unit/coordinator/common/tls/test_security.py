@@ -233,6 +233,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                 expected = name in for_instances or any(
                     each in method for each in ("Session", "Health", ".TaskService")
                 )
+                expected &= name != "GetPoolStats"
             elif name in ("Open", "Attach", "GetTaskStates", "GetWorkerConfig", "GetClusterKeys", "RegisterApp"):
                 expected = role is Role.WORKER
             elif name in ("ExportUsers", "ImportUsers"):
