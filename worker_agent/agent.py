@@ -23,6 +23,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -46,6 +47,9 @@ from coordinator.common.runtime.ticks import next_tick
 from coordinator.common.tls import certificates
 from coordinator.common.tls.credentials import Credentials, daemon_credentials
 from coordinator.features.auth.access.guard import Guard
+from coordinator.features.auth.keys.cache import KeyCache
+from coordinator.features.auth.keys.grants import Grants
+from coordinator.features.auth.tokens.verifier import TokenVerifier
 from worker_agent.cron.launcher import Launcher, LaunchStats
 from worker_agent.cron.service import LaunchService
 from worker_agent.quotas.service import QuotaService
@@ -60,10 +64,13 @@ from worker_agent.session.machine import WorkerSession
 from worker_agent.shards.context import replica_settings
 from worker_agent.shards.host import Shards
 from worker_agent.state.service import StateService
+from worker_agent.tasks.dispatcher.callers import Callers
 from worker_agent.tasks.dispatcher.host import Dispatchers
+from worker_agent.tasks.dispatcher.intake import Intake
 from worker_agent.tasks.dispatcher.service import TaskService
 from worker_agent.tasks.journal.collector import Collector
 from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.state_access import check_access
 from worker_agent.telemetry.health import WorkerStatus, health_document, health_parts, heartbeat_metrics, make_registry
 from worker_agent.telemetry.probes import WORKER_PATH, HealthProbes
 from worker_agent.telemetry.readiness import Readiness
@@ -187,7 +194,12 @@ class WorkerAgent:
             from worker_agent.tasks.executor.executor import Executor
 
             self._executor = Executor(
-                self._config, self._settings, self._cluster, self._cluster_clock, lambda: self._metrics
+                self._config,
+                self._settings,
+                self._cluster,
+                self._cluster_clock,
+                lambda: self._metrics,
+                credentials.loaded.leaf.terms if credentials else None,
             )
             stack.push_async_callback(self._executor.close)
             await self._executor.load()
@@ -195,6 +207,11 @@ class WorkerAgent:
         node = self._build_components(discovery, stored, credentials)
         stack.push_async_callback(self._guard.stop)
         await self._guard.start()
+        stack.push_async_callback(self._tokens.close)
+        self._tokens.start_polling()
+        if credentials is None or credentials.identity.role is certificates.Role.WORKER:
+            stack.push_async_callback(self._keys.stop)
+            await self._keys.start()
         grpc_bound = await self._server.start()
         self.grpc_address = node.grpc_address = self._endpoints["grpc"].advertised(grpc_bound)
         # Closed a second time, because calls can be forwarded until the server has stopped.
@@ -245,6 +262,7 @@ class WorkerAgent:
         self._gateway = Gateway(
             self._settings,
             self._cluster,
+            self._tokens,
             credentials=credentials,
             clock=self._clock,
             health=lambda: self._health()[1]["status"],
@@ -311,7 +329,10 @@ class WorkerAgent:
             on_message=self._shards.on_message,
         )
         self._shards.attach(self._replication)
-        self._state = StateService(self._shards, state, node.id, credentials)
+        masters = self._cluster.master_connections
+        self._keys = KeyCache(masters, self._directory, lambda: self._session.cluster_id)
+        grants = Grants(self._keys.current, self._cluster_clock, self._config.tasks.lease_s)
+        self._state = StateService(self._shards, state, node.id, credentials, partial(check_access, grants))
         self._launcher = self._make_launcher()
         launches = LaunchService(self._launcher, self._settings.id)
         journals = Journals(self._cluster.state.send, self._cluster_clock)
@@ -326,9 +347,13 @@ class WorkerAgent:
             journals,
             self._cluster_clock,
             self._cluster.quotas.policy_cache,
+            grants,
+            lambda instance_id: credentials.policy.message.weights.get(instance_id, 1.0) if credentials else 1.0,
         )
-        self._quotas = QuotaService(self._shards, self._cluster.quotas, self._cluster_clock, state.min_in_sync)
-        masters = self._cluster.master_connections
+        self._tokens = TokenVerifier(self._cluster.tokens.sync, self._clock, masters.digests)
+        callers = Callers(self._tokens, grants, self._cluster.task_router.catalog)
+        intake = Intake(self._dispatchers, callers, self._cluster.quotas, self._config.tasks)
+        self._quotas = QuotaService(self._shards, self._cluster.quotas, self._cluster_clock, state.min_in_sync, grants)
         self._guard = Guard(
             self._config, node.id, credentials, cluster_id=lambda: self._session.cluster_id, masters=masters
         )
@@ -338,7 +363,7 @@ class WorkerAgent:
             self._state,
             self._replication,
             launches,
-            TaskService(self._dispatchers),
+            TaskService(self._dispatchers, callers, intake),
             self._quotas,
             self._guard,
         )

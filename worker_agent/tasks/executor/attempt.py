@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol, TypeAlias, assert_never, cast
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptRef, AttemptResult, TaskAssignment
-from coordinator.api.v1.state_pb2 import Item
+from coordinator.api.v1.state_pb2 import Item, ReadRequest, ScanRequest, WriteRequest
 from coordinator.common.model.errors import (
     CoordinatorError,
     Expired,
@@ -90,11 +90,15 @@ class Attempt:
     """Runs an assignment, and serves the requests of its handler."""
 
     def __init__(self, assignment: TaskAssignment, stream: Stream, services: Services) -> None:
+        self.grant = assignment.grant
+        """The current signed grant, which the stream renews. Send it with every request made for the task."""
+        assignment.ClearField("grant")  # The journal stores the assignment.
         self._assignment = assignment
         self._stream = stream
         self._services = services
+        self._journals = Journals(self._send, services.journals.clock)
         self._journal = JournalWriter(
-            services.journals,
+            self._journals,
             assignment,
             services.settings.history_bytes_max,
             may_be_rewound=services.settings.queues.backend(model.CLASSES[assignment.priority].queue) == "redis",
@@ -109,13 +113,17 @@ class Attempt:
         self._reads: dict[str, Item] = {}
         self._calls: set[asyncio.Task[Any]] = set()
         self.key = (assignment.task_id, assignment.attempt)
-        self.quotas = AttemptQuotas(services.quotas, assignment)
+        self.quotas = AttemptQuotas(services.quotas, assignment, lambda: self.grant)
         self.awaited_children = 0
         self.task = asyncio.create_task(self._run())
 
     def stop(self, outcome: Outcome, reason: str) -> None:
         """Stop the handler and report this outcome. A commit in progress continues and decides the outcome itself."""
         self._stop_with(AttemptResult(outcome=outcome, error=reason))
+
+    def _send(self, request: ReadRequest | ScanRequest | WriteRequest) -> Awaitable[Any]:
+        request.grant = self.grant
+        return self._services.journals.send(request)
 
     def _stop_with(self, result: AttemptResult) -> None:
         if self._stopped is None:
@@ -233,9 +241,9 @@ class Attempt:
             case ReadState(key):
                 return request.respond(await self._read_state(key))
             case CacheVersion(key):
-                return request.respond((await cache.read(key), cache.tuning))
+                return request.respond((await cache.read(key, self.grant), cache.tuning))
             case CacheInvalidate(key):
-                return request.respond((await cache.invalidate(key), cache.tuning))
+                return request.respond((await cache.invalidate(key, self.grant), cache.tuning))
             case ReadJournal(cursor):
                 return request.respond(await self._read_journal(cursor))
             case Append(entries):
@@ -258,7 +266,7 @@ class Attempt:
 
     async def _read_state(self, key: str) -> str | None:
         if key not in self._reads:
-            item = await self._services.journals.read_key(self._assignment.user, key)
+            item = await self._journals.read_key(self._assignment.user, key)
             # After the read: if it saw this task's own commit, the journal shows that, and the attempt ends here.
             await self._journal.open()
             self._reads.setdefault(key, item)  # Concurrent reads must all return the version that the commit checks.
@@ -291,12 +299,17 @@ class Attempt:
         except QuotaExceeded as error:
             return "", error.retry_after_s, str(error)
 
+    @property
+    def _router(self) -> TaskRouter:
+        """A router with only this attempt's authority."""
+        return self._services.router.on_behalf_of(lambda: task_pb2.TaskCredential(grant=self.grant))
+
     async def _submit(self, submission: task_pb2.TaskSubmission) -> str:
         await self._journal.open()
         self._check_lease()
         submission.idempotency_key = f"{self._idempotency_key}/{submission.idempotency_key}"
-        submission.caller_id = self._assignment.task_id
-        return (await self._services.router.submit(submission)).id
+        submission.caller_id = submission.parent_id = self._assignment.task_id
+        return (await self._router.submit(submission)).id
 
     async def _wait_for_child(self, task_id: str) -> Any:
         self.awaited_children += 1
@@ -309,8 +322,8 @@ class Attempt:
 
     async def _child_outcome(self, task_id: str) -> task_pb2.Task:
         """Wait for a task. A child that failed before its parent was replayed is replayed too."""
-        router, assignment = self._services.router, self._assignment
-        task = await self._stream.waits.wait(*self.key, task_id)
+        router, assignment = self._router, self._assignment
+        task = await self._stream.waits.wait(router, *self.key, task_id)
         is_replayable = task.state in model.REPLAYABLE_STATES and task.caller_id == assignment.task_id
         if (
             is_replayable
@@ -318,7 +331,7 @@ class Attempt:
             and task.finished_unix_ms <= assignment.run_unix_ms
         ):
             await router.resolve_dead_letters(task_pb2.ResolveDeadLettersRequest(ids=[task_id]))
-            return await self._stream.waits.wait(*self.key, task_id)
+            return await self._stream.waits.wait(router, *self.key, task_id)
         return task
 
 

@@ -66,7 +66,7 @@ class DispatcherStream:
         self._revoked = BackgroundTasks()
         self.pool = model.split_partition(hello.partition)[0]
         self.held: dict[tuple[str, int], Attempt] = {}
-        self.waits = Waits(services.router, self._wake.set)
+        self.waits = Waits(self._wake.set)
         self.detached_since_s: float | None = -math.inf
         """None while attached."""
         self.problem = f"not attached to the dispatcher of {hello.partition} yet"
@@ -224,6 +224,9 @@ class DispatcherStream:
         for assignment in frame.assignments:
             if (key := (assignment.task_id, assignment.attempt)) not in self.held:
                 self.held[key] = Attempt(assignment, self, self._services)
+        if frame.grants:
+            for (task_id, _), held in self.held.items():
+                held.grant = frame.grants.get(task_id, held.grant)
         for ref in frame.cancels:
             if attempt := self.held.get((ref.task_id, ref.attempt)):
                 attempt.stop(task_pb2.ATTEMPT_OUTCOME_CANCELLED, "cancelled by a caller")

@@ -38,7 +38,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 @pytest.fixture
 async def http(cluster: LocalCluster) -> AsyncIterator[Http]:
-    headers = {"Authorization": f"Bearer {cluster.client().tokens.create(uuid4().hex)}"}
+    headers = {"Authorization": f"Bearer {cluster.client().tokens.create(uuid4().hex, allow_no_user=True)}"}
     async with Http(f"http://{gateway_address(cluster, 'w1')}", headers=headers) as session:
         yield session
 
@@ -191,7 +191,7 @@ async def test_a_stopping_gateway_answers_every_request(http: Http, cluster: Loc
     assert f"https://{address}" in clusterctl(cluster, "lb render traefik")
     tls: dict[str, Any] = {
         "ssl": ssl.create_default_context(cafile=ca_files(cluster.certificates)[0]),
-        "server_hostname": role_dns_name(cluster.config.name, Role.WORKER),
+        "server_hostname": role_dns_name(cluster.config.name, Role.INSTANCE),
     }
     async with Http(f"https://{address}", headers=http.headers) as stopping:
 
