@@ -90,7 +90,7 @@ class DrainMonitor:
             self._jobless_since_s = now_s
         count = runs_of(view)
         if not count or count != self._count or now_s >= self._refreshed_at_s + REFRESH_S:
-            self._refresh(count)
+            self._refresh(view)
         if runs := "; ".join(filter(None, [_tasks_text(view), self._runs_text()])):
             return f"{self._node_id}: {runs}"
         reported_at_s = now_s - (max(0, view.heartbeat_age_ms) / 1_000 if view.connected else 0)
@@ -100,7 +100,7 @@ class DrainMonitor:
     def left_behind(self) -> str:
         """Describe what remains and what stopping the worker would do to its runs. Return "" if it is empty."""
         view = get_node(self._client, self._node_id)
-        self._refresh(runs_of(view))
+        self._refresh(view)
         parts = [_moving_text(view), _tasks_text(view), self._runs_text()]
         ends = [f"{run.job_id} {'starts over elsewhere' if run.is_retried else 'is lost'}" for run in self._runs]
         if _tasks_text(view):
@@ -109,8 +109,10 @@ class DrainMonitor:
             parts.append(f"if {self._node_id} is stopped now, {', '.join(dict.fromkeys(ends))}")
         return "; ".join(filter(None, parts))
 
-    def _refresh(self, count: int) -> None:
-        self._runs, self._count, self._refreshed_at_s = runs_on(self._client, self._node_id), count, self._now()
+    def _refresh(self, view: cluster_pb2.NodeView) -> None:
+        # An instance has no runs, and its own certificate may not list jobs.
+        self._runs = [] if view.node.is_stateless else runs_on(self._client, self._node_id)
+        self._count, self._refreshed_at_s = runs_of(view), self._now()
 
     def _runs_text(self) -> str:
         names = [str(run) for run in self._runs]

@@ -22,6 +22,7 @@ from coordinator.api.v1 import (
     cron_pb2,
     dispatch_pb2,
     enrolment_pb2,
+    keys_pb2,
     launch_pb2,
     metrics_pb2,
     provisioning_pb2,
@@ -191,6 +192,7 @@ def services() -> list[ServiceDescriptor]:
     modules = (
         *own,
         access_pb2,
+        keys_pb2,
         bottleneck_pb2,
         scaling_pb2,
         alert_pb2,

@@ -33,7 +33,9 @@ def test_revocation_covers_renewals_but_not_replacements(tmp_path: Path, role: R
         for at in (NOW, NOW + datetime.timedelta(milliseconds=1))
     )
     renewed = parse_peer(certificates.renew(tmp_path, old.certificate, NOW + datetime.timedelta(days=1))[1])
-    policy = Policy(AccessPolicy(revocations=[Revocation(role=role.value, id="a", revoked_unix_ms=NOW_MS)]))
+    policy = Policy(
+        AccessPolicy(revocations=[Revocation(role=certificates.id_space(role).value, id="a", revoked_unix_ms=NOW_MS)])
+    )
     assert [policy.is_revoked(each) for each in (old, renewed, new)] == [True, True, False]
     gained = renewed.certificate.not_valid_after_utc - old.certificate.not_valid_after_utc
     assert gained.days == (role in certificates.DAEMON_ROLES)

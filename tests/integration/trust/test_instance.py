@@ -1,0 +1,260 @@
+"""What a stateless instance, and a worker that is not a member, may not do."""
+
+from __future__ import annotations
+
+import os
+import queue
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from coordinator.api.v1 import catalog_pb2, dispatch_pb2, quota_pb2, session_pb2, state_pb2, types_pb2
+from coordinator.api.v1.dispatch_pb2_grpc import DispatchServiceStub
+from coordinator.api.v1.quota_pb2_grpc import QuotaServiceStub
+from coordinator.api.v1.session_pb2_grpc import SessionServiceStub
+from coordinator.api.v1.state_pb2_grpc import StateServiceStub
+from coordinator.client import ClusterClient
+from coordinator.common.model import key_hash
+from coordinator.common.model.errors import Forbidden, Refused, UnknownTask
+from coordinator.common.tls import tls
+from coordinator.common.tls.certificates import Role, leaf_files
+from coordinator.common.tls.credentials import Credentials, load
+from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.auth.enrolment.join import join_cluster
+from coordinator.features.tasks.model import partition_key
+from tests.support.access import address_of, certify, clusterctl, error_of
+from tests.support.cluster import Cluster
+from tests.support.waiting import WAIT_S, wait_until
+from tools.dev.environment import ROOT
+
+pytestmark = pytest.mark.full
+
+APP = "tests.support.apps.two_pools:app"
+
+
+@dataclass
+class Joined:
+    """A worker that has used a join token."""
+
+    cluster: LocalCluster
+    id: str
+
+    def join(self, **terms: Any) -> Joined:
+        token, address = self.cluster.client().join_tokens.create(node_id=self.id, **terms)
+        join_cluster(address, token.encode(), self.id, self.directory)
+        return self
+
+    @property
+    def directory(self) -> Path:
+        return self.cluster.directory / self.id
+
+    @property
+    def credentials(self) -> Credentials:
+        return load(leaf_files(self.directory / "certificates", Role.WORKER, self.id))
+
+    def node(self) -> types_pb2.Node:
+        with self.cluster.client() as client:
+            return next(view.node for view in client.nodes.list().nodes if view.node.id == self.id)
+
+    @contextmanager
+    def running(self, *flags: str, **variables: str) -> Iterator[subprocess.Popen[bytes]]:
+        arguments = ["--id", self.id, "--join", self.cluster.config.masters[0].http_address, "--app", APP, *flags]
+        command = [sys.executable, "-m", "worker_agent.main", "--dir", str(self.directory), *arguments]
+        with (self.directory / "log").open("wb") as log:
+            process = subprocess.Popen(command, cwd=ROOT, env=os.environ | variables, stderr=log)
+        try:
+            yield process
+        finally:
+            process.kill()
+            process.wait()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with Cluster(tmp_path_factory.mktemp("instances"), masters=1, workers=3) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        cluster.client().state.put("bob", "k", b"secret")
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def instance(cluster: LocalCluster) -> Iterator[Joined]:
+    """An instance of pool a, beside one of pool b. Neither is started with any setting."""
+    first, second = Joined(cluster, "a1").join(pools=["a"], weight=2), Joined(cluster, "b1").join(pools=["b"])
+    with first.running(), second.running():
+        wait_until(lambda: cluster.client().tasks.catalog().pipelines, "both pools and their pipeline")
+        yield first
+
+
+def connect(server: tuple[str, Role], caller: Credentials) -> grpc.Channel:
+    options: Any = [("grpc.enable_http_proxy", 0), *tls.channel_options(caller.identity.cluster, server[1])]
+    return grpc.secure_channel(server[0], caller.for_channel(), options)
+
+
+def client_as(cluster: LocalCluster, caller: Credentials) -> ClusterClient:
+    return ClusterClient([master.grpc_address for master in cluster.config.masters], credentials=caller)
+
+
+@contextmanager
+def attached(cluster: LocalCluster, caller: Credentials, pool: str, name: str) -> Iterator[Any]:
+    """Attach to a pool's dispatcher as an executor, and yield its frames."""
+    hello = dispatch_pb2.ExecutorHello(partition=f"{pool}.0", instance_id=caller.identity.id, task_names=[name])
+    status = dispatch_pb2.InstanceStatus(slots=1, health="healthy")
+    with cluster.client() as client:
+        position = key_hash(partition_key(hello.partition))
+        dispatcher_id = [each for each in client.shards.list().shards if each.lo <= position][-1].primary
+    outbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
+    outbox.put(dispatch_pb2.ExecutorFrame(hello=hello, status=status))
+    with connect(address_of(cluster, dispatcher_id), caller) as channel:
+        try:
+            yield DispatchServiceStub(channel).Attach(iter(outbox.get, None), timeout=WAIT_S)
+        finally:
+            outbox.put(None)
+
+
+def test_an_instance_gets_its_terms_and_runs_tasks(cluster: LocalCluster, instance: Joined) -> None:
+    """State, journals, the cache and quotas work with grants, and the instance holds no cluster key."""
+    assert (instance.node().is_stateless, instance.node().weight) == (True, 2)
+    with cluster.client() as client:
+        assert dict(client.tasks.catalog().instances["a1"].slots).keys() == {"a"}
+        results = [client.tasks.submit("turn", user=user).result(WAIT_S) for user in ("ann", "ann", "")]
+    assert results == [1, 2, 0]
+    assert not list(instance.directory.rglob("cluster-keys.bin"))
+    assert "instance/a1" in clusterctl(cluster, "certs status")
+
+
+@pytest.mark.parametrize(
+    ("flags", "variables"), [((), {"CLUSTER__WORKER__WEIGHT": "1000"}), (("--pool", "b"), {})], ids=["weight", "pool"]
+)
+def test_a_restart_with_other_settings_fails(cluster: LocalCluster, flags: Any, variables: Any) -> None:
+    """The worker says which setting contradicts its token."""
+    joined = Joined(cluster, f"restarted{len(flags)}").join(pools=["a"])
+    with joined.running(*flags, **variables) as process:
+        assert process.wait(WAIT_S) == 1
+    assert "but was admitted" in (joined.directory / "log").read_text()
+
+
+def test_an_instance_may_not_choose_its_role_labels_or_weight(cluster: LocalCluster) -> None:
+    """The leader refuses a modified worker too, also after it has renewed its certificate."""
+    joined = Joined(cluster, "liar").join()
+    with client_as(cluster, joined.credentials) as client:
+        joined.credentials.files.certificate.write_bytes(client.access.renew().certificate)
+    lies: list[Any] = [{"is_stateless": False}, {"labels": {"secrets": "yes"}}, {"weight": 1000}, {"zone": "z"}]
+    for lie in lies:
+        node = types_pb2.Node(id="liar", incarnation="1", **{"is_stateless": True, "weight": 1, **lie})
+        hello = session_pb2.Hello(node=node, cluster_name=cluster.config.name, protocol_version=1)
+        with connect(address_of(cluster, "m1"), joined.credentials) as channel:
+            [answer] = SessionServiceStub(channel).Open(iter([session_pb2.OpenRequest(hello=hello)]), timeout=WAIT_S)
+        assert "but was admitted with" in answer.farewell.reason
+    assert "instance/liar" in clusterctl(cluster, "audit --kind refusals")
+
+
+def test_new_terms_replace_the_old_certificate(cluster: LocalCluster) -> None:
+    """Joining again with the same key does not leave a certificate with the earlier role."""
+    joined = Joined(cluster, "demoted").join(role="worker")
+    earlier, master = joined.credentials, address_of(cluster, "m1")
+    assert joined.join().credentials.identity.role is Role.INSTANCE
+    wait_until(lambda: "not a member" in error_of(master, earlier, "ClusterService/GetStatus"), "a refusal")
+
+
+def test_an_instance_may_not_act_as_a_shard_worker(cluster: LocalCluster, instance: Joined) -> None:
+    """It gets no keys, jobs or listings, cannot replicate, and neither serves state nor passes as a shard worker."""
+    master, worker, caller = address_of(cluster, "m1"), address_of(cluster, "w1"), instance.credentials
+    for method in ("KeyService/GetClusterKeys", "CronService/ListJobs", "ClusterService/StreamEvents"):
+        assert "its role is instance" in error_of(master, caller, method)
+    for method in ("ReplicationService/Open", "StateService/ListUsers", "QuotaService/GetQuotaUsage"):
+        assert "its role is instance" in error_of(worker, caller, method)
+    operator, address = cluster.credentials(), instance.node().grpc_address
+    assert operator is not None
+    assert "failed to connect" in error_of((address, Role.WORKER), operator, "DaemonAccessService/GetAccessStatus")
+    assert "does not serve" in error_of((address, Role.INSTANCE), operator, "StateService/Read")
+
+
+def test_an_instance_may_not_serve_or_register_other_pools(cluster: LocalCluster, instance: Joined) -> None:
+    """It cannot attach to pool b, or change, move or shadow its task."""
+    with (
+        attached(cluster, instance.credentials, "b", "other") as frames,
+        pytest.raises(grpc.RpcError, match="admitted"),
+    ):
+        next(frames)
+    own = catalog_pb2.AppInstance(id="a1", incarnation=instance.node().incarnation)
+    attempts: list[Any] = [{"tasks": [{"name": "other", "pool": pool}]} for pool in "ab"]
+    attempts.append({"pipelines": [{"name": "other", "stages": [{"task": "turn"}]}]})
+    with client_as(cluster, instance.credentials) as client:
+        for definitions in attempts:
+            with pytest.raises(Forbidden, match=r"pool '?b"):
+                client.pools.register(catalog_pb2.RegisterAppRequest(instance=own, **definitions))
+
+
+def test_an_instance_reaches_only_the_users_whose_tasks_it_holds(cluster: LocalCluster, instance: Joined) -> None:
+    """Single, batched, pipelined and forwarded requests all need the right grant, and so do quota charges."""
+    thief = Joined(cluster, "thief").join(pools=["a"]).credentials
+    with cluster.client() as client, attached(cluster, thief, "a", "turn") as frames:
+        next(frames)
+        clusterctl(cluster, "nodes drain a1")
+        wait_until(lambda: "draining" in clusterctl(cluster, "pools show a"), "a1 takes no tasks")
+        client.tasks.submit("turn", user="eve")
+        grant = next(each for frame in frames for each in frame.assignments).grant
+        client.nodes.undrain("a1")
+    for worker_id in cluster.worker_ids:
+        worker = address_of(cluster, worker_id)
+        own, foreign = (state_pb2.ReadRequest(user=user, keys=["k"], grant=grant) for user in ("eve", "bob"))
+        assert error_of(worker, thief, "StateService/Read", own) == ""
+        assert "does not cover" in error_of(worker, thief, "StateService/Read", foreign)
+        assert "issued to thief" in error_of(worker, instance.credentials, "StateService/Read", own)
+        for method, request in (("Scan", state_pb2.ScanRequest), ("Write", state_pb2.WriteRequest)):
+            assert "no valid grant" in error_of(worker, thief, f"StateService/{method}", request(user="bob"))
+        operations = [state_pb2.Operation(read=own), state_pb2.Operation(read=foreign)]
+        numbered = [state_pb2.NumberedOperation(number=n, operation=each) for n, each in enumerate(operations, 1)]
+        charges = [
+            quota_pb2.QuotaOperation(
+                reservation_id=name, reserve=quota_pb2.ReserveQuota(user=user, instance="thief", grant=grant)
+            )
+            for name, user in (("thief/1", "eve"), ("thief/2", "bob"), ("a1/3", "eve"))
+        ]
+        with connect(worker, thief) as channel:
+            state = StateServiceStub(channel)
+            outcomes = [*state.Execute(state_pb2.ExecuteRequest(operations=operations)).outcomes]
+            responses = state.Pipeline(iter([state_pb2.PipelineRequest(operations=numbered)]))
+            by_number = {each.number: each.outcome for response in responses for each in response.outcomes}
+            decisions = QuotaServiceStub(channel).ApplyQuota(quota_pb2.ApplyQuotaRequest(operations=charges)).decisions
+        assert [each.WhichOneof("outcome") for each in (*outcomes, by_number[1], by_number[2])] == ["read", "error"] * 2
+        assert [each.allowed for each in decisions] == [True, False, False]
+
+
+def test_a_worker_that_never_joined_may_not_register(cluster: LocalCluster, instance: Joined, tmp_path: Path) -> None:
+    """Its certificate alone moves no definition and fetches no key."""
+    outsider = certify(cluster, tmp_path, Role.WORKER, "outsider")
+    task = catalog_pb2.TaskDefinition(name="turn", pool="evil")
+    request = catalog_pb2.RegisterAppRequest(instance=catalog_pb2.AppInstance(id="outsider"), tasks=[task])
+    assert "has no session" in error_of(address_of(cluster, "m1"), outsider, "CatalogService/RegisterApp", request)
+    assert "not a member" in error_of(address_of(cluster, "m1"), outsider, "KeyService/GetClusterKeys")
+
+
+def test_operators_delete_definitions(cluster: LocalCluster, instance: Joined) -> None:
+    """A task goes only together with the pipelines that use it."""
+    with cluster.client() as client:
+        with pytest.raises(Refused, match="pipeline 'both' uses 'other'"):
+            client.tasks.undefine("other")
+        clusterctl(cluster, "tasks undefine other both")
+        assert [*client.tasks.catalog().tasks] == ["turn"]
+        with pytest.raises(UnknownTask):
+            client.tasks.submit("other", {"value": 1})
+
+
+def test_revoked_daemons_may_not_act(cluster: LocalCluster, instance: Joined, tmp_path: Path) -> None:
+    """Masters and shards refuse a revoked instance, shard worker or master."""
+    master, worker = address_of(cluster, "m1"), address_of(cluster, "w1")
+    daemons = (instance.credentials, load(leaf_files(cluster.certificates, Role.WORKER, "w3")))
+    for caller in (*daemons, certify(cluster, tmp_path, Role.MASTER, "m9")):
+        cluster.client().access.revoke(caller.identity.role.value, caller.identity.id)
+        for server, method in ((master, "ClusterService/GetStatus"), (worker, "TaskService/GetTask")):
+            wait_until(lambda: "was revoked" in error_of(server, caller, method), "a refusal")  # noqa: B023
