@@ -43,7 +43,7 @@ from coordinator.common.runtime.http import HttpServer
 from coordinator.common.runtime.lock import DirectoryLock
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import next_tick
-from coordinator.common.tls import certificates
+from coordinator.common.tls import audit, certificates
 from coordinator.common.tls.credentials import Credentials, daemon_credentials
 from coordinator.features.auth.access.guard import Guard
 from worker_agent.cron.launcher import Launcher, LaunchStats
@@ -213,7 +213,7 @@ class WorkerAgent:
         registry.register(ConsulCollector(discovery))
         registry.register(self._dispatchers.metrics)
         parts = health_parts(self._status) | {"ready": readiness.respond}
-        http = HttpServer(self._endpoints["http"].bind, self._health, registry, parts)
+        http = HttpServer(self._endpoints["http"].bind, self._health, registry, parts, on_refusal=audit.refused)
         http_bound = await http.start()
         self.http_address = node.http_address = self._endpoints["http"].advertised(http_bound)
         stack.push_async_callback(http.stop)

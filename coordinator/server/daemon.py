@@ -40,6 +40,7 @@ from coordinator.common.runtime.http import HttpServer
 from coordinator.common.runtime.lock import DirectoryLock
 from coordinator.common.runtime.stalls import StallMonitor
 from coordinator.common.runtime.threads import in_thread
+from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import add_port, daemon_credentials
 from coordinator.core.raft.node import RaftNode
@@ -142,6 +143,7 @@ class Master:
             self._metrics.registry,
             posts=posts,
             expositions=expositions,
+            on_refusal=audit.refused,
         )
         self._health = health.aio.HealthServicer()
         self._server: aio.Server | None = None

@@ -14,6 +14,7 @@ from aiohttp import web
 from cachetools import TTLCache
 
 from coordinator.common.model.errors import Forbidden, Unauthenticated
+from coordinator.common.runtime.http_listener import admit_caller
 from coordinator.common.tls.authorization import is_allowed
 from coordinator.common.tls.certificates import Role
 from coordinator.features.auth.tokens.model import Token
@@ -91,6 +92,7 @@ class Sessions:
         if request.method == "POST" and not secrets.compare_digest(sent, user.csrf_token.encode()):
             raise Forbidden("the CSRF token is missing or outdated; reload the page")
         await self._verifier.authorize(user.authorization, API + method)
+        admit_caller(request, user.token.name)
         return user
 
 

@@ -20,7 +20,8 @@ from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model import SystemClock
 from coordinator.common.model.errors import CoordinatorError, TaskNotFound, Unauthenticated
 from coordinator.common.runtime.http import STOP_TIMEOUT_S
-from coordinator.common.tls import attribution
+from coordinator.common.runtime.http_listener import PUBLIC_PORT, HttpListener
+from coordinator.common.tls import attribution, audit
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.ui.cache import ReadCache, is_outage
 from coordinator.ui.pages import alerts, cron, events, overview, quotas, scaling, tasks, workers
@@ -52,24 +53,21 @@ async def serve(
     Raises:
         CoordinatorError: The address cannot be used.
     """
-    host, port = split_address(address)
+    host, _ = split_address(address)
     verifier, cache = TokenVerifier(cluster.tokens.sync, SystemClock()), ReadCache(SystemClock())
     dashboard = _Dashboard(cluster, cache, Sessions(verifier), [host, *hosts, *LOOPBACK_HOSTS])
-    runner = web.AppRunner(
-        dashboard.application(), access_log=None, handler_cancellation=True, shutdown_timeout=STOP_TIMEOUT_S
-    )
-    await runner.setup()
+    listener = HttpListener(dashboard.application(), PUBLIC_PORT, audit.refused, STOP_TIMEOUT_S)
     verifier.start_polling()
     try:
         try:
-            await web.TCPSite(runner, host, port).start()
+            bound = await listener.start(address)
         except OSError as error:
             if not any_port:
                 raise CoordinatorError(f"cannot listen on {address}: {error.strerror}; change --listen") from None
-            await web.TCPSite(runner, host, 0).start()
-        yield join_address(host, runner.addresses[0][1])
+            bound = await listener.start(join_address(host, 0))
+        yield bound
     finally:
-        await runner.cleanup()
+        await listener.close()
         await asyncio.gather(verifier.close(), cache.close())
 
 

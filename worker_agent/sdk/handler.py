@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import json
+import re
 from collections.abc import Callable, Sequence
 from typing import Any, get_args, get_origin, get_type_hints
 
@@ -14,15 +15,29 @@ from pydantic.json_schema import GenerateJsonSchema
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.common.model.errors import InvalidArguments
+from worker_agent.sdk.argument_cost import is_cheap
 from worker_agent.sdk.context import BlockingContext, Context
 from worker_agent.sdk.payloads import decoder
 
+PROBLEMS_MAX = 20
 _CONFIG = pydantic.ConfigDict(extra="forbid", val_json_bytes="base64", ser_json_bytes="base64")
 
 
 class _Schemas(GenerateJsonSchema):
     def bytes_schema(self, schema: Any) -> dict[str, Any]:
         return super().bytes_schema(schema) | {"format": "base64"}
+
+
+def _is_predictable(schema: Any) -> bool:
+    """Return False if a short string can be costly in a way that the JSON Schema does not show."""
+    if type(schema) in (list, tuple):
+        return all(map(_is_predictable, schema))
+    if type(schema) is not dict:
+        return True
+    backtracks = isinstance(schema.get("pattern"), re.Pattern) or schema.get("regex_engine") == "python-re"
+    expands_exponent = schema.get("type") == "decimal" and "multiple_of" in schema
+    parts = [part for key, part in schema.items() if key != "default" or schema.get("type") != "default"]
+    return not backtracks and not expands_exponent and _is_predictable(parts)
 
 
 class Handler:
@@ -69,6 +84,7 @@ class Handler:
             model = pydantic.create_model(definition.name, __config__=_CONFIG, **fields)
             definition.arguments_schema = json.dumps(model.model_json_schema(schema_generator=_Schemas))
             self._decode = decoder(model)
+            self._is_predictable = _is_predictable(model.__pydantic_core_schema__)
         except pydantic.PydanticUserError as error:
             reason = error.message.partition(". ")[0]
             raise TypeError(f"task {definition.name!r} has a parameter with no JSON form: {reason}") from None
@@ -77,14 +93,23 @@ class Handler:
             definition.result_schema = json.dumps(result.json_schema(mode="serialization", schema_generator=_Schemas))
         definition.description = inspect.getdoc(function) or ""
 
-    def bind(self, context: Context, arguments: str) -> dict[str, Any]:
+    def is_cheap(self, arguments: str) -> bool:
+        """Return whether `decode` is certain to be quick, apart from the app's own validators."""
+        return self._is_predictable and is_cheap(self.definition.arguments_schema, arguments or "{}")
+
+    def decode(self, arguments: str) -> dict[str, Any]:
         """Convert a task's JSON arguments to keyword arguments. Raises InvalidArguments."""
         try:
             values = self._decode(arguments or "{}")
         except pydantic.ValidationError as error:
-            problems = (f"{'.'.join(map(str, each['loc'])) or 'arguments'}: {each['msg']}" for each in error.errors())
+            errors = error.errors(include_url=False, include_input=False)[:PROBLEMS_MAX]
+            problems = (f"{'.'.join(map(str, each['loc'])) or 'arguments'}: {each['msg']}" for each in errors)
             raise InvalidArguments(f"invalid arguments for {self.definition.name}: {'; '.join(problems)}") from None
-        bound = {name: getattr(values, f"argument_{name}") for name in self.parameters}
+        return {name: getattr(values, f"argument_{name}") for name in self.parameters}
+
+    def bind(self, context: Context, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Add the context to decoded arguments, if the function takes it."""
+        bound = dict(arguments)
         if self._context_parameter:
             bound[self._context_parameter] = context if self._is_async else BlockingContext(context)
         return bound

@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack, contextmanager, nullcontext
 from coordinator.common.model.errors import QuotaTooSmall
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk.app import App
+from worker_agent.sdk.argument_trial import ArgumentDecoder
 from worker_agent.sdk.batching import Batcher
 from worker_agent.sdk.browser.pool import BrowserPool
 from worker_agent.sdk.context import Context
@@ -41,6 +42,7 @@ class Runner:
             for name, handler in app.handlers.items()
             if handler.batch_size
         }
+        self._decoder = ArgumentDecoder()
         self._checks: dict[str, asyncio.Task[str]] = {}
 
     async def start(self) -> None:
@@ -65,7 +67,9 @@ class Runner:
         handler, replay = self._app.handlers[invocation.name], Replay(runtime)
         context = Context(invocation, runtime, replay, self._resources)
         with _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext(), replay.attempt():
-            arguments = handler.bind(context, invocation.arguments)
+            arguments = handler.bind(
+                context, await self._decoder.decode(handler, invocation.arguments, invocation.user)
+            )
             try:
                 if handler.batch_size:
                     result = await self._batchers[invocation.name].run(arguments)

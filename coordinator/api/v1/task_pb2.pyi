@@ -573,8 +573,11 @@ class SubmitTasksRequest(_message.Message):
 
     TASKS_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
+    MAY_DEFER_FIELD_NUMBER: _builtins.int
     partition: _builtins.str
     """See TaskService."""
+    may_defer: _builtins.bool
+    """With a partition: defer the tasks whose arguments take long to validate, and their users' later ones."""
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskSubmission]:
         """At most 1,000."""
@@ -584,10 +587,11 @@ class SubmitTasksRequest(_message.Message):
         *,
         tasks: _abc.Iterable[Global___TaskSubmission] | None = ...,
         partition: _builtins.str = ...,
+        may_defer: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["may_defer", b"may_defer", "partition", b"partition", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -602,10 +606,13 @@ class SubmitOutcome(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     IS_DUPLICATE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    IS_DEFERRED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task id; empty on error."""
     is_duplicate: _builtins.bool
     """The task already existed."""
+    is_deferred: _builtins.bool
+    """Nothing was done. Send the task again without `may_defer`."""
     @_builtins.property
     def error(self) -> _cluster_pb2.ErrorDetail:
         """Set if the submission failed."""
@@ -616,10 +623,11 @@ class SubmitOutcome(_message.Message):
         id: _builtins.str = ...,
         is_duplicate: _builtins.bool = ...,
         error: _cluster_pb2.ErrorDetail | None = ...,
+        is_deferred: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "id", b"id", "is_duplicate", b"is_duplicate"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "id", b"id", "is_deferred", b"is_deferred", "is_duplicate", b"is_duplicate"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

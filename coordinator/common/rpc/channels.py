@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import gc
 
+from coordinator.common.runtime.open_files import open_file_limit
+
 MESSAGE_BYTES_MAX = 16 << 20
 """Largest message in either direction: 65,536 shards at about 100 bytes are 7 MB."""
 KEEPALIVE_MS = 10_000
 """The keepalive interval. Pings detect a peer that vanished without closing the connection."""
 KEEPALIVE_TIMEOUT_MS = 5_000
+
+HANDSHAKE_TIMEOUT_MS = 3_000
+"""How long a connection may stay without a certificate. gRPC's default is two minutes."""
 
 FAILED_IDLE_S = 10.0
 """An unused channel that cannot connect is closed after this long. gRPC would redial every second forever."""
@@ -62,6 +67,9 @@ def server_options() -> Options:
         ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
         ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
         ("grpc.so_reuseport", 0),
+        ("grpc.server_handshake_timeout_ms", HANDSHAKE_TIMEOUT_MS),
+        ("grpc.max_allowed_incoming_connections", open_file_limit() // 4),
+        ("grpc.compression_enabled_algorithms_bitset", 1),  # Only uncompressed messages.
         ("grpc.keepalive_time_ms", KEEPALIVE_MS),
         ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
         ("grpc.http2.max_pings_without_data", 0),

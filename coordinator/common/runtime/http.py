@@ -6,6 +6,7 @@ adds, which must authenticate each request. An address without a host binds to l
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 import time
@@ -16,12 +17,15 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
-from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.http_connection import ANONYMOUS_BODY_BYTES_MAX
+from coordinator.common.runtime.http_listener import PRIVATE_PORT, HttpListener, OnRefusal
 
 TIME_HEADER = "X-Time-Unix-Ms"
 """The wall clock in health responses. `Date` has only seconds, which is too coarse to compare clocks."""
-BODY_BYTES_MAX = 1 << 14
+METRICS_TIME_SHARE = 0.1
+METRICS_PAUSE_S_MAX = 3.0
+"""Well below the 10 s that Prometheus waits."""
 STOP_TIMEOUT_S = 1.0
 """How long requests in flight may take when the daemon stops."""
 
@@ -46,13 +50,18 @@ class HttpServer:
         parts: Mapping[str, Health] | None = None,
         posts: Mapping[str, Callable[[bytes], Awaitable[bytes]]] | None = None,
         expositions: Sequence[Callable[[], Awaitable[str]]] = (),
+        on_refusal: OnRefusal = lambda *_: None,
     ) -> None:
         self._address = address
         self._health = {"/health": health} | {f"/health/{name}": part for name, part in (parts or {}).items()}
         self._posts = posts or {}
         self._registry = registry
         self._expositions = expositions
-        self._runner: web.AppRunner | None = None
+        self._on_refusal = on_refusal
+        self._listener: HttpListener | None = None
+        self._next_metrics: asyncio.Task[bytes] | None = None
+        self._rendering = asyncio.Lock()
+        self._render_at_s = 0.0
 
     async def start(self) -> str:
         """Start listening and return the bound address.
@@ -61,32 +70,31 @@ class HttpServer:
             InvalidRequest: The address is malformed.
             CoordinatorError: The address cannot be bound.
         """
-        host, port = split_address(self._address)
-        application = web.Application(client_max_size=BODY_BYTES_MAX)
+        application = web.Application(client_max_size=ANONYMOUS_BODY_BYTES_MAX)
         for path in self._posts:
             application.router.add_post(path, self._handle_post)
         for path in self._health:
             application.router.add_get(path, self._handle_health)
         application.router.add_get("/metrics", self._handle_metrics)
-        runner = web.AppRunner(application, access_log=None, handle_signals=False, shutdown_timeout=STOP_TIMEOUT_S)
-        await runner.setup()
+        listener = HttpListener(application, PRIVATE_PORT, self._on_refusal, STOP_TIMEOUT_S)
         try:
-            await web.TCPSite(runner, host, port).start()
+            bound = await listener.start(self._address)
         except OSError as error:
-            await runner.cleanup()
             raise CoordinatorError(
                 f"HTTP address {self._address} cannot be used ({error.strerror or error}); "
                 f"free the port or configure another http_address or http_bind"
             ) from None
-        self._runner = runner
-        bound_port = int(runner.addresses[0][1])
-        return join_address(host, bound_port)
+        self._listener = listener
+        return bound
 
     async def stop(self) -> None:
         """Stop listening and close all connections. Does nothing if the server is not running."""
-        runner, self._runner = self._runner, None
-        if runner is not None:
-            await runner.cleanup()
+        listener, self._listener = self._listener, None
+        if listener is not None:
+            await listener.close()
+        if self._next_metrics is not None:
+            self._next_metrics.cancel()
+            self._next_metrics = None
 
     async def _handle_health(self, request: web.Request) -> web.Response:
         try:
@@ -113,5 +121,18 @@ class HttpServer:
             return web.Response(status=503 if may_retry else 403, text=str(error))
 
     async def _handle_metrics(self, request: web.Request) -> web.Response:
-        body = generate_latest(self._registry) + "".join([await render() for render in self._expositions]).encode()
+        self._next_metrics = self._next_metrics or asyncio.create_task(self._render_metrics(), name="render metrics")
+        body = await asyncio.shield(self._next_metrics)
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
+
+    async def _render_metrics(self) -> bytes:
+        """Render once for all waiting callers, after a pause that keeps rendering within its share of the time."""
+        async with self._rendering:
+            await asyncio.sleep(self._render_at_s - time.monotonic())
+            self._next_metrics, started_s = None, time.thread_time()
+            try:
+                own = generate_latest(self._registry)
+                return own + "".join([await render() for render in self._expositions]).encode()
+            finally:
+                pause_s = (time.thread_time() - started_s) / METRICS_TIME_SHARE
+                self._render_at_s = time.monotonic() + min(pause_s, METRICS_PAUSE_S_MAX)

@@ -36,7 +36,7 @@ class LoopBudget:
     async def wait(self) -> None:
         """Wait for an iteration that has time left. Does not yield if this one has."""
         ticket = next(self._tickets)
-        while not self._has_time():
+        while not self.has_time():
             waiter = asyncio.get_running_loop().create_future()
             heapq.heappush(self._waiters, (ticket, waiter))
             await waiter
@@ -48,7 +48,8 @@ class LoopBudget:
                 await self.wait()
             yield items[start : start + SLICE_ITEMS]
 
-    def _has_time(self) -> bool:
+    def has_time(self) -> bool:
+        """Return whether the current iteration has time left."""
         if self._ends_at_s is None:
             self._start_round()
             return True

@@ -1,8 +1,9 @@
 """Route task calls to dispatchers. Used by the client, executors, the gateway and workers that forward calls.
 
 The router chooses a task's id before sending it, so its retries apply once. Each partition has one batch of submissions
-in flight, which keeps them in order; whatever arrives meanwhile forms the next batch. Calls that name a pipeline item
-follow it from stage to stage and report it under the caller's id.
+in flight, which keeps them in order; whatever arrives meanwhile forms the next batch. The dispatcher defers arguments
+that take long to validate. They continue in a lane of their user's own, with that user's later submissions, so that
+nobody else waits. Calls that name a pipeline item follow it from stage to stage and report it under the caller's id.
 """
 
 from __future__ import annotations
@@ -32,6 +33,9 @@ from coordinator.features.tasks import catalog_cache, history, model
 
 T = TypeVar("T")
 Submitted = SubmitOutcome | CoordinatorError
+Unsent = tuple[TaskSubmission, asyncio.Future[Submitted]]
+Lane = tuple[str, str | None]
+"""A partition, and a user or None for the lane that all users share."""
 Waiter = asyncio.Future[Task | CoordinatorError]
 
 RECONNECT_S = 0.2
@@ -59,8 +63,8 @@ class TaskRouter:
         self.catalog = catalog_cache.CatalogCache(masters)
         self._calls = calls
         self._timeout_s = masters.timeout_s
-        self._submissions: dict[str, list[tuple[TaskSubmission, asyncio.Future[Submitted]]]] = {}
-        """Unsent submissions by partition. A partition has an entry while its sender runs."""
+        self._submissions: dict[Lane, list[Unsent]] = {}
+        """Unsent submissions by lane. A lane has an entry while its sender runs."""
         self._new_waiters: dict[str, dict[str, list[Waiter]]] = {}
         """Waiters that have no stream yet, by partition and task id."""
         self._pending: set[asyncio.Future[Any]] = set()
@@ -121,30 +125,48 @@ class TaskRouter:
         submission.id = model.new_task_id(submission, pool, catalog.partitions.get(pool, 1))
         if trace_context and not submission.trace_context:
             submission.trace_context.update(trace_context)
-        partition = model.task_partition(submission.id)
-        if partition not in self._submissions:
-            self._submissions[partition] = []
-            self._background.spawn(self._send_submissions(partition))
-        self._submissions[partition].append((submission, future))
+        self._append((model.task_partition(submission.id), None), (submission, future))
         return future
 
-    async def _send_submissions(self, partition: str) -> None:
-        while queued := self._submissions[partition]:
-            self._submissions[partition] = []
+    def _append(self, lane: Lane, item: Unsent) -> None:
+        if lane not in self._submissions:
+            self._submissions[lane] = []
+            self._background.spawn(self._send_submissions(lane))
+        self._submissions[lane].append(item)
+
+    async def _send_submissions(self, lane: Lane) -> None:
+        partition, is_shared = lane[0], lane[1] is None
+        while queued := self._submissions[lane]:
+            self._submissions[lane] = []
             failure: CoordinatorError | None = None
             for batch in model.batches(queued, lambda item: item[0].ByteSize()):
+                if is_shared:
+                    batch = [item for item in batch if not self._follows_deferred(partition, item)]
                 outcomes: list[Submitted] = []
                 try:
                     # After a failure, do not spend another timeout on each remaining batch.
-                    outcomes = [] if failure else await self._send_batch(partition, [each for each, _ in batch])
+                    if batch and not failure:
+                        outcomes = await self._send_batch(partition, [each for each, _ in batch], may_defer=is_shared)
                 except CoordinatorError as error:
                     failure = error
-                for index, (_, future) in enumerate(batch):
-                    _resolve(future, failure or outcomes[index])
-        del self._submissions[partition]
+                for index, (submission, future) in enumerate(batch):
+                    outcome = failure or outcomes[index]
+                    if isinstance(outcome, SubmitOutcome) and outcome.is_deferred:
+                        self._append((partition, submission.user), (submission, future))
+                    else:
+                        _resolve(future, outcome)
+        del self._submissions[lane]
 
-    async def _send_batch(self, partition: str, submissions: list[TaskSubmission]) -> list[Submitted]:
-        request = task_pb2.SubmitTasksRequest(tasks=submissions, partition=partition)
+    def _follows_deferred(self, partition: str, item: Unsent) -> bool:
+        """Move a submission to its user's own lane if that is in use. Tasks without a user have no order to keep."""
+        if is_moved := bool(user := item[0].user) and (partition, user) in self._submissions:
+            self._append((partition, user), item)
+        return is_moved
+
+    async def _send_batch(
+        self, partition: str, submissions: list[TaskSubmission], *, may_defer: bool = False
+    ) -> list[Submitted]:
+        request = task_pb2.SubmitTasksRequest(tasks=submissions, partition=partition, may_defer=may_defer)
         may_be_applied = False
 
         async def attempt(link: WorkerLink, timeout_s: float) -> task_pb2.SubmitTasksResponse:
@@ -153,7 +175,8 @@ class TaskRouter:
                 with translate_rpc_errors(link.address):
                     return await link.tasks.SubmitTasks(request, timeout=timeout_s)
             except errors.IndefiniteError:
-                may_be_applied = True
+                # Another lane would not know this, and might report a definite failure.
+                may_be_applied, request.may_defer = True, False
                 raise
 
         def qualify(error: CoordinatorError) -> CoordinatorError:
@@ -165,7 +188,7 @@ class TaskRouter:
             response = await self._calls.call_primary(_partition_hash(partition), attempt, self._timeout_s)
         except CoordinatorError as error:
             raise qualify(error) from None
-        return [each if each.id else qualify(error_of_detail(each.error)) for each in response.outcomes]
+        return [qualify(error_of_detail(each.error)) if each.HasField("error") else each for each in response.outcomes]
 
     # One task
 

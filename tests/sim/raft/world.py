@@ -120,7 +120,7 @@ class World:
                 master.loop.die()
 
     async def listen(self, host: str, port: int) -> list[Listener]:
-        """Replace `listen` of raft/transport/listener.py for the master whose code is running."""
+        """Replace `listen` of runtime/sockets.py for the master whose code is running."""
         assert self.running is not None
         return [Listener(self.network, self.running.loop, self.running.id)]
 

@@ -175,7 +175,7 @@ class Dispatcher:
     # Requests
 
     async def submit(self, submissions: Sequence[TaskSubmission], catalog: catalog_pb2.Catalog) -> list[SubmitOutcome]:
-        """Validate and durably queue tasks. Return the outcome of each."""
+        """Durably queue tasks whose arguments have been checked. Return the outcome of each."""
         if len(self._inbox) >= INBOX_EVENTS_MAX:
             raise Overloaded(f"dispatcher {self.partition} has {len(self._inbox)} requests waiting; try again later")
 

@@ -23,6 +23,7 @@ from worker_agent.session.cluster_clock import ClusterClock
 from worker_agent.state.embedded import EmbeddedStore, locate_primary
 from worker_agent.state.interface import ShardHost
 from worker_agent.tasks.backends.brokers import check_settings, load_client
+from worker_agent.tasks.dispatcher.arguments.checker import ArgumentChecker
 from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.metrics import TaskMetrics
@@ -53,6 +54,7 @@ class Dispatchers:
             load_client(url)
         self.worker_id = worker_id
         self.router = router
+        self.arguments = ArgumentChecker(config.tasks.payload_bytes_max)
         self.metrics = TaskMetrics(self.stats)
         self._config = config
         self._journals = journals
@@ -75,7 +77,7 @@ class Dispatchers:
             loop.cancel()
         for partition in list(self._running):
             self._retire(partition)
-        await asyncio.gather(*loops, *self._closing, return_exceptions=True)
+        await asyncio.gather(*loops, *self._closing, self.arguments.close(), return_exceptions=True)
 
     async def get(self, partition: str) -> Dispatcher:
         """Return a partition's dispatcher once it is ready. Raises NotPrimary, or TaskNotFound for an unknown pool."""

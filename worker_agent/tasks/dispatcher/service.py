@@ -28,7 +28,10 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         if request.partition:
             catalog = await self._router.catalog.get(lambda catalog: model.defines_all(catalog, tasks))
             dispatcher = await self._dispatchers.get(request.partition)
-            return task_pb2.SubmitTasksResponse(outcomes=await dispatcher.submit(tasks, catalog))
+            screened = await self._dispatchers.arguments.screen(tasks, catalog, request.may_defer)
+            passed = [task for task, outcome in zip(tasks, screened, strict=True) if outcome is None]
+            submitted = iter(await dispatcher.submit(passed, catalog) if passed else ())
+            return task_pb2.SubmitTasksResponse(outcomes=[outcome or next(submitted) for outcome in screened])
         for submission in tasks:
             submission.ClearField("pipeline")
         return task_pb2.SubmitTasksResponse(

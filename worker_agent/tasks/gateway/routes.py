@@ -23,6 +23,7 @@ from coordinator.common.model.errors import (
     QuotaExceeded,
     Unauthenticated,
 )
+from coordinator.common.runtime.http_listener import admit_caller
 from coordinator.common.tls import audit
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.quotas.client import AsyncQuotasClient
@@ -134,7 +135,8 @@ class TaskRoutes:
     async def _authorize(self, request: web.Request, method: str) -> None:
         authorization = request.headers.get("Authorization", "")
         try:
-            await self._verifier.authorize(authorization, f"/coordinator.api.v1.TaskService/{method}")
+            token = await self._verifier.authorize(authorization, f"/coordinator.api.v1.TaskService/{method}")
+            admit_caller(request, token.name)
         except (Forbidden, Unauthenticated) as error:
             caller = "token" if isinstance(error, Forbidden) else "anonymous"
             audit.refused(caller, f"HTTP/{method}", str(error), request.remote or "")

@@ -7,7 +7,6 @@ closes each connection after its response, so that none is reused just as the pr
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import ssl
 from collections.abc import Callable
@@ -15,11 +14,12 @@ from collections.abc import Callable
 from aiohttp import web
 
 from coordinator.client import AsyncClusterClient
-from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.http import STOP_TIMEOUT_S
+from coordinator.common.runtime.http_listener import PUBLIC_PORT, HttpListener
+from coordinator.common.tls import audit
 from coordinator.common.tls.credentials import Credentials
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from worker_agent.tasks.gateway.responses import json_response, report_errors
@@ -29,10 +29,6 @@ LINGER_S = 3.0
 """How long a stopping gateway keeps listening. The rendered proxy configurations need up to two 1 s probes to react."""
 PROBED_WITHIN_S = 30.0
 """A gateway that has not been probed for this long has no proxy to wait for."""
-
-# aiohttp logs malformed requests verbatim, which could include a token. `report_errors` logs handler failures.
-_protocol_log = logging.getLogger(f"{__name__}.protocol")
-_protocol_log.setLevel(logging.CRITICAL)
 
 
 class Gateway:
@@ -61,29 +57,20 @@ class Gateway:
         application = web.Application(middlewares=[report_errors], client_max_size=payload_bytes_max + 1)
         application.add_routes([web.get("/health", self._handle_health), *self._routes.table()])
         application.on_response_prepare.append(self._add_headers)
-        self._runner = web.AppRunner(
-            application,
-            access_log=None,
-            logger=_protocol_log,
-            auto_decompress=False,
-            handler_cancellation=True,
-            shutdown_timeout=settings.stop_grace_s + STOP_TIMEOUT_S,
-        )
+        stop_timeout_s = settings.stop_grace_s + STOP_TIMEOUT_S
+        self._listener = HttpListener(application, PUBLIC_PORT, audit.refused, stop_timeout_s, self._tls)
 
     async def start(self, address: str) -> str:
         """Start listening and return the bound address. Raises CoordinatorError if it cannot be bound."""
-        host, port = split_address(address)
-        await self._runner.setup()
         try:
-            await web.TCPSite(self._runner, host, port, ssl_context=self._tls, backlog=1_024).start()
+            bound = await self._listener.start(address)
         except OSError as error:
-            await self._runner.cleanup()
             raise CoordinatorError(
                 f"gateway address {address} cannot be used ({error.strerror or error}); "
                 "free the port or configure another gateway_address or gateway_bind"
             ) from None
         self._verifier.start_polling()
-        return join_address(host, self._runner.addresses[0][1])
+        return bound
 
     async def close(self) -> None:
         """Let proxies move away, stop listening, and give open requests `stop_grace_s` to finish. Idempotent."""
@@ -93,7 +80,7 @@ class Gateway:
         if self._clock.monotonic() - self._probed_at_s < PROBED_WITHIN_S:
             await asyncio.sleep(LINGER_S)
         release = asyncio.get_running_loop().call_later(self._settings.stop_grace_s, self._routes.release_waiters)
-        await self._runner.cleanup()
+        await self._listener.close()
         release.cancel()
         await self._verifier.close()
 

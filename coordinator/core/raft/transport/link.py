@@ -59,6 +59,10 @@ class LinkOwner(Protocol):
         """Register an unidentified connection. Returns the reason for rejecting it, or ""."""
         ...
 
+    def log_refusal(self, remote: str, reason: str) -> None:
+        """Log why an unidentified connection was closed."""
+        ...
+
     def established(self, link: Link) -> None:
         """Handle a completed handshake."""
         ...
@@ -110,6 +114,11 @@ class Link(asyncio.Protocol):
         address = f"{peername[0]}:{peername[1]}" if isinstance(peername, tuple) else "an unknown address"
         peer_id = self.peer.id if self.peer else self._dialled_id
         return f"{peer_id} at {address}" if peer_id else address
+
+    @property
+    def is_dialled(self) -> bool:
+        """Whether this master opened the connection."""
+        return bool(self._dialled_id)
 
     @property
     def queued_bytes(self) -> int:
@@ -191,7 +200,11 @@ class Link(asyncio.Protocol):
 
     def reject(self, reason: str) -> None:
         """Log the peer's fault and abort the connection."""
-        if not self.closed.done():
+        if self.closed.done():
+            pass
+        elif self.peer is None and not self.is_dialled:
+            self._owner.log_refusal(f"master {self.name}", reason)
+        else:
             log.warning("%s: closed the connection to master %s: %s", self._owner.self_id, self.name, reason)
         self.abort()
 

@@ -7,8 +7,9 @@ half-open.
 Handshake. Both sides first send PeerHello. Each checks the protocol version, the cluster name, the cluster id (if both
 know it), the addressee, and that the sender is a configured master. A failure is logged and closes the connection.
 
-Limits. At most 64 connections can be unidentified, and each gets 4 KiB and 2 s for its hello. Later frames are limited
-to 16 MiB. A connection whose send queue exceeds SEND_BYTES_MAX is dropped, and the engine resends after it reconnects.
+Limits. At most 64 connections can be unidentified; a new one displaces the oldest. Each gets 4 KiB and 2 s for its
+hello. Later frames are limited to 16 MiB.
+A connection whose send queue exceeds SEND_BYTES_MAX is dropped, and the engine resends after it reconnects.
 Appends pause much earlier, at CONGESTED_BYTES, so a follower is not dropped just for being slow. The frames of one
 event loop iteration share a write, but an append response flushes immediately.
 
@@ -39,6 +40,7 @@ from pysyncobj.transport import Transport
 from coordinator.api.v1 import peer_pb2
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.backoff import Backoff
+from coordinator.common.runtime.sockets import accept_forever, disconnect, listen
 from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import Identity
 from coordinator.common.tls.credentials import Credentials
@@ -55,11 +57,13 @@ from coordinator.core.raft.transport.frames import (
     to_frame,
 )
 from coordinator.core.raft.transport.link import HELLO_S_MAX, NO_HELLO, SEND_BYTES_MAX, Link
-from coordinator.core.raft.transport.listener import listen
 
 CONGESTED_BYTES = 2 << 20
 UNIDENTIFIED_MAX = 64
-BACKLOG = 100
+ACCEPTS_PER_S = 400
+"""During a flood, this leaves a master 64 / 400 = 0.16 s for its handshake."""
+BACKLOG = 512
+"""A full backlog takes 1.3 s to accept, which is within HELLO_S_MAX."""
 REDIAL_S_MIN = 0.05
 REDIAL_S_MAX = 0.2
 """Well below an election timeout: if the leader fails just after a master restarts, the remaining two must connect
@@ -67,7 +71,8 @@ before either can be elected.
 """
 REFUSED_S_MAX = 5.0
 """Maximum backoff after a rejection, which needs an operator to fix. Each attempt adds a line to the peer's log."""
-ACCEPT_RETRY_S = 1.0
+REFUSALS_LOGGED_MAX = 100
+REFUSALS_WINDOW_S = 60.0
 
 log = logging.getLogger(__name__)
 
@@ -121,7 +126,10 @@ class PeerTransport(Transport):  # type: ignore[misc]
         """Accepted sockets whose transport is still being set up."""
         self._dialers: list[asyncio.Task[None]] = []
         self._links: dict[str, Link] = {}
-        self._unidentified: set[Link] = set()
+        self._unidentified: dict[Link, None] = {}
+        """An ordered set, oldest first."""
+        self._refusals = 0
+        self._refusals_reset_at = 0.0
         self._open: dict[Link, None] = {}
         """An ordered set of the links with an open socket, including those that are closing."""
         self._checked_at = 0.0
@@ -143,7 +151,8 @@ class PeerTransport(Transport):  # type: ignore[misc]
         """Start accepting and dialing."""
         for listener in self._listeners:
             listener.listen(BACKLOG)
-            self._acceptors.append(self.loop.create_task(self._accept(listener), name="accept peers"))
+            accepting = accept_forever(listener, self._accept, ACCEPTS_PER_S)
+            self._acceptors.append(self.loop.create_task(accepting, name="accept peers"))
         self._checked_at = self.loop.time()
         for peer in self._peers:
             if self.self_id > peer.id:
@@ -153,7 +162,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
         """Stop all tasks and close all sockets. Idempotent."""
         self._is_stopped = True
         for listener in self._listeners:
-            # Where supported, this ends `_accept` cleanly. Cancelling it could leak a socket that it just accepted.
+            # Where supported, this ends the accept loop. Cancelling it could leak a socket that it just accepted.
             with contextlib.suppress(OSError):
                 listener.shutdown(socket.SHUT_RDWR)
         if self._acceptors:
@@ -175,27 +184,29 @@ class PeerTransport(Transport):  # type: ignore[misc]
         for connection in accepted:
             connection.close()
 
-    async def _accept(self, listener: socket.socket) -> None:
-        while True:
-            try:
-                connection, remote = await self.loop.sock_accept(listener)
-            except ConnectionError:
-                continue
-            except OSError as error:
-                if self._is_stopped:
-                    return
-                # Probably out of file descriptors. Clients wait in the backlog until some are free.
-                log.warning("%s: cannot accept connections: %s", self.self_id, error.strerror or error)
-                await asyncio.sleep(ACCEPT_RETRY_S)
-                continue
-            address = f"{remote[0]}:{remote[1]}"
-            if len(self._handshakes) + len(self._unidentified) >= UNIDENTIFIED_MAX:
-                log.warning("%s: closed the connection to %s: too many unidentified connections", self.self_id, address)
-                connection.close()
-                continue
-            handshake = self.loop.create_task(self._handshake(connection, address), name=f"handshake {address}")
-            self._handshakes[handshake] = connection
-            handshake.add_done_callback(lambda done: self._handshakes.pop(done, None))
+    def _accept(self, connection: socket.socket, address: str) -> None:
+        inbound = [link for link in self._unidentified if not link.is_dialled]
+        if len(self._handshakes) + len(inbound) >= UNIDENTIFIED_MAX:
+            # Refusing the new connection instead would let idle ones lock a master out.
+            problem = "too many unidentified connections"
+            if len(inbound) > len(self._handshakes):
+                inbound[0].reject(problem)
+            else:
+                oldest = next(iter(self._handshakes))
+                disconnect(self._handshakes.pop(oldest))
+                self.log_refusal("the oldest unidentified client", problem)
+        handshake = self.loop.create_task(self._handshake(connection, address), name=f"handshake {address}")
+        self._handshakes[handshake] = connection
+        handshake.add_done_callback(lambda done: self._handshakes.pop(done, None))
+
+    def log_refusal(self, remote: str, reason: str) -> None:
+        """Log why an unidentified connection was closed. Anyone can cause that, so the rate is limited."""
+        if self.loop.time() >= self._refusals_reset_at:
+            self._refusals, self._refusals_reset_at = 0, self.loop.time() + REFUSALS_WINDOW_S
+        self._refusals += 1
+        if self._refusals <= REFUSALS_LOGGED_MAX:
+            log.warning("%s: closed the connection to %s: %s", self.self_id, remote, reason)
+        audit.refused("connection", "Raft", reason, remote)
 
     async def _handshake(self, connection: socket.socket, address: str) -> None:
         """Wrap an accepted socket in a link, after the TLS handshake if enabled. The loop closes it on failure."""
@@ -205,11 +216,10 @@ class PeerTransport(Transport):  # type: ignore[misc]
             async with asyncio.timeout(HELLO_S_MAX):
                 await self.loop.connect_accepted_socket(lambda: link, connection, ssl=context)
         except TimeoutError:
-            problem = f"no TLS handshake within {HELLO_S_MAX:g} s"
-            log.warning("%s: closed the connection to %s: %s", self.self_id, address, problem)
+            self.log_refusal(address, f"no TLS handshake within {HELLO_S_MAX:g} s")
             self._abandon(link)
         except OSError as error:
-            log.warning("%s: closed the connection to %s: %s", self.self_id, address, reason_of(error))
+            self.log_refusal(address, reason_of(error))
             self._abandon(link)
 
     def _abandon(self, link: Link) -> None:
@@ -334,17 +344,15 @@ class PeerTransport(Transport):  # type: ignore[misc]
         """Register an unidentified connection. Returns the reason for rejecting it, or ""."""
         if self._is_stopped:
             return "this master is shutting down"
-        if len(self._unidentified) >= UNIDENTIFIED_MAX:
-            return "too many unidentified connections"
         if problem := self._check_certificate(link):
             return problem
-        self._unidentified.add(link)
+        self._unidentified[link] = None
         return ""
 
     def established(self, link: Link) -> None:
         """Activate a link after its handshake, replacing any older link to the same peer."""
         assert link.peer is not None
-        self._unidentified.discard(link)
+        self._unidentified.pop(link, None)
         older = self._links.pop(link.peer.id, None)
         if older:
             self._onNodeDisconnected(link.peer)
@@ -355,7 +363,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
 
     def disconnected(self, link: Link) -> None:
         """Remove a closed link, and notify the engine if it was the active one."""
-        self._unidentified.discard(link)
+        self._unidentified.pop(link, None)
         if link.peer is not None and self._links.get(link.peer.id) is link:
             del self._links[link.peer.id]
             log.info("%s: lost the connection to master %s", self.self_id, link.peer.id)

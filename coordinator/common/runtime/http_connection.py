@@ -1,0 +1,234 @@
+"""One HTTP connection's deadlines and size limits. It sits between the transport and aiohttp's protocol.
+
+aiohttp parses whatever arrives, and has no deadline for a body or a slow reader. This layer passes it one request head,
+then as much of the body as the caller is entitled to, and the next head only after the handler has returned.
+Everything else stays in the kernel's buffer. A request that does not authenticate is its connection's last.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import socket
+import ssl
+from collections.abc import Callable
+from typing import cast
+
+from aiohttp import web
+
+from coordinator.common.runtime.loop_budget import LoopBudget
+from coordinator.common.runtime.sockets import disconnect
+
+HEAD_BYTES_MAX = 32 << 10
+"""The request line and all headers."""
+ANONYMOUS_BODY_BYTES_MAX = 16 << 10
+DISCARDED_BYTES_MAX = 16 << 20
+"""Many clients read the response only after they have sent the whole body."""
+SLICE_BYTES = 4 << 10
+"""Parsed in one go. As chunks of one byte each, it takes about a millisecond."""
+HEAD_S = 10.0
+"""For the TLS handshake and the first head, and for a later head from its first byte."""
+BODY_S = 20.0
+WRITE_S = 30.0
+"""How long a full send buffer may stay full, and the time for a connection's last response."""
+IDLE_S = 150.0
+"""Longer than the usual proxies keep an idle connection, so that they do not reuse one just as it closes."""
+
+_HEAD_END = b"\r\n\r\n"
+_HEAD_TOO_LARGE = (
+    b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\nContent-Type: text/plain\r\n\r\n"
+    b"the request line and headers exceed %d bytes; send less\n" % HEAD_BYTES_MAX
+)
+
+
+class _Phase(enum.Enum):
+    IDLE = enum.auto()
+    HEAD = enum.auto()
+    BODY = enum.auto()
+    """From the end of the head until the handler returns."""
+    CLOSING = enum.auto()
+
+
+class HttpConnection(asyncio.Protocol):
+    """An accepted socket. Calls `on_close` once, with the limit that it broke or ""."""
+
+    def __init__(
+        self,
+        connection: socket.socket,
+        address: str,
+        http: asyncio.Protocol,
+        budget: LoopBudget,
+        on_close: Callable[[HttpConnection, str], None],
+    ) -> None:
+        self.address = address
+        self.http = http
+        self.request: web.Request | None = None
+        """The request whose handler is running."""
+        self.caller = ""
+        """Who last authenticated on this connection. A proxy shares one between callers."""
+        self.is_authenticated = False
+        """Whether the latest request has authenticated."""
+        self._socket = connection
+        self._budget = budget
+        self._on_close: Callable[[HttpConnection, str], None] | None = on_close
+        self._loop = asyncio.get_running_loop()
+        self._transport: asyncio.Transport | None = None
+        self._phase = _Phase.HEAD
+        self._held = bytearray()
+        self._is_paused = False
+        self._head_tail = b""
+        """The last bytes passed on, in case the end of the head is split."""
+        self._passed_bytes = 0
+        self._allowed_bytes = HEAD_BYTES_MAX
+        """Both count within the current phase."""
+        self._resuming: asyncio.Task[None] | None = None
+        self._write_deadline: asyncio.TimerHandle | None = None
+        self._deadline = self._loop.call_later(HEAD_S, self.abort, f"no request within {HEAD_S:g} s")
+
+    async def open(self, tls: ssl.SSLContext | None) -> None:
+        """Create the transport, after the TLS handshake if there is one."""
+        try:
+            await self._loop.connect_accepted_socket(lambda: self, self._socket, ssl=tls)
+        except OSError:
+            self._closed("the TLS handshake failed" if tls else "")
+
+    def abort(self, reason: str = "") -> None:
+        """Close immediately."""
+        if self._transport is None:
+            disconnect(self._socket)
+        else:
+            self._transport.abort()
+        self._closed(reason)
+
+    # Requests
+
+    @property
+    def is_reusable(self) -> bool:
+        """Whether another request may follow the latest one."""
+        if (request := self.request) is None:
+            return self._phase is not _Phase.CLOSING
+        # The next head must start right after the bytes passed on. Only aiohttp knows where a chunked body ends.
+        return self.is_authenticated and (not request.body_exists or request.content_length == self._passed_bytes)
+
+    def begin(self, request: web.Request) -> None:
+        """Note that a handler starts, and pass it a small body."""
+        self.request = request
+        if request.body_exists:
+            self._set_deadline(BODY_S, f"no complete body within {BODY_S:g} s")
+            self._allow_body(request, ANONYMOUS_BODY_BYTES_MAX)
+        else:
+            self._deadline.cancel()
+
+    def authenticate(self, request: web.Request) -> None:
+        """Pass on the body, up to the application's limit."""
+        self.is_authenticated = True
+        if request.body_exists:
+            self._allow_body(request, request.client_max_size)
+
+    def end(self) -> None:
+        """Note that the handler has returned. Its response may not be sent yet."""
+        is_reusable, self.request = self.is_reusable, None
+        if is_reusable:
+            self._enter(_Phase.IDLE, HEAD_BYTES_MAX)
+            self._set_deadline(IDLE_S, "")
+        else:
+            self._enter(_Phase.CLOSING, DISCARDED_BYTES_MAX)
+            self._set_deadline(WRITE_S, "")
+        self._pass_on()
+
+    def _allow_body(self, request: web.Request, bytes_max: int) -> None:
+        # One byte more makes aiohttp report a body that is too large. Chunks get room for their framing.
+        length = request.content_length
+        self._allowed_bytes = 2 * bytes_max + SLICE_BYTES if length is None else min(length, bytes_max + 1)
+        self._pass_on()
+
+    # Input
+
+    def _pass_on(self) -> None:
+        """Give aiohttp the held bytes that it may have, and stop reading while any remain."""
+        if self._transport is None or self._on_close is None:
+            return
+        while self._held and self._passed_bytes < self._allowed_bytes and self._resuming is None:
+            if (self.caller and len(self._held) <= SLICE_BYTES) or self._budget.has_time():
+                self._pass_slice()
+            else:
+                self._resuming = self._loop.create_task(self._resume())
+        if self._is_paused != bool(self._held) and not self._transport.is_closing():
+            self._is_paused = bool(self._held)
+            (self._transport.pause_reading if self._held else self._transport.resume_reading)()
+
+    async def _resume(self) -> None:
+        await self._budget.wait()
+        self._resuming = None
+        self._pass_on()
+
+    def _pass_slice(self) -> None:
+        if self._phase is _Phase.CLOSING:
+            self._passed_bytes += len(self._held)
+            self._held.clear()
+            return
+        data = bytes(self._held[: min(SLICE_BYTES, self._allowed_bytes - self._passed_bytes)])
+        end = -1 if self._phase is _Phase.BODY else (self._head_tail + data).find(_HEAD_END)
+        if end >= 0:
+            data = data[: end + len(_HEAD_END) - len(self._head_tail)]
+        del self._held[: len(data)]
+        self._passed_bytes += len(data)
+        self._head_tail = (self._head_tail + data)[1 - len(_HEAD_END) :]
+        if self._phase is _Phase.IDLE:
+            self._phase = _Phase.HEAD
+            self._set_deadline(HEAD_S, f"no complete headers within {HEAD_S:g} s")
+        if end >= 0:
+            self._enter(_Phase.BODY, 0)
+            self.is_authenticated = False
+        self.http.data_received(data)
+        if self._phase is _Phase.HEAD and self._passed_bytes == HEAD_BYTES_MAX and self._transport:
+            self._enter(_Phase.CLOSING, DISCARDED_BYTES_MAX)
+            self._transport.write(_HEAD_TOO_LARGE)
+            self._set_deadline(1, f"the headers exceed {HEAD_BYTES_MAX} bytes")
+
+    def _enter(self, phase: _Phase, allowed_bytes: int) -> None:
+        self._phase, self._passed_bytes, self._allowed_bytes, self._head_tail = phase, 0, allowed_bytes, b""
+
+    def _set_deadline(self, delay_s: float, reason: str) -> None:
+        self._deadline.cancel()
+        if self._on_close is not None:
+            self._deadline = self._loop.call_later(delay_s, self._expire, reason)
+
+    def _expire(self, reason: str) -> None:
+        if self.request is None or not self.request.content.is_eof():
+            self.abort(reason)
+
+    def _closed(self, reason: str) -> None:
+        on_close, self._on_close = self._on_close, None
+        self._held.clear()
+        for pending in (self._deadline, self._write_deadline, self._resuming):
+            if pending is not None:
+                pending.cancel()
+        if on_close is not None:
+            on_close(self, reason)
+
+    # asyncio.Protocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self.http.connection_made(transport)
+        if self._on_close is None:
+            self._transport.abort()
+
+    def data_received(self, data: bytes) -> None:
+        self._held += data
+        self._is_paused = False  # aiohttp resumes reading too.
+        self._pass_on()
+
+    def pause_writing(self) -> None:
+        self._write_deadline = self._loop.call_later(WRITE_S, self.abort, f"response not read within {WRITE_S:g} s")
+        self.http.pause_writing()
+
+    def resume_writing(self) -> None:
+        if self._write_deadline is not None:
+            self._write_deadline.cancel()
+        self.http.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._closed("")
+        self.http.connection_lost(exc)

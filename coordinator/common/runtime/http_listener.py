@@ -1,0 +1,239 @@
+"""Serve an aiohttp application to untrusted callers. Every HTTP port uses this.
+
+Nothing is decompressed, and `HttpConnection` limits each connection. This module limits their number. A full port still
+accepts: it closes the oldest connection of whoever holds the most, so that nobody can lock the others out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import ssl
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from coordinator.common.config.addresses import join_address, split_address
+from coordinator.common.model.errors import Overloaded
+from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.common.runtime.http_connection import HttpConnection
+from coordinator.common.runtime.loop_budget import LoopBudget
+from coordinator.common.runtime.open_files import open_file_limit
+from coordinator.common.runtime.sockets import accept_forever, listen
+
+BACKLOG = 4_096
+ANONYMOUS_MAX = 512
+CALLER_BODY_BYTES_MAX = 64 << 20
+"""The bodies of one caller's open requests."""
+LINGER_S = 2.0
+"""How long a refused body may keep arriving. Closing sooner could reset the connection before the refusal is read."""
+
+OnRefusal = Callable[[str, str, str, str], None]
+"""Receives the caller, action, reason and remote address, like `audit.refused`."""
+
+# aiohttp logs each malformed request verbatim, which could include a token. `_serve` logs handler failures.
+_protocol_log = logging.getLogger(f"{__name__}.protocol")
+_protocol_log.setLevel(logging.CRITICAL)
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class PortLimits:
+    """What one port may take from its process."""
+
+    descriptor_share: float
+    accepts_per_s: int
+
+
+PUBLIC_PORT = PortLimits(1 / 8, 1_600)
+PRIVATE_PORT = PortLimits(1 / 16, 800)
+"""For probes and scrapes."""
+
+
+@dataclass(slots=True)
+class _Load:
+    """One caller's open requests."""
+
+    requests: int = 0
+    body_bytes: int = 0
+
+
+class HttpListener:
+    """One port. Handlers call `admit_caller` once they know who is calling, and before they read a large body."""
+
+    def __init__(
+        self,
+        application: web.Application,
+        limits: PortLimits,
+        on_refusal: OnRefusal,
+        stop_timeout_s: float,
+        tls: ssl.SSLContext | None = None,
+    ) -> None:
+        application[_LISTENER] = self
+        application.middlewares.insert(0, self._serve)
+        application.on_response_prepare.append(self._announce_close)
+        self._application = application
+        self._limits = limits
+        self._on_refusal = on_refusal
+        self._stop_timeout_s = stop_timeout_s
+        self._tls = tls
+        self._budget = LoopBudget()
+        self._runner: web.AppRunner | None = None
+        self._sockets: list[socket.socket] = []
+        self._acceptors = BackgroundTasks()
+        self._openings = BackgroundTasks()
+        self._connections: dict[object, HttpConnection] = {}
+        """By aiohttp's protocol."""
+        self._by_caller: dict[str, dict[HttpConnection, None]] = {}
+        """Ordered sets, least recently used first. The caller "" has those that never authenticated."""
+        self._loads: dict[str, _Load] = {}
+
+    async def start(self, address: str) -> str:
+        """Listen at "host:port" and return the bound address. Raises OSError, after which it may be called again."""
+        host, port = split_address(address)
+        self._sockets = await listen(host, port)
+        try:
+            for each in self._sockets:
+                each.listen(BACKLOG)
+        except OSError:
+            await self.close()
+            raise
+        self._runner = web.AppRunner(
+            self._application,
+            access_log=None,
+            logger=_protocol_log,
+            auto_decompress=False,
+            handler_cancellation=True,
+            lingering_time=LINGER_S,
+            # So that aiohttp never stops reading by itself, which is `HttpConnection`'s job.
+            read_bufsize=4 << 20,
+            shutdown_timeout=self._stop_timeout_s,
+        )
+        await self._runner.setup()
+        for each in self._sockets:
+            self._acceptors.spawn(accept_forever(each, self._accept, self._limits.accepts_per_s))
+        return join_address(host, self._sockets[0].getsockname()[1])
+
+    async def close(self) -> None:
+        """Stop listening, give open requests `stop_timeout_s` to finish, and close all connections. Idempotent."""
+        self._acceptors.cancel()
+        await self._acceptors.wait()
+        for each in self._sockets:
+            each.close()
+        if runner := self._runner:
+            self._runner = None
+            await runner.cleanup()
+        for connection in list(self._connections.values()):
+            connection.abort()
+        await self._openings.wait()
+
+    # Connections
+
+    @property
+    def _connections_max(self) -> int:
+        return max(8, int(open_file_limit() * self._limits.descriptor_share))
+
+    def _accept(self, accepted: socket.socket, address: str) -> None:
+        assert self._runner is not None
+        assert self._runner.server is not None
+        if surplus := self._find_surplus():
+            surplus.abort("too many connections")
+        connection = HttpConnection(accepted, address, self._runner.server(), self._budget, self._forget)
+        self._connections[connection.http] = connection
+        self._by_caller.setdefault("", {})[connection] = None
+        self._openings.spawn(connection.open(self._tls))
+
+    def _find_surplus(self) -> HttpConnection | None:
+        """Return the connection that must make room for a new one, if any."""
+        limit, anonymous = self._connections_max, self._by_caller.get("", {})
+        is_full, anonymous_max = len(self._connections) >= limit, min(ANONYMOUS_MAX, limit)
+        # New connections keep a part of a full port, because each needs time to authenticate.
+        if len(anonymous) >= (anonymous_max // 4 if is_full else anonymous_max):
+            served = [each for each in anonymous if each.request and each.request.content.is_eof()]
+            if len(served) > len(anonymous) / 2:
+                return served[0]
+            return next(each for each in anonymous if not (each.request and each.request.content.is_eof()))
+        if not is_full:
+            return None
+        most = max((held for caller, held in self._by_caller.items() if caller), key=len)
+        return next((each for each in most if each.request is None), next(iter(most)))
+
+    def _unassign(self, connection: HttpConnection) -> None:
+        del self._by_caller[connection.caller][connection]
+        if not self._by_caller[connection.caller]:
+            del self._by_caller[connection.caller]
+
+    def _forget(self, connection: HttpConnection, reason: str) -> None:
+        self._unassign(connection)
+        del self._connections[connection.http]
+        if reason:
+            self._on_refusal("connection", "HTTP", reason, connection.address)
+
+    # Requests
+
+    @web.middleware
+    async def _serve(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        connection = self._connections.get(request.protocol)
+        if connection is None:
+            raise ConnectionResetError
+        connection.begin(request)
+        try:
+            if not connection.caller:
+                await self._budget.wait()
+            return await handler(request)
+        except (web.HTTPException, ConnectionError):
+            raise
+        except web.RequestPayloadError:
+            raise web.HTTPBadRequest(text="the request body is malformed") from None
+        except Exception:
+            _log.exception("an HTTP handler failed")
+            raise
+        finally:
+            if connection.is_authenticated:
+                self._count(connection.caller, -1, request)
+            connection.end()
+
+    def _admit(self, request: web.Request, caller: str) -> None:
+        connection = self._connections.get(request.protocol)
+        if connection is None or connection.is_authenticated:
+            return
+        load = self._loads.get(caller, _Load())
+        if load.requests >= self._connections_max // 2 or (
+            request.body_exists and load.body_bytes >= CALLER_BODY_BYTES_MAX
+        ):
+            reason = f"{caller} has {load.requests} open requests with {load.body_bytes} bytes; wait for some to finish"
+            self._on_refusal("connection", "HTTP", reason, connection.address)
+            raise Overloaded(reason)
+        self._count(caller, 1, request)
+        self._unassign(connection)
+        connection.caller = caller
+        self._by_caller.setdefault(caller, {})[connection] = None
+        connection.authenticate(request)
+
+    def _count(self, caller: str, sign: int, request: web.Request) -> None:
+        load, bytes_max = self._loads.setdefault(caller, _Load()), request.client_max_size
+        load.requests += sign
+        load.body_bytes += sign * min(request.content_length or bytes_max, bytes_max) * request.body_exists
+        if not load.requests:
+            del self._loads[caller]
+
+    async def _announce_close(self, request: web.Request, response: web.StreamResponse) -> None:
+        connection = self._connections.get(request.protocol)
+        if connection is None or not connection.is_reusable:
+            response.force_close()
+            response.headers["Connection"] = "close"
+
+
+_LISTENER = web.AppKey("listener", HttpListener)
+
+
+def admit_caller(request: web.Request, caller: str) -> None:
+    """Count a request as an authenticated caller's, and let its body in. Further calls do nothing.
+
+    Raises:
+        Overloaded: The caller already holds its share of the port's connections or memory.
+    """
+    request.app[_LISTENER]._admit(request, caller)

@@ -1,0 +1,73 @@
+"""Listening sockets and a throttled accept loop.
+
+An asyncio server accepts without limit, and neither counts nor identifies the clients that are in a TLS handshake.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import logging
+import os
+import socket
+from collections.abc import Callable
+
+ACCEPT_INTERVAL_S = 0.01
+ACCEPT_RETRY_S = 1.0
+
+_log = logging.getLogger(__name__)
+
+
+async def listen(host: str, port: int) -> list[socket.socket]:
+    """Return a bound socket, not yet listening, for each address of `host`. Raises OSError if any bind fails."""
+    loop = asyncio.get_running_loop()
+    addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    sockets: list[socket.socket] = []
+    try:
+        for family, kind, protocol, _, address in dict.fromkeys(addresses):
+            listener = socket.socket(family, kind, protocol)
+            sockets.append(listener)
+            listener.setblocking(False)
+            if os.name == "posix":  # Elsewhere it would let two listeners share the port.
+                listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if family == socket.AF_INET6:
+                listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            listener.bind(address)
+    except BaseException:
+        for listener in sockets:
+            listener.close()
+        raise
+    return sockets
+
+
+async def accept_forever(
+    listener: socket.socket, on_accept: Callable[[socket.socket, str], None], accepts_per_s: int
+) -> None:
+    """Pass each new socket and its remote address to `on_accept`, until cancelled or the listener is shut down.
+
+    The rate bounds the CPU time that a flood can take. It also gives each connection time to authenticate before newer
+    ones displace it. Other clients wait in the kernel's backlog.
+    """
+    loop, batch_size = asyncio.get_running_loop(), round(accepts_per_s * ACCEPT_INTERVAL_S)
+    while True:
+        accepted = 0
+        try:
+            while accepted < batch_size:
+                connection, remote = listener.accept() if accepted else await loop.sock_accept(listener)
+                accepted += 1
+                on_accept(connection, f"{remote[0]}:{remote[1]}")
+        except (BlockingIOError, ConnectionError):
+            pass
+        except OSError as error:
+            if error.errno == errno.EINVAL:
+                return
+            _log.warning("cannot accept connections: %s", error.strerror or error)  # Probably out of descriptors.
+            await asyncio.sleep(ACCEPT_RETRY_S)
+        await asyncio.sleep(accepted / accepts_per_s)
+
+
+def disconnect(connection: socket.socket) -> None:
+    """End a connection that the event loop is still setting up. The loop notices, and closes the socket."""
+    with contextlib.suppress(OSError):
+        connection.shutdown(socket.SHUT_RDWR)

@@ -1,0 +1,1 @@
+"""Validate submitted arguments without delaying the worker or other users."""

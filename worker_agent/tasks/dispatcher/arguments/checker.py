@@ -1,0 +1,95 @@
+"""Check the arguments of a batch of submissions: cheap ones on the event loop, the others in the checker process.
+
+A batch is answered as a whole, and mixes users. So a router lets the dispatcher defer what would delay the batch, and
+sends that again in a batch of the user's own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+
+from coordinator.api.v1.catalog_pb2 import Catalog
+from coordinator.api.v1.task_pb2 import SubmitOutcome, TaskSubmission
+from coordinator.common.model.errors import CoordinatorError, InvalidArguments, Overloaded, PayloadTooLarge
+from coordinator.common.runtime.fair_lock import FairLock
+from coordinator.common.runtime.grpc_errors import encode_error
+from coordinator.common.runtime.loop_budget import LoopBudget
+from coordinator.common.tls import audit
+from coordinator.features.tasks import model
+from worker_agent.sdk.argument_cost import TOO_COSTLY, is_cheap
+from worker_agent.tasks.dispatcher.arguments.process import CheckerProcess
+from worker_agent.tasks.dispatcher.arguments.schema import compile_schema, find_problem
+
+USER_S_MAX = 0.02
+"""The time that one user's checks may add to a shared batch."""
+BATCH_S_MAX = 6.0
+"""The time for all checks of a batch. By default, its router gives up after 10 s."""
+
+
+class ArgumentChecker:
+    """One worker's checks. Users take turns at the checker process."""
+
+    def __init__(self, payload_bytes_max: int) -> None:
+        self._bytes_max = payload_bytes_max
+        self._process = CheckerProcess()
+        self._turns = FairLock()
+        self._budget = LoopBudget()
+
+    async def close(self) -> None:
+        """Stop the checker process."""
+        await self._process.close()
+
+    async def screen(
+        self, submissions: Sequence[TaskSubmission], catalog: Catalog, may_defer: bool
+    ) -> list[SubmitOutcome | None]:
+        """Return the outcome of each submission that is refused or deferred, and None for those that pass."""
+        outcomes: list[SubmitOutcome | None] = []
+        spent_s, deferred_users = defaultdict[str, float](float), set[str]()
+        deadline_s = asyncio.get_running_loop().time() + BATCH_S_MAX
+        for submission in submissions:
+            user, is_checked = submission.user, False
+            if outcomes:
+                await self._budget.wait()
+            started_s = time.monotonic()
+            try:
+                if not may_defer or (user not in deferred_users and spent_s[user] < USER_S_MAX):
+                    is_checked = await self._check(submission, catalog, None if may_defer else deadline_s)
+                outcomes.append(None if is_checked else SubmitOutcome(is_deferred=True))
+                if user and not is_checked:  # A user's tasks stay in order.
+                    deferred_users.add(user)
+            except CoordinatorError as error:
+                outcomes.append(SubmitOutcome(error=encode_error(error)))
+            spent_s[user] += time.monotonic() - started_s
+        return outcomes
+
+    async def _check(self, submission: TaskSubmission, catalog: Catalog, deadline_s: float | None) -> bool:
+        """Return True for valid arguments, or False if they are costly and there is no deadline to wait for."""
+        definition, text = model.find_definition(catalog, submission.name), submission.arguments or "{}"
+        name, schema = definition.name, definition.arguments_schema
+        if (size := len(text.encode())) > self._bytes_max:
+            raise PayloadTooLarge(
+                f"the arguments of {name} have {size} bytes, but tasks.payload_bytes_max is {self._bytes_max}; "
+                "pass a reference to the data instead"
+            )
+        if is_cheap(schema, text) and (not schema or compile_schema(schema, False)):
+            problem = find_problem(schema, text, may_backtrack=False)
+        elif deadline_s is None:
+            return False
+        else:
+            problem = await self._check_in_process(submission.user, schema, text, deadline_s)
+        if problem == TOO_COSTLY:
+            audit.refused("arguments", "SubmitTasks", f"user={submission.user[:64]} name={name}: {problem}")
+        if problem:
+            raise InvalidArguments(f"invalid arguments for {name}: {problem}")
+        return True
+
+    async def _check_in_process(self, user: str, schema: str, text: str, deadline_s: float) -> str:
+        if asyncio.get_running_loop().time() < deadline_s:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline_s), self._turns.hold(user):
+                    return await self._process.find_problem(schema, text)
+        raise Overloaded("too many large arguments are waiting for validation; try again later", retry_after_s=1.0)

@@ -1,0 +1,89 @@
+"""Validate arguments in a child process, and kill it when they take too long. A thread would hold the GIL.
+
+The child starts on first use, and exits when its input closes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import psutil
+
+from coordinator.common.model.errors import Overloaded
+from worker_agent.process.environment import without_secrets
+from worker_agent.sdk.argument_cost import CPU_S_MAX, TOO_COSTLY
+from worker_agent.tasks.dispatcher.arguments import schema
+
+POLL_S = 0.05
+
+
+class CheckerProcess:
+    """Runs one check at a time."""
+
+    def __init__(self) -> None:
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="arguments")
+        self._child: subprocess.Popen[bytes] | None = None
+
+    async def find_problem(self, arguments_schema: str, text: str) -> str:
+        """Return why the arguments are refused, or "". Raises Overloaded if the process cannot be started."""
+        loop = asyncio.get_running_loop()
+        try:
+            child = await loop.run_in_executor(self._thread, self._ensure_child)
+            limit_s = _cpu_s(child) + CPU_S_MAX
+        except (OSError, EOFError, psutil.Error) as error:
+            raise Overloaded(f"cannot start a process to validate the arguments ({error}); try again later") from None
+        answer = loop.run_in_executor(self._thread, self._exchange, child, (arguments_schema, text, CPU_S_MAX))
+        try:
+            with suppress(psutil.Error):
+                while not answer.done() and _cpu_s(child) < limit_s:
+                    await asyncio.wait([answer], timeout=POLL_S)
+            return answer.result() if answer.done() else TOO_COSTLY
+        finally:
+            if not answer.done():
+                child.kill()
+                self._thread.submit(self._stop_child)
+
+    async def close(self) -> None:
+        """Stop the child."""
+        if child := self._child:
+            child.kill()
+        await asyncio.get_running_loop().run_in_executor(self._thread, self._stop_child)
+
+    def _ensure_child(self) -> subprocess.Popen[bytes]:
+        if self._child is None or self._child.poll() is not None:
+            self._stop_child()
+            command, pipe = [sys.executable, "-P", "-m", schema.__name__], subprocess.PIPE
+            self._child = subprocess.Popen(command, stdin=pipe, stdout=pipe, env=without_secrets())
+            assert self._child.stdout is not None
+            pickle.load(self._child.stdout)  # Its imports do not count toward the limit.
+        return self._child
+
+    def _exchange(self, child: subprocess.Popen[bytes], request: object) -> str:
+        assert child.stdin is not None
+        assert child.stdout is not None
+        try:
+            pickle.dump(request, child.stdin)
+            child.stdin.flush()
+            problem: str = pickle.load(child.stdout)
+        except (OSError, EOFError, pickle.UnpicklingError):
+            self._stop_child()
+            return TOO_COSTLY  # It ran out of time, memory or stack.
+        return problem
+
+    def _stop_child(self) -> None:
+        child, self._child = self._child, None
+        if child is not None:
+            with suppress(OSError), child:
+                child.kill()
+
+
+def _cpu_s(child: subprocess.Popen[bytes]) -> float:
+    process = psutil.Process(child.pid)
+    # On Windows, a virtual environment's python.exe only launches the interpreter.
+    family = [process, *(process.children() if sys.platform == "win32" else ())]
+    return sum(times.user + times.system for times in (each.cpu_times() for each in family))

@@ -1,0 +1,79 @@
+"""Check arguments against a JSON Schema, at any cost. As a program, this module is the checker process."""
+
+from __future__ import annotations
+
+import json
+import os
+import pickle
+import signal
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, NoReturn
+
+PROBLEM_CHARS_MAX = 300
+NICENESS = 5
+
+
+def find_problem(schema: str, text: str, *, may_backtrack: bool) -> str:
+    """Return why JSON text is not an object that matches the schema, or ""."""
+    try:
+        arguments = _DECODER.decode(text)
+        if not isinstance(arguments, dict):
+            raise ValueError("expected a JSON object")
+        # Without a validator, for example for a pattern in Python's dialect, only the handler process validates.
+        if schema and (validate := compile_schema(schema, may_backtrack)):
+            validate(arguments)
+    except (ValueError, RecursionError) as error:
+        path = ".".join(map(str, getattr(error, "instance_path", ())))
+        problem, half = f"{path}{': ' if path else ''}{getattr(error, 'message', error)}", PROBLEM_CHARS_MAX // 2
+        # A message quotes the offending value, which may be large, before it names the problem.
+        return problem if len(problem) <= PROBLEM_CHARS_MAX else f"{problem[:half]}...{problem[-half:]}"
+    return ""
+
+
+@lru_cache(1024)
+def compile_schema(schema: str, may_backtrack: bool) -> Callable[[Any], None] | None:
+    """Return a function that raises ValueError for a value that does not match, or None for an unusable schema."""
+    import jsonschema_rs  # Only workers that host a dispatcher need it.
+
+    patterns = jsonschema_rs.FancyRegexOptions() if may_backtrack else jsonschema_rs.RegexOptions()
+    try:
+        validator = jsonschema_rs.validator_for(
+            json.loads(schema), retriever=_reject_reference, pattern_options=patterns
+        )
+    except (ValueError, RecursionError, jsonschema_rs.ReferencingError):
+        return None
+    return validator.validate
+
+
+def _reject_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not valid JSON")
+
+
+_DECODER = json.JSONDecoder(parse_constant=_reject_constant)
+
+
+def _reject_reference(uri: str) -> NoReturn:
+    raise ValueError(f"external schema reference {uri}")
+
+
+def serve() -> None:
+    """Report readiness, then answer each (schema, text, CPU seconds) with its problem, until the input closes."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the worker.
+    if sys.platform != "win32":
+        os.nice(NICENESS)
+    problem = find_problem("{}", "{}", may_backtrack=True)
+    with suppress(EOFError, BrokenPipeError):
+        while True:
+            pickle.dump(problem, sys.stdout.buffer)
+            sys.stdout.buffer.flush()
+            schema, text, cpu_s_max = pickle.load(sys.stdin.buffer)
+            if sys.platform != "win32":  # The worker kills this process, unless the worker is killed first.
+                signal.setitimer(signal.ITIMER_PROF, 2 * cpu_s_max)
+            problem = find_problem(schema, text, may_backtrack=True)
+
+
+if __name__ == "__main__":
+    serve()
