@@ -6,7 +6,6 @@ accepts: it closes the oldest connection of whoever holds the most, so that nobo
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import socket
 import ssl

@@ -1,0 +1,1 @@
+"""Hostile requests beside ordinary turns."""

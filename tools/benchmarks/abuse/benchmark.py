@@ -1,0 +1,127 @@
+"""Repeat each attack on a default cluster of three masters and three workers, while other users run turns.
+
+- `failed`, `turn_ms`: the other users' turns. Each opens a new connection to the attacked gateway.
+- `elections`, `failovers`: new Raft terms, and shards that changed their primary.
+- `memory_mib`, `descriptors`: the peak of any one daemon.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import multiprocessing
+import sys
+import time
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+
+import aiohttp
+import psutil
+
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster, wait_until
+from tools.benchmarks.abuse.attacks import ATTACKS, Flood, Targets, attack
+from tools.benchmarks.result import OURS, Emit, emit_quantiles
+from tools.benchmarks.tasks.systems import Testbed
+
+USERS = 8
+TURN_TIMEOUT_S = 10
+PAUSE_S = 0.1
+START_TIMEOUT_S = 60
+
+
+def run(emit: Emit, duration_s: float = 60) -> None:
+    """Run every attack for `duration_s`."""
+    asyncio.run(_run(emit, duration_s))
+
+
+def run_quick(emit: Emit) -> None:
+    """Run every attack for a few seconds."""
+    run(emit, 4)
+
+
+def find_targets(cluster: LocalCluster) -> Targets:
+    """Wait for the app, and return the ports of the leader and the first worker."""
+    client = cluster.client()
+    wait_until(lambda: len(client.tasks.catalog().instances) == len(cluster.worker_ids), START_TIMEOUT_S, "the app")
+    leader_id, worker = cluster.wait_leader(), client.nodes.list().nodes[0].node
+    master = next(each for each in cluster.config.masters if each.id == leader_id)
+    return Targets(
+        token=client.tokens.create("mallory"),
+        gateway=client.tasks.catalog().instances[worker.id].gateway_address,
+        worker_http=worker.http_address,
+        worker_grpc=worker.grpc_address,
+        master_http=master.http_address,
+        master_grpc=master.grpc_address,
+        master_peer=master.peer_address,
+    )
+
+
+async def _run(emit: Emit, duration_s: float) -> None:
+    def configure(config: ClusterConfig) -> ClusterConfig:
+        return replace(config, workers=tuple(replace(each, app=f"{__package__}.app:app") for each in config.workers))
+
+    async with Testbed() as testbed:
+        cluster = testbed.enter_context(LocalCluster(testbed.directory, change=configure))
+        cluster.start()
+        cluster.wait_ready()
+        targets, client = find_targets(cluster), cluster.client()
+        headers = {"Authorization": f"Bearer {client.tokens.create('others')}", "Connection": "close"}
+        http = await testbed.enter_async_context(aiohttp.ClientSession(f"http://{targets.gateway}", headers=headers))
+        daemons = [psutil.Process(cluster.process(each).process_id) for each in cluster.master_ids + cluster.worker_ids]
+        for name, make_floods in ATTACKS.items():
+            term, shards, params = client.status().term, client.shards.list().shards, {"attack": name}
+            times_ms, failures, memory_mib, descriptors = await _measure(
+                http, daemons, make_floods(targets), duration_s
+            )
+            moved = [old.primary != new.primary for old, new in zip(shards, client.shards.list().shards, strict=True)]
+            for failure in set(failures):
+                print(f"FAILED during {name}: {failure}", file=sys.stderr)
+            emit(OURS, "failed", len(failures), "turns", params)
+            emit(OURS, "elections", client.status().term - term, "terms", params)
+            emit(OURS, "failovers", sum(moved), "shards", params)
+            emit(OURS, "memory_mib", memory_mib, "MiB", params)
+            emit(OURS, "descriptors", descriptors, "files", params)
+            emit_quantiles(emit, OURS, "turn_ms", "ms", params, times_ms)
+
+
+async def _measure(
+    http: aiohttp.ClientSession, daemons: list[psutil.Process], floods: list[Flood], duration_s: float
+) -> tuple[list[float], list[str], float, int]:
+    """Return the turns' times in ms, their failures, and the peaks of memory in MiB and of descriptors."""
+    times_ms: list[float] = []
+    failures: list[str] = []
+    memory_bytes = descriptors = 0
+
+    async def run_turns() -> None:
+        while not attacker.done():
+            begun_s = time.perf_counter()
+            if failure := await _turn(http, f"user{next(users) % (8 * USERS)}"):
+                failures.append(failure)
+            times_ms.append((time.perf_counter() - begun_s) * 1_000)
+            await asyncio.sleep(PAUSE_S)
+
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        attacker, users = pool.submit(attack, floods, duration_s), itertools.count()
+        turns = asyncio.gather(*(run_turns() for _ in range(USERS)))
+        while not turns.done():
+            for daemon in daemons:
+                with suppress(psutil.Error):
+                    memory_bytes = max(memory_bytes, daemon.memory_info().rss)
+                    descriptors = max(descriptors, daemon.num_fds())
+            await asyncio.wait([turns], timeout=0.5)
+        print(f"the attacker's statuses: {dict(attacker.result())}", file=sys.stderr)
+        await turns
+    return times_ms, failures, memory_bytes / 2**20, descriptors
+
+
+async def _turn(http: aiohttp.ClientSession, user: str) -> str:
+    """Run one turn, and return its failure or ""."""
+    path = f"/v1/tasks/turn?user={user}&wait_s={TURN_TIMEOUT_S}"
+    try:
+        async with asyncio.timeout(TURN_TIMEOUT_S), http.post(path, json={"steps": 3}) as response:
+            task = await response.json()
+    except (TimeoutError, aiohttp.ClientError) as error:
+        return type(error).__name__
+    return "" if task.get("state") == "succeeded" else f"{response.status} {task.get('error')}"
