@@ -207,8 +207,8 @@ class SimLoop:
 
     async def sock_accept(self, sock: Any) -> tuple[Any, Any]:
         listener: Listener = sock
-        endpoint = await listener.accept(self)
-        return endpoint, (endpoint.peer_id, 0)
+        await listener.wait(self)
+        return listener.accept()
 
     async def connect_accepted_socket(self, protocol_factory: Any, sock: Any, **options: Any) -> tuple[Any, Any]:
         return await self._attach(protocol_factory, sock)

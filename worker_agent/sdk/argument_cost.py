@@ -20,7 +20,7 @@ CPU_S_MAX = 0.5
 TOO_COSTLY = f"validating them takes more than {CPU_S_MAX:g} s of CPU time; send fewer or simpler values"
 BUDGET_US = 20_000
 SEPARATORS_MAX = 20_000
-"""Commas and colons, which bound the time to parse the text."""
+"""Commas, colons and opening brackets, which bound the time to parse the text."""
 SCHEMA_CHARS_MAX = 1 << 17
 """Bounds the time to compile a schema."""
 
@@ -28,7 +28,7 @@ _VISIT_US = 8.0
 """Mostly for the error that a failing branch of a union builds."""
 _CHAR_US = 0.004
 _PARSED_CHAR_US = 2.0
-"""For a string with a format, such as a regular expression that must be compiled."""
+"""For a string with a format, such as a URL."""
 _KEY_CHAR_US = 0.05
 """A key may be converted to an integer."""
 _KEY_PAIR_US = 0.1
@@ -49,7 +49,7 @@ class _OverBudget(Exception):
 
 def is_cheap(schema: str, arguments: str) -> bool:
     """Return whether JSON text can be parsed and validated within BUDGET_US, with a linear-time pattern engine."""
-    if len(schema) > SCHEMA_CHARS_MAX or sum(map(arguments.count, ",:")) > SEPARATORS_MAX:
+    if len(schema) > SCHEMA_CHARS_MAX or sum(map(arguments.count, ",:[")) > SEPARATORS_MAX:
         return False
     try:
         root = _parse_schema(schema)
@@ -114,6 +114,8 @@ class _Walk:
             self._spend(_MULTIPLE_US)
 
     def _visit_string(self, schema: Any, value: str) -> None:
+        if schema.get("format") == "regex":  # Compiling one character class can take milliseconds.
+            raise _OverBudget
         char_us = _CHAR_US if schema.get("format") in (None, "base64", "binary") else _PARSED_CHAR_US
         if "pattern" in schema:
             char_us += _pattern_states(schema["pattern"]) * _PATTERN_STATE_US

@@ -145,12 +145,18 @@ class Listener:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
-    async def accept(self, loop: SimLoop) -> Endpoint:
+    def accept(self) -> tuple[Endpoint, tuple[str, int]]:
+        """Return a connection that has already arrived, and its address. Raise BlockingIOError if there is none."""
+        if not self._arrived:
+            raise BlockingIOError
+        endpoint = self._arrived.popleft()
+        return endpoint, (endpoint.peer_id, 0)
+
+    async def wait(self, loop: SimLoop) -> None:
         """Wait for the next connection. Raise OSError if the socket is shut down meanwhile."""
         while not self._arrived:
             self._waiter = loop.create_future()
             await self._waiter
-        return self._arrived.popleft()
 
     def shutdown(self, how: int) -> None:
         """Stop taking connections."""

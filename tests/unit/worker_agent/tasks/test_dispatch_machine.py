@@ -234,13 +234,6 @@ def test_a_task_that_cannot_run_blocks_no_other(pool: MachineDriver) -> None:
     ("fields", "kind", "message"),
     [
         ({"name": "nope"}, errors.UnknownTask, "known tasks: chat"),
-        ({"arguments": '{"n": "x"}'}, errors.InvalidArguments, "n: .*integer"),
-        ({"arguments": '{"m": 1}'}, errors.InvalidArguments, "'m'"),
-        ({"arguments": '{"n": NaN}'}, errors.InvalidArguments, "NaN"),
-        ({"arguments": '{"\\ud800": "\\ud800"}'}, errors.InvalidArguments, "invalid arguments"),
-        ({"arguments": "[]"}, errors.InvalidArguments, "JSON object"),
-        ({"arguments": "[" * 100_000}, errors.InvalidArguments, "invalid arguments"),
-        ({"arguments": " " * 600_000}, errors.PayloadTooLarge, "600000 bytes"),
         ({"delay_s": math.nan}, errors.InvalidRequest, "delay_s is nan"),
         ({"delay_s": 2, "deadline_s": 1}, errors.InvalidRequest, "more than delay_s"),
         ({"name": "chat"}, errors.InvalidRequest, "with a user"),

@@ -1,0 +1,196 @@
+"""The limits of every HTTP port, on real sockets. Deadlines are shortened, and the port holds 16 connections."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import os
+import random
+import ssl
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, suppress
+
+import pytest
+from aiohttp import web
+
+from coordinator.common.config.addresses import split_address
+from coordinator.common.model.errors import Overloaded
+from coordinator.common.runtime import http_connection, http_listener
+from coordinator.common.runtime.http_listener import PUBLIC_PORT, HttpListener, admit_caller
+from tests.support.waiting import WAIT_S, eventually
+
+CONNECTIONS_MAX = 16
+BODY_BYTES_MAX = 100_000
+FUZZ_ROUNDS = int(os.environ.get("FUZZ_ROUNDS", "200"))
+Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+def request(path: str = "/echo", caller: str = "", body: bytes = b"", header: str = "X: y") -> bytes:
+    """Return a POST request."""
+    head = f"POST {path} HTTP/1.1\r\nHost: a\r\nCaller: {caller}\r\n{header}\r\nContent-Length: {len(body)}\r\n\r\n"
+    return head.encode() + body
+
+
+CHUNKED = b"POST /echo HTTP/1.1\r\nHost: a\r\nCaller: ann\r\nTransfer-Encoding: chunked\r\n\r\n"
+
+
+class Port(AsyncExitStack):
+    """A listener whose routes trust the Caller header."""
+
+    address = ""
+    waiting = 0
+
+    async def start(self, tls: ssl.SSLContext | None = None) -> None:
+        self.refusals: list[str] = []
+        application = web.Application(client_max_size=BODY_BYTES_MAX)
+        application.router.add_post("/{action}", self._handle)
+        listener = HttpListener(application, PUBLIC_PORT, lambda *each: self.refusals.append(each[2]), 0.01, tls)
+        self.address = await listener.start("127.0.0.1:0")
+        self.push_async_callback(listener.close)
+
+    async def send(self, data: bytes = b"") -> Stream:
+        reader, writer = await asyncio.open_connection(*split_address(self.address))
+        self.callback(writer.transport.abort)
+        writer.write(data)
+        return reader, writer
+
+    async def ask(self, data: bytes) -> bytes:
+        """Return the response to a request."""
+        return await asyncio.wait_for((await self.send(data))[0].readuntil(b"bytes."), WAIT_S)
+
+    async def refused(self, reason: str) -> None:
+        await eventually(reason, lambda: any(reason in each for each in self.refusals))
+
+    async def _handle(self, request: web.Request) -> web.StreamResponse:
+        try:
+            if caller := request.headers.get("Caller"):
+                admit_caller(request, caller)
+        except Overloaded:
+            return web.Response(status=429, text="no bytes.")
+        if request.path == "/wait":
+            self.waiting += 1
+            await asyncio.Future()
+        if request.path == "/stream":
+            await (response := web.StreamResponse()).prepare(request)
+            while True:
+                await response.write(bytes(1 << 20))
+        return web.Response(text=f"{len(await request.read())} bytes.")
+
+
+@pytest.fixture
+async def port(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Port]:
+    monkeypatch.setattr(http_listener, "open_file_limit", lambda: CONNECTIONS_MAX / PUBLIC_PORT.descriptor_share)
+    async with Port() as running:
+        await running.start()
+        yield running
+
+
+async def closed(stream: Stream) -> bytes:
+    """Wait until the server closes a connection, and return what it sent."""
+    with suppress(ConnectionError):
+        return await asyncio.wait_for(stream[0].read(), WAIT_S)
+    return b""
+
+
+@pytest.mark.parametrize(
+    ("deadline", "data", "reason"),
+    [
+        ("HEAD_S", b"", "no request"),
+        ("HEAD_S", request()[:-2], "no request"),
+        ("HEAD_S", request(caller="ann") + b"POST", "no complete headers"),
+        ("BODY_S", request(caller="ann", body=b"abc")[:-1], "no complete body"),
+        ("BODY_S", CHUNKED + b"1\r\na\r\n", "no complete body"),
+        ("BODY_S", request(body=bytes(50_000)), "no complete body"),  # An anonymous caller's large body is not read.
+        ("WRITE_S", request("/stream", "ann"), "not read"),
+        ("IDLE_S", request(caller="ann"), ""),
+    ],
+    ids=range(8),
+)
+async def test_every_phase_has_a_deadline(
+    port: Port, monkeypatch: pytest.MonkeyPatch, deadline: str, data: bytes, reason: str
+) -> None:
+    """A client that stalls is disconnected."""
+    monkeypatch.setattr(http_connection, deadline, 0.1)
+    stream = await port.send(data)
+    if reason:
+        await port.refused(reason)
+    await closed(stream)
+
+
+async def test_a_tls_handshake_counts_and_has_a_deadline(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unfinished handshakes displace each other, and the rest time out."""
+    await port.start(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+    streams = [await port.send(b"\x16\x03\x01") for _ in range(CONNECTIONS_MAX + 1)]
+    await closed(streams[0])
+    monkeypatch.setattr(http_connection, "HEAD_S", 0.05)
+    await closed(await port.send(b"\x16\x03\x01"))
+    assert {"too many connections", "no request within 0.05 s"} == set(port.refusals)
+
+
+async def test_sizes_are_limited_and_nothing_is_decompressed(port: Port) -> None:
+    """Large headers get 431 and large bodies 413. A handler sees a compressed body as it was sent."""
+    headers = "\r\n".join(f"X-{index}: {'a' * 8_000}" for index in range(5))
+    assert b" 431 " in await (await port.send(request(header=headers)))[0].readline()
+    for data in (request(caller="ann", body=bytes(4 << 20)), CHUNKED + b"400000\r\n" + bytes(4 << 20)):
+        assert b" 413 " in await (await port.send(data))[0].readline()
+    body = gzip.compress(bytes(1 << 20))
+    assert (await port.ask(request(body=body, header="Content-Encoding: gzip"))).endswith(b"\n%d bytes." % len(body))
+
+
+async def test_only_authenticated_callers_keep_their_connection(port: Port) -> None:
+    """Pipelined requests are answered in order, however they are split, up to the first anonymous one."""
+    data = request(caller="ann", body=b"\r\n\r\n") + request(caller="bob") + request(body=b"a")
+    for size in (1, 3, len(data)):
+        stream = await port.send()
+        for start in range(0, len(data), size):
+            stream[1].write(data[start : start + size])
+            await asyncio.sleep(0)
+        responses = (await closed(stream)).split(b"HTTP/1.1 ")[1:]
+        assert [each[-8:] for each in responses] == [b"4 bytes.", b"0 bytes.", b"1 bytes."]
+
+
+@pytest.mark.parametrize("data", [b"", request("/wait"), request(caller="mallory")], ids=["idle", "served", "kept"])
+async def test_a_full_port_lets_new_callers_in(port: Port, data: bytes) -> None:
+    """Whoever fills the port loses their own connections, and another caller's open request survives."""
+    other = await port.send(request("/wait", "ann"))
+    await eventually("the request is open", lambda: port.waiting)
+    for _ in range(3 * CONNECTIONS_MAX):
+        await port.send(data)
+        await asyncio.sleep(0.001)
+    await port.refused("too many connections")
+    assert b" 200 " in await port.ask(request(caller="bob"))
+    assert not other[0].at_eof()
+
+
+async def test_one_caller_gets_half_of_the_connections(port: Port) -> None:
+    """Further long polls are refused, but only for that caller."""
+    for count in range(1, CONNECTIONS_MAX // 2 + 1):
+        await port.send(request("/wait", "mallory"))
+        await eventually("the request is open", lambda count=count: port.waiting == count)  # type: ignore[misc]
+    assert b" 429 " in await port.ask(request(caller="mallory"))
+    assert b" 200 " in await port.ask(request(caller="ann"))
+
+
+async def test_fuzzed_requests_are_cheap(port: Port, caplog: pytest.LogCaptureFixture) -> None:
+    """Mutated requests log nothing and take little CPU time, and the port still serves."""
+    rng = random.Random(FUZZ_ROUNDS)
+    seeds = [request(), request(caller="ann", body=bytes(99)), CHUNKED + b"1\r\na\r\n0\r\n\r\n"]
+    seeds += [
+        request(header=each) for each in ("Expect: 100-continue", "Expect: a", "Upgrade: a\r\nConnection: upgrade")
+    ]
+    for _ in range(FUZZ_ROUNDS):
+        data, started_s = rng.choice(seeds) * rng.choice([1, 2]), time.thread_time()
+        for _ in range(rng.randrange(3)):
+            start = rng.randrange(len(data))
+            piece = rng.choice([rng.randbytes(3), data[start : start + rng.randrange(40)], b"\r\n", b"1\r\na\r\n"])
+            data = data[:start] + piece * rng.choice([1, 100, 20_000]) + data[start + rng.randrange(3) :]
+        stream = await port.send(data)
+        with suppress(OSError):
+            stream[1].write_eof()
+        await asyncio.wait([reading := asyncio.create_task(closed(stream))], timeout=0.02)
+        reading.cancel()
+        stream[1].transport.abort()
+        assert time.thread_time() - started_s < 1, data[:200]
+    assert b" 200 " in await port.ask(request(caller="ann"))
+    assert not caplog.records
