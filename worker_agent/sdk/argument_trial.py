@@ -18,13 +18,18 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from cachetools import TTLCache
+
 from coordinator.common.model.errors import InvalidArguments
 from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.common.runtime.open_files import OPEN_FILES_MAX
 from worker_agent.sdk.argument_cost import CPU_S_MAX, TOO_COSTLY
+from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.handler import Handler
 from worker_agent.sdk.invoke import invoke
 
+PENALTY_S = 2.0
+"""After a refusal, the user's other doubtful tasks wait this long without a slot. They could fill every slot."""
 BLOCKED_S_MAX = 10
 """Ends a copy that waits for a lock whose thread was not copied."""
 
@@ -34,13 +39,17 @@ class ArgumentDecoder:
 
     def __init__(self) -> None:
         self._turns = FairLock()
+        self._refused: TTLCache[str, None] = TTLCache(1_000, PENALTY_S)
 
     async def decode(self, handler: Handler, arguments: str, user: str) -> dict[str, Any]:
-        """Return `handler.decode(arguments)`. Raises InvalidArguments, also if that would take too long."""
+        """Return `handler.decode(arguments)`. Raises Throttled, or InvalidArguments also if it would take long."""
         if handler.is_cheap(arguments):
             return handler.decode(arguments)
         async with self._turns.hold(user):
+            if user and user in self._refused:
+                raise Throttled(PENALTY_S, "the user's previous arguments took too long to validate")
             if await _exceeds_limit(lambda: handler.decode(arguments)):
+                self._refused[user] = None
                 raise InvalidArguments(f"invalid arguments for {handler.definition.name}: {TOO_COSTLY}")
             started_s = time.thread_time()
             try:

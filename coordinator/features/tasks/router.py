@@ -3,7 +3,8 @@
 The router chooses a task's id before sending it, so its retries apply once. Each partition has one batch of submissions
 in flight, which keeps them in order; whatever arrives meanwhile forms the next batch. The dispatcher defers arguments
 that take long to validate. They continue in a lane of their user's own, with that user's later submissions, so that
-nobody else waits. Calls that name a pipeline item follow it from stage to stage and report it under the caller's id.
+nobody else waits. Calls that name a pipeline item follow it from stage to stage and report it under the
+caller's id.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ def gzip_bomb() -> bytes:
 def _arguments(targets: Targets) -> list[Flood]:
     path, header = "/v1/tasks/count?user=mallory&wait_s=30", f"Authorization: Bearer {targets.token}"
     bodies = [json.dumps(each).encode() for each in costly_arguments().values()]
-    return [Flood(targets.gateway, 2, post(path, body, header)) for body in bodies]
+    return [Flood(targets.gateway, 8, post(path, body, header)) for body in bodies]
 
 
 def _compression(targets: Targets) -> list[Flood]:
