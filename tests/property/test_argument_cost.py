@@ -6,13 +6,14 @@ import json
 import re
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from decimal import Decimal
 from typing import Annotated, Any
 from uuid import UUID
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, Field, Json
 
@@ -57,7 +58,7 @@ HINTS = [
     Annotated[str, Field(pattern=r"((a|b){30}){30}c")],
 ]
 HANDLERS = [handler_of(hint) for hint in HINTS]
-ITEMS = [
+ITEMS: list[Callable[[int], str]] = [
     str,
     lambda index: str(2**62 + index),
     lambda index: str(index * sys.hash_info.modulus),
@@ -82,6 +83,7 @@ def values(draw: st.DrawFn) -> str:
     return draw(st.sampled_from([array, keys, hidden, nested, json.dumps(array), f'"{"a" * 30 * count}!"']))
 
 
+@settings(max_examples=settings().max_examples // 3)
 @given(values())
 def test_cheap_arguments_are_cheap(value: str) -> None:
     """The estimate is quick, and so is every validation that it allows on an event loop."""

@@ -93,7 +93,7 @@ def test_nothing_is_decompressed(cluster: LocalCluster, targets: Targets) -> Non
 
     async def call() -> None:
         async with open_channel(targets.master_grpc, [], cluster.credentials()) as channel:
-            check = channel.unary_unary("/grpc.health.v1.Health/Check")
+            check: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/grpc.health.v1.Health/Check")
             await check(b"\x7a\x64" + bytes(100), compression=grpc.Compression.Gzip, timeout=WAIT_S)
 
     with pytest.raises(grpc.RpcError, match="disabled"):

@@ -19,6 +19,7 @@ from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from tests.support.waiting import WAIT_S
 from worker_agent.state.embedded import EmbeddedStore
 from worker_agent.tasks.dispatcher import queries
+from worker_agent.tasks.dispatcher.arguments.checker import ArgumentChecker
 from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch
 from worker_agent.tasks.dispatcher.driver import Attachment, Dispatcher
 from worker_agent.tasks.journal.store import Journals
@@ -118,6 +119,8 @@ class LocalPool:
     async def submit(self, submission: TaskSubmission) -> task_pb2.SubmitOutcome:
         """Submit one task, retrying once if the dispatcher stops. Raises its refusal."""
         submission.id = submission.id or model.new_task_id(submission, POOL, 1)
+        if refusal := (await ArgumentChecker(1 << 20).screen([submission], CATALOG, may_defer=False))[0]:
+            raise error_of_detail(refusal.error)
         try:
             (outcome,) = await (await self.dispatcher()).submit([submission], CATALOG)
         except (NotPrimary, OutcomeUnknown):

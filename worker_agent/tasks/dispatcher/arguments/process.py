@@ -86,4 +86,4 @@ def _cpu_s(child: subprocess.Popen[bytes]) -> float:
     process = psutil.Process(child.pid)
     # On Windows, a virtual environment's python.exe only launches the interpreter.
     family = [process, *(process.children() if sys.platform == "win32" else ())]
-    return sum(times.user + times.system for times in (each.cpu_times() for each in family))
+    return float(sum(times.user + times.system for times in (each.cpu_times() for each in family)))

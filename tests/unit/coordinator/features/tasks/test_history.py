@@ -168,7 +168,8 @@ def test_cancel_reports_a_sealing_task(router: FakeRouter, cli: Cli, state: str,
     assert text in cli("cancel a")
 
 
-async def test_the_gateway_pages_across_stages(router: FakeRouter) -> None:
+async def test_the_gateway_pages_across_stages(router: FakeRouter, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"{TaskRoutes.__module__}.admit_caller", Mock())
     router.forward()
     for task_id in "aaab":
         router.add(task_id, "line", task_id)
