@@ -1,4 +1,4 @@
-"""Take a batch of submissions to a dispatcher: authorize each, charge its quota, and give it an id."""
+"""Take a batch of submissions to a dispatcher: authorize each, give it an id, validate it and charge its quota."""
 
 from __future__ import annotations
 
@@ -36,34 +36,43 @@ class Intake:
         catalog = await self._dispatchers.router.catalog.get(lambda catalog: model.defines_all(catalog, tasks))
         callers = await self._callers.identify_each(peer, [each.credential for each in tasks], "SubmitTasks")
         policy, secret = await self._quotas.policy_cache.get(), self._dispatchers.grants.keys().task_id_key
-        errors: dict[int, CoordinatorError] = {}
-        charges: dict[int, str] = {}
+        outcomes: dict[int, SubmitOutcome] = {}
+        gateways: dict[int, str] = {}
+
+        def remaining() -> list[int]:
+            return [index for index in range(len(tasks)) if index not in outcomes]
+
         for index, (task, caller) in enumerate(zip(tasks, callers, strict=True)):
             if isinstance(caller, CoordinatorError):
-                errors[index] = caller
+                outcomes[index] = SubmitOutcome(error=encode_error(caller))
                 continue
             model.add_nonce(task)
             try:
                 caller.restrict(task, partition, catalog, self._settings)
             except CoordinatorError as error:
-                errors[index] = error
+                outcomes[index] = SubmitOutcome(error=encode_error(error))
                 audit_refusal(caller.name, "SubmitTasks", error)
                 continue
             gateway = (peer.id if peer else request.instance_id) if caller.kind == "token" else ""
             # Children, pipeline stages and restored records continue a submission that has been counted.
             if not task.id and not task.parent_id and policy.is_limited(("submissions",), task.user, gateway):
-                charges[index] = gateway
+                gateways[index] = gateway
             task.ClearField("credential")
             task.id = task.id or model.new_task_id(task, partition, secret)
-        if charges:
-            refusals = await asyncio.gather(*(self._charge(tasks[index], each) for index, each in charges.items()))
-            errors |= {index: error for index, error in zip(charges, refusals, strict=True) if error}
-        allowed = [task for index, task in enumerate(tasks) if index not in errors]
-        outcomes = iter(await dispatcher.submit(allowed, catalog) if allowed else ())
-        return [
-            SubmitOutcome(error=encode_error(errors[index])) if index in errors else next(outcomes)
-            for index in range(len(tasks))
-        ]
+        # This precedes the charge, because a deferred submission arrives again.
+        indexes = remaining()
+        screened = await self._dispatchers.arguments.screen(
+            [tasks[each] for each in indexes], catalog, request.may_defer
+        )
+        outcomes |= {index: outcome for index, outcome in zip(indexes, screened, strict=True) if outcome}
+        if indexes := [index for index in gateways if index not in outcomes]:
+            refusals = await asyncio.gather(*(self._charge(tasks[index], gateways[index]) for index in indexes))
+            for index, refusal in zip(indexes, refusals, strict=True):
+                if refusal:
+                    outcomes[index] = SubmitOutcome(error=encode_error(refusal))
+        if indexes := remaining():
+            outcomes |= zip(indexes, await dispatcher.submit([tasks[each] for each in indexes], catalog), strict=True)
+        return [outcomes[index] for index in range(len(tasks))]
 
     async def _charge(self, task: TaskSubmission, gateway: str) -> CoordinatorError | None:
         """Count a submission, or return why it is refused."""

@@ -26,6 +26,7 @@ from coordinator.common.model.errors import (
     UnknownTask,
 )
 from coordinator.common.model.scope import Scope
+from coordinator.common.runtime.http_listener import admit_caller
 from coordinator.common.tls import audit
 from coordinator.features.auth.tokens.model import SECRET_PREFIX, Token
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
@@ -163,6 +164,8 @@ class TaskRoutes:
         """Return the caller's token, and a router that has only its authority."""
         with _audited(request, method):
             token = await self._verifier.authorize(_secret(request), f"/coordinator.api.v1.TaskService/{method}")
+        # The user tokens of one service share its name, but not its share of the port.
+        admit_caller(request, f"{token.name}/{token.scope.user}" if token.scope.user else token.name)
         credential = task_pb2.TaskCredential(token=_secret(request))
         return token, self._unrestricted_router.on_behalf_of(lambda: credential)
 
