@@ -3,12 +3,12 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-__all__ = ["App", "BlockingContext", "Context", "PermanentError", "RetryAfter", "Throttled", "WaitCycle"]
+__all__ = ["App", "BlockingContext", "Context", "PermanentError", "RetryAfter", "Throttled", "UrlRefused", "WaitCycle"]
 
 if TYPE_CHECKING:
     from worker_agent.sdk.app import App
     from worker_agent.sdk.context import BlockingContext, Context
-    from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled, WaitCycle
+    from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled, UrlRefused, WaitCycle
 else:
 
     def __getattr__(name):

@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.cli.backup.options import identity_option
 from coordinator.client import ClusterClient
 from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import local_time
@@ -32,6 +33,7 @@ def describe_copy(copy: types_pb2.ShardCopy) -> str:
     metavar="PATH",
     help="Load the shard's users from this backup.",
 )
+@identity_option
 @click.option("--empty", is_flag=True, help="Start the shard with no data.")
 @click.option("--dry-run", is_flag=True, help="Show what would happen and change nothing.")
 @click.option("--accept-data-loss", is_flag=True, help="Proceed although acknowledged writes may be lost.")
@@ -41,6 +43,7 @@ def recover(
     shard: int,
     worker: str,
     backup_path: Path | None,
+    identity_path: Path | None,
     empty: bool,
     dry_run: bool,
     accept_data_loss: bool,
@@ -58,8 +61,12 @@ def recover(
     """
     if bool(worker) + bool(backup_path) + empty != 1:
         raise click.UsageError("give exactly one of --from, --from-backup and --empty")
+    if identity_path and not backup_path:
+        raise click.UsageError("--identity requires --from-backup")
     if backup_path is not None:
-        _recover_from_backup(session, shard, backup_path, dry_run=dry_run, accept_data_loss=accept_data_loss)
+        _recover_from_backup(
+            session, shard, backup_path, identity_path, dry_run=dry_run, accept_data_loss=accept_data_loss
+        )
         return
     response = session.client(ClusterClient).shards.recover(
         shard, node_id=worker, empty=empty, dry_run=dry_run, accept_data_loss=accept_data_loss
@@ -67,14 +74,16 @@ def recover(
     session.show(response, lambda: _describe_recovery(shard, response, empty=empty, dry_run=dry_run))
 
 
-def _recover_from_backup(session: Session, shard: int, path: Path, *, dry_run: bool, accept_data_loss: bool) -> None:
+def _recover_from_backup(
+    session: Session, shard: int, path: Path, identity_path: Path | None, *, dry_run: bool, accept_data_loss: bool
+) -> None:
     # These modules import the state machine, which would slow down every `shards` command.
     from coordinator.cli.backup.file import read_backup
     from coordinator.cli.backup.load import load_user_state
 
     client = session.client(ClusterClient)
     with Progress() as progress:
-        backup = read_backup(path, progress.update)
+        backup = read_backup(path, progress.update, identity_path)
         backup.require_user_state()
         response = client.shards.recover(
             shard, empty=True, backup_id=backup.id, dry_run=dry_run, accept_data_loss=accept_data_loss

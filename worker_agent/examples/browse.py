@@ -4,7 +4,7 @@
     clusterctl dev --app worker_agent.examples.browse:app --workers 1
     clusterctl tasks submit browse --user ann --args '{"urls": ["https://example.com"]}' --wait
 
-Callers can reach whatever the worker can reach. Restrict the URLs before you offer this task to untrusted users.
+Only public addresses can be read. To read an internal site, add it to `browser.allowed_hosts` in cluster.toml.
 """
 
 import asyncio

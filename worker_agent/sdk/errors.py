@@ -19,6 +19,10 @@ class NonDeterministic(PermanentError):
     """A replay of the handler made other calls than its journal holds."""
 
 
+class UrlRefused(PermanentError):
+    """`ctx.browser` may not open a URL, because it leads to a private address, a local file or a blocked host."""
+
+
 class RetryAfter(Exception):
     """Fail this attempt, and wait `delay_s` before the next one instead of the usual backoff."""
 

@@ -8,13 +8,15 @@ from pathlib import Path
 import click
 
 from coordinator.cli.backup.create import back_up_cluster, back_up_directory
+from coordinator.cli.backup.encryption import parse_recipient
 from coordinator.cli.backup.file import BackupFile, read_backup
 from coordinator.cli.backup.load import load_user_state
+from coordinator.cli.backup.options import identity_option
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import master_settings
 from coordinator.common.console.formatting import local_time, size
 from coordinator.common.console.progress import Progress
-from coordinator.common.console.session import Command, Session, pass_session
+from coordinator.common.console.session import Command, Group, Session, pass_session
 from coordinator.common.console.structure import Plain, to_plain
 from coordinator.common.console.table import facts, paragraph
 from coordinator.common.model.errors import ConfigError, CoordinatorError
@@ -41,14 +43,28 @@ def _summary(file: BackupFile) -> list[tuple[str, str]]:
         ("taken", f"{local_time(header.taken_unix_ms)} by {header.master_id}, version {header.software_version}"),
         ("contents", f"{len(state.nodes)} workers, {len(state.shards)} shards, {len(JOBS.of(state))} cron jobs"),
         ("user state", f"{file.users} users, {file.keys} keys" if file.sections else "not included"),
+        ("encryption", "age" if file.identities else "none; the file is unencrypted (see `backup create --recipient`)"),
         ("file", f"{file.path}, {size(file.path.stat().st_size)}, verified"),
     ]
 
 
-@click.command(cls=Command)
+@click.group(cls=Group)
+def backup() -> None:
+    """Create or verify a backup.
+
+    \b
+    Examples:
+      clusterctl backup create state.backup --recipient "$(cat key.pub)"
+      clusterctl backup verify state.backup --identity key
+    """
+
+
+@backup.command()
 @click.argument("file", type=FILE)
+@click.option(
+    "--recipient", "keys", multiple=True, metavar="KEY", help="Encrypt to this age or SSH public key; repeatable."
+)
 @click.option("--masters-only", is_flag=True, help="Leave out the user state.")
-@click.option("--verify", is_flag=True, help="Check and describe an existing FILE. Works offline.")
 @click.option(
     "--from",
     "directory",
@@ -57,37 +73,57 @@ def _summary(file: BackupFile) -> list[tuple[str, str]]:
     help="Take a masters-only backup from a stopped master's data directory. Works offline.",
 )
 @pass_session
-def backup(session: Session, file: Path, masters_only: bool, verify: bool, directory: Path | None) -> None:
+def create(session: Session, file: Path, keys: tuple[str, ...], masters_only: bool, directory: Path | None) -> None:
     """Back up the masters' state and all user state to FILE.
 
     The cluster stays online. The backup contains every write acknowledged before it started, and each user's keys are
     from one point in time. It fails if a shard is unavailable. An existing FILE is replaced only after the new backup
     has been verified.
 
+    A backup holds users' data and secrets. With --recipient it is encrypted with age, and the private key of any one
+    recipient can restore it.
+
     If a majority of the masters' disks is lost, take a backup --from each remaining disk. Restore the one with the
     highest term, then the highest index.
 
     \b
     Examples:
-      clusterctl backup state-$(date +%F).backup
-      clusterctl backup state.backup --from data/m2
-      clusterctl backup --verify state-2025-11-23.backup
+      clusterctl backup create state-$(date +%F).backup --recipient "$(cat key.pub)"
+      clusterctl backup create state.backup --from data/m2
     """
-    if verify and (directory is not None or masters_only):
-        raise click.UsageError("--verify cannot be combined with --from or --masters-only")
+    recipients = [parse_recipient(key) for key in keys]
     with Progress() as progress:
-        if verify:
-            result = read_backup(file, progress.update)
-        elif directory is not None:
-            result = back_up_directory(directory, file)
+        if directory is not None:
+            result = back_up_directory(directory, file, recipients)
         else:
             result = back_up_cluster(
-                session.client(ClusterClient), file, masters_only=masters_only, report=progress.update
+                session.client(ClusterClient), file, recipients, masters_only=masters_only, report=progress.update
             )
+    _show(session, result)
+
+
+@backup.command()
+@click.argument("file", type=FILE)
+@identity_option
+@pass_session
+def verify(session: Session, file: Path, identity_path: Path | None) -> None:
+    """Check every byte of a backup and describe it. Works offline.
+
+    \b
+    Example:
+      clusterctl backup verify state.backup --identity key
+    """
+    with Progress() as progress:
+        result = read_backup(file, progress.update, identity_path)
+    _show(session, result)
+
+
+def _show(session: Session, result: BackupFile) -> None:
     plain: dict[str, Plain] = {
         "backup_id": result.id,
-        "file": str(file),
-        "bytes": file.stat().st_size,
+        "file": str(result.path),
+        "bytes": result.path.stat().st_size,
+        "is_encrypted": bool(result.identities),
         "has_user_state": bool(result.sections),
         "users": result.users,
         "keys": result.keys,
@@ -97,6 +133,7 @@ def backup(session: Session, file: Path, masters_only: bool, verify: bool, direc
 
 @click.command(cls=Command)
 @click.argument("file", type=FILE)
+@identity_option
 @click.option("--config", "config_path", type=click.Path(path_type=Path), help="Configuration of the new cluster.")
 @click.option("--id", "master_ids", multiple=True, metavar="ID", help="Create this master's directory; repeatable.")
 @click.option("--all", "is_all", is_flag=True, help="Create the directories of all masters.")
@@ -109,6 +146,7 @@ def backup(session: Session, file: Path, masters_only: bool, verify: bool, direc
 def restore(
     session: Session,
     file: Path,
+    identity_path: Path | None,
     config_path: Path | None,
     master_ids: tuple[str, ...],
     is_all: bool,
@@ -134,6 +172,7 @@ def restore(
     \b
     Examples:
       clusterctl restore state.backup --config cluster.toml --all
+      clusterctl restore state.backup --config cluster.toml --all --identity key
       clusterctl restore state.backup --config cluster.toml --id m2 --cluster-id ID
       clusterctl restore state.backup --config cluster.toml --all --user-state
       clusterctl restore state.backup --config cluster.toml --load
@@ -141,8 +180,8 @@ def restore(
     session.config_path = config_path or session.config_path
     if is_load:
         if master_ids or is_all or cluster_id or into or pause_cron or user_state:
-            raise click.UsageError("--load is a separate step and takes only FILE and --config")
-        _load(session, file)
+            raise click.UsageError("--load is a separate step and takes only FILE, --identity and --config")
+        _load(session, file, identity_path)
         return
     path, config = session.find_config(offline=True), session.load_config(offline=True)
     if config is None:
@@ -155,7 +194,7 @@ def restore(
         for master_id in master_ids or masters
     }
     with Progress() as progress:
-        source = read_backup(file, progress.update)
+        source = read_backup(file, progress.update, identity_path)
     if user_state:
         source.require_user_state()
     options = RestoreOptions(pause_cron=pause_cron, user_state=user_state)
@@ -183,10 +222,10 @@ def restore(
     session.show(plain, lambda: "\n".join([summary, *_next_steps(source, path, cluster_id, remaining, options)]))
 
 
-def _load(session: Session, file: Path) -> None:
+def _load(session: Session, file: Path, identity_path: Path | None) -> None:
     with Progress() as progress:
         shards, keys = load_user_state(
-            session.client(ClusterClient), read_backup(file, progress.update), progress.update
+            session.client(ClusterClient), read_backup(file, progress.update, identity_path), progress.update
         )
     session.show({"shards": shards, "keys": keys}, lambda: f"loaded {keys} keys into {shards} shards")
 
@@ -195,7 +234,7 @@ def _next_steps(
     source: BackupFile, config: Path | None, cluster_id: str, remaining: list[str], options: RestoreOptions
 ) -> list[str]:
     config_flag = f" --config {config}" if config else ""
-    command = f"  clusterctl restore {source.path}{config_flag}"
+    command = f"  {source.restore_command}{config_flag}"
     lines = []
     if remaining:
         ids = [f"--id {master_id}" for master_id in remaining]

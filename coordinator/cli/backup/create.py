@@ -5,13 +5,14 @@ from __future__ import annotations
 import errno
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import BinaryIO
 
 from coordinator import __version__
 from coordinator.api.v1 import snapshot_pb2, state_pb2
+from coordinator.cli.backup.encryption import Recipient
 from coordinator.cli.backup.file import BackupFile, FullBackupWriter, Report, ignore_progress, write_backup
 from coordinator.client import ClusterClient
 from coordinator.common.model import HASH_SPACE
@@ -32,10 +33,16 @@ from coordinator.core.raft.storage.vote import VOTE_NAME
 
 EXPORT_ATTEMPTS = 5
 """Attempts per shard. A failover, move or split can interrupt an export."""
+MEMORY_DIRECTORY = Path("/dev/shm")
 
 
 def back_up_cluster(
-    client: ClusterClient, path: Path, *, masters_only: bool = False, report: Report = ignore_progress
+    client: ClusterClient,
+    path: Path,
+    recipients: Sequence[Recipient] = (),
+    *,
+    masters_only: bool = False,
+    report: Report = ignore_progress,
 ) -> BackupFile:
     """Back up a running cluster. The backup contains every write acknowledged before this call.
 
@@ -48,25 +55,25 @@ def back_up_cluster(
         # A backup changes nothing in the cluster, so the outcome is never in doubt.
         raise CoordinatorError(f"{path} was not written: {error}") from None
     if masters_only:
-        return write_backup(path, lambda file: file.write(masters))
+        return write_backup(path, lambda file: file.write(masters), recipients)
     shards = decode_backup(masters, str(path)).state.shards.values()
     # Shards that have never served hold no data, and may have no worker to ask.
     empty = {shard.lo: shard.hi for shard in shards if not shard.is_initialized and not shard.restoring_from}
 
-    def export(file: BinaryIO, lo: int) -> Iterator[state_pb2.ExportUsersResponse]:
-        if lo in empty:
+    def export(writer: FullBackupWriter) -> Iterator[state_pb2.ExportUsersResponse]:
+        if (lo := writer.next_hash) in empty:
             yield state_pb2.ExportUsersResponse(through_hash=empty[lo] - 1)
             return
         for batch in client.state.export_shard(lo):
             yield batch
-            report(f"backing up user state: {lo / HASH_SPACE:.0%}, {file.tell() / (1 << 20):.1f} MiB")
+            report(f"backing up user state: {lo / HASH_SPACE:.0%}, {writer.size_bytes / (1 << 20):.1f} MiB")
 
     def write(file: BinaryIO) -> None:
         writer, failures = FullBackupWriter(file, masters), 0
         # Walking the hash space instead of a list of shards tolerates concurrent splits and merges.
         while writer.next_hash < HASH_SPACE:
             try:
-                writer.add_section(export(file, writer.next_hash))
+                writer.add_section(export(writer))
                 failures = 0
             except CoordinatorError as error:
                 failures += 1
@@ -77,16 +84,19 @@ def back_up_cluster(
                         "try again when the shard is available, or use --masters-only"
                     ) from None
 
-    return write_backup(path, write, report)
+    return write_backup(path, write, recipients, report)
 
 
-def back_up_directory(directory: Path, path: Path) -> BackupFile:
+def back_up_directory(directory: Path, path: Path, recipients: Sequence[Recipient] = ()) -> BackupFile:
     """Take a masters-only backup from a stopped master without changing its directory. Raises CoordinatorError."""
     directory = directory.absolute()
     if not (directory / VOTE_NAME).exists():
         raise InvalidRequest(f"{directory} is not a master's data directory (no {VOTE_NAME}); use one such as data/m1")
+    parent = path.parent
+    if recipients:  # The working copy is not encrypted, so keep it in memory, or else on the disk that it comes from.
+        parent = MEMORY_DIRECTORY if MEMORY_DIRECTORY.is_dir() else directory.parent
     try:
-        with tempfile.TemporaryDirectory(prefix=f".{path.name}.", dir=path.parent) as scratch:
+        with tempfile.TemporaryDirectory(prefix=f".{path.name}.", dir=parent) as scratch:
             _copy_stopped(directory, copy := Path(scratch) / directory.name)
             try:
                 found = recover_state(copy)
@@ -99,7 +109,7 @@ def back_up_directory(directory: Path, path: Path) -> BackupFile:
             f"a master is running in {directory}; stop it first, or omit --from if the cluster has a quorum",
         ) from None
     except (OSError, shutil.Error) as error:
-        raise CoordinatorError(f"{directory} cannot be copied to {path.parent}: {error}") from None
+        raise CoordinatorError(f"{directory} cannot be copied to {parent}: {error}") from None
     if not found.state.cluster_id:
         raise Refused(RefusalReason.PRECONDITION, f"{directory} has no state: its cluster was never initialized")
     header = snapshot_pb2.BackupHeader(
@@ -109,7 +119,7 @@ def back_up_directory(directory: Path, path: Path) -> BackupFile:
         master_id=found.master_id,
         software_version=__version__,
     )
-    return write_backup(path, lambda file: file.write(encode_backup(header, found.state)))
+    return write_backup(path, lambda file: file.write(encode_backup(header, found.state)), recipients)
 
 
 def _copy_stopped(directory: Path, copy: Path) -> None:

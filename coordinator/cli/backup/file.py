@@ -9,21 +9,26 @@ the user state (all numbers are big-endian):
 Each checksum is the XXH3-64 of the payload, seeded with the previous checksum, so missing or reordered frames are
 detected. Users are ordered by key hash. A frame with `through_hash` ends a section, which is the snapshot of one
 shard. A file is complete only if its sections cover the whole hash space, so truncation is detected at any offset.
+
+Either kind of file may be encrypted with age. An encrypted stream cannot seek, so a section whose export was
+interrupted stays in the file. It ends with a frame whose payload is one zero byte, and readers skip it.
 """
 
 from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import BinaryIO
 
 from xxhash import xxh3_64_intdigest
 
 from coordinator.api.v1 import state_pb2
+from coordinator.cli.backup import encryption
+from coordinator.cli.backup.encryption import Identity, Recipient
 from coordinator.common.model import HASH_SPACE, key_hash
 from coordinator.common.model.errors import CoordinatorError, CorruptData, InvalidRequest, OutcomeUnknown
 from coordinator.common.model.keys import SYSTEM_PREFIX
@@ -35,6 +40,9 @@ _MAGIC = b"FCFULL"
 _PREFIX = _MAGIC + struct.pack(">H", 1)
 _FRAME = struct.Struct(">IIQ")
 _LENGTH_MASK = 0xFFFF_FFFF
+_ABANDONED = b"\0"
+"""Not a valid protobuf message."""
+_SKIP_BYTES_MAX = 1 << 20
 
 Report = Callable[[str], None]
 """Receives a line of progress."""
@@ -61,6 +69,8 @@ class BackupFile:
 
     path: Path
     masters: Backup
+    identities: Sequence[Identity] = field(default=(), repr=False)
+    """The keys that decrypt the file; empty if it is not encrypted."""
     sections: tuple[Section, ...] = ()
     """Empty for a masters-only backup."""
     users: int = 0
@@ -71,19 +81,40 @@ class BackupFile:
         """The ID by which restoring shards refer to this backup."""
         return self.masters.digest
 
+    @property
+    def restore_command(self) -> str:
+        """The start of a command that restores this file, for advice."""
+        return f"clusterctl restore {self.path}{' --identity FILE' if self.identities else ''}"
+
     def require_user_state(self) -> None:
         """Raise InvalidRequest if this is a masters-only backup."""
         if not self.sections:
             raise InvalidRequest(f"{self.path} is a masters-only backup; use a backup that contains user state")
 
+
+class UserReader:
+    """Reads ranges of users. Ask for them in ascending order, because going back reads the file from its start."""
+
+    def __init__(self, backup: BackupFile) -> None:
+        self._backup = backup
+        self._opened = ExitStack()
+        self._frames: _FrameReader | None = None
+
+    def close(self) -> None:
+        """Close the file."""
+        self._opened.close()
+
     def batches(self, lo: int, hi: int) -> Iterator[list[state_pb2.UserItems]]:
         """Yield the users with key hashes in [lo, hi). Raises CorruptData if the file changed since it was verified."""
-        with _open(self.path) as file:
-            for section in self.sections:
-                if section.lo < hi and lo < section.hi:
-                    file.seek(section.offset)
-                    for batch in _FrameReader(file, self.path, section.seed).section():
-                        yield [page for page in batch.users if lo <= key_hash(page.user) < hi]
+        path = self._backup.path
+        for section in self._backup.sections:
+            if section.lo < hi and lo < section.hi:
+                if self._frames is None or self._frames.offset > section.offset:
+                    self.close()
+                    self._frames = _FrameReader(self._opened.enter_context(_open(path, self._backup.identities)), path)
+                self._frames.skip_to(section)
+                for batch in self._frames.section():
+                    yield [page for page in batch.users if lo <= key_hash(page.user) < hi]
 
 
 class FullBackupWriter:
@@ -92,80 +123,95 @@ class FullBackupWriter:
     def __init__(self, file: BinaryIO, masters: bytes) -> None:
         self._file = file
         self._checksum = 0
+        self.size_bytes = 0
         self.next_hash = 0
         """Start of the next section; HASH_SPACE once the backup is complete."""
         file.write(_PREFIX)
         self._write(masters)
 
     def add_section(self, batches: Iterable[state_pb2.ExportUsersResponse]) -> None:
-        """Append an export that starts at `next_hash`. After a CoordinatorError, nothing is appended."""
-        offset, checksum, end = self._file.tell(), self._checksum, 0
+        """Append an export that starts at `next_hash`. After a CoordinatorError, it can be repeated."""
         try:
             for batch in batches:
                 self._write(batch.SerializeToString())
                 if batch.HasField("through_hash"):
-                    end = batch.through_hash + 1
-            if not end:
-                raise OutcomeUnknown("the export ended before its last batch")
+                    self.next_hash = batch.through_hash + 1
+                    return
+            raise OutcomeUnknown("the export ended before its last batch")
         except CoordinatorError:
-            self._file.truncate(self._file.seek(offset))
-            self._checksum = checksum
+            self._write(_ABANDONED)
             raise
-        self.next_hash = end
 
     def _write(self, payload: bytes) -> None:
         self._checksum = xxh3_64_intdigest(payload, self._checksum)
+        self.size_bytes += _FRAME.size + len(payload)
         self._file.writelines((_FRAME.pack(len(payload), len(payload) ^ _LENGTH_MASK, self._checksum), payload))
 
 
-def read_backup(path: Path, report: Report = ignore_progress) -> BackupFile:
+def read_backup(path: Path, report: Report = ignore_progress, identity_path: Path | None = None) -> BackupFile:
     """Verify every byte of a backup file and index its sections.
 
     Raises:
         CorruptData: The file is truncated, corrupt or not a backup.
-        InvalidRequest: The file cannot be read.
+        InvalidRequest: The file cannot be read, or the private keys in `identity_path` do not fit it.
     """
-    with _open(path) as file:
+    return _verify(path, encryption.read_identities(identity_path) if identity_path else (), report)
+
+
+def _verify(path: Path, identities: Sequence[Identity], report: Report) -> BackupFile:
+    with _open(path, identities) as file:
         prefix = file.read(len(_PREFIX))
         if not prefix.startswith(_MAGIC):
             rest = file.read() if prefix.startswith(MASTERS_MAGIC) else b""
-            return BackupFile(path, decode_backup(prefix + rest, str(path)))
+            return BackupFile(path, decode_backup(prefix + rest, str(path)), identities)
         if not _PREFIX.startswith(prefix):
             raise CorruptData(f"{path}: unsupported backup format version; use a newer clusterctl")
-        frames = _FrameReader(file, path)
+        frames = _FrameReader(file, path, len(prefix))
         masters = decode_backup(frames.read(), str(path))
         sections: list[Section] = []
         lo = users = keys = 0
-        previous_user = ""
         while lo < HASH_SPACE:
-            offset, seed = file.tell(), frames.checksum
+            offset, seed, before = frames.offset, frames.checksum, (users, keys)
+            previous_user, hi = "", 0
             for batch in frames.section():
                 report(f"verifying {path.name}: {lo / HASH_SPACE:.0%}, {keys} keys")
                 for page in batch.users:
                     users += page.user != previous_user and not page.user.startswith(SYSTEM_PREFIX)
                     keys += len(page.items)
                     previous_user = page.user
-            sections.append(Section(lo, batch.through_hash + 1, offset, seed))
-            lo = sections[-1].hi
+                if batch.HasField("through_hash"):
+                    hi = batch.through_hash + 1
+            if hi:
+                sections.append(Section(lo, hi, offset, seed))
+                lo = hi
+            else:
+                users, keys = before
         if file.read(1):
             raise CorruptData(f"{path}: unexpected data after the end of the backup; use another backup")
-    return BackupFile(path, masters, tuple(sections), users, keys)
+    return BackupFile(path, masters, identities, tuple(sections), users, keys)
 
 
-def write_backup(path: Path, write: Callable[[BinaryIO], object], report: Report = ignore_progress) -> BackupFile:
+def write_backup(
+    path: Path, write: Callable[[BinaryIO], object], recipients: Sequence[Recipient], report: Report = ignore_progress
+) -> BackupFile:
     """Create a private backup file atomically: `write` fills a temporary file, which is synced, verified and renamed.
+
+    With `recipients`, the file is encrypted to them, and to a key that exists only in memory and verifies the file.
 
     Raises:
         CoordinatorError: The backup failed. An existing file at `path` is unchanged.
     """
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
+    recipient, identity = encryption.temporary_key()
     try:
-        touch_private(temporary)
+        temporary.unlink(missing_ok=True)  # An existing file would keep its permissions.
+        touch_private(temporary, exist_ok=False)
         with temporary.open("wb") as file:
-            write(file)
+            with encryption.encrypting(file, [*recipients, recipient]) if recipients else nullcontext(file) as stream:
+                write(stream)
             file.flush()
             os.fsync(file.fileno())
-        backup = read_backup(temporary, report)
+        backup = _verify(temporary, [identity] if recipients else (), report)
         replace_file(temporary, path)
         sync_directory(path.parent)
     except OSError as error:
@@ -176,10 +222,16 @@ def write_backup(path: Path, write: Callable[[BinaryIO], object], report: Report
 
 
 @contextmanager
-def _open(path: Path) -> Iterator[BinaryIO]:
+def _open(path: Path, identities: Sequence[Identity]) -> Iterator[BinaryIO]:
     try:
         with path.open("rb") as file:
-            yield file
+            is_encrypted = encryption.is_encrypted(file)
+            if is_encrypted and not identities:
+                raise InvalidRequest(f"{path} is encrypted; name a file with its private key with --identity FILE")
+            if identities and not is_encrypted:
+                raise InvalidRequest(f"{path} is not an encrypted backup; if you expected that, omit --identity")
+            with encryption.decrypting(file, identities, str(path)) if identities else nullcontext(file) as stream:
+                yield stream
     except OSError as error:
         raise InvalidRequest(f"{path} cannot be read: {error.strerror or error}") from None
 
@@ -188,10 +240,16 @@ def _open(path: Path) -> Iterator[BinaryIO]:
 class _FrameReader:
     file: BinaryIO
     path: Path
+    offset: int = 0
     checksum: int = 0
 
+    def skip_to(self, section: Section) -> None:
+        while self.offset < section.offset:
+            self._read_exactly(min(section.offset - self.offset, _SKIP_BYTES_MAX))
+        self.checksum = section.seed
+
     def read(self) -> bytes:
-        offset = self.file.tell()
+        offset = self.offset
         length, inverted, checksum = _FRAME.unpack(self._read_exactly(_FRAME.size))
         # Check the length first: a corrupt one could allocate gigabytes.
         if length ^ inverted == _LENGTH_MASK:
@@ -202,14 +260,15 @@ class _FrameReader:
         raise CorruptData(f"{self.path}: checksum mismatch at offset {offset}; use another backup")
 
     def section(self) -> Iterator[state_pb2.ExportUsersResponse]:
-        while True:
-            batch = state_pb2.ExportUsersResponse.FromString(self.read())
+        while (payload := self.read()) != _ABANDONED:
+            batch = state_pb2.ExportUsersResponse.FromString(payload)
             yield batch
             if batch.HasField("through_hash"):
                 return
 
     def _read_exactly(self, size: int) -> bytes:
         data = self.file.read(size)
+        self.offset += len(data)
         if len(data) < size:
-            raise CorruptData(f"{self.path}: truncated after {self.file.tell()} bytes; use another backup")
+            raise CorruptData(f"{self.path}: truncated after {self.offset} bytes; use another backup")
         return data

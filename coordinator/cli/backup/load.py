@@ -7,9 +7,10 @@ to clients as soon as it is complete. Imports are idempotent: to resume an inter
 from __future__ import annotations
 
 import time
+from contextlib import closing
 
 from coordinator.api.v1 import types_pb2
-from coordinator.cli.backup.file import BackupFile, Report, ignore_progress
+from coordinator.cli.backup.file import BackupFile, Report, UserReader, ignore_progress
 from coordinator.client import ClusterClient
 from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
@@ -39,17 +40,18 @@ def load_user_state(
         )
         raise Refused(RefusalReason.PRECONDITION, f"no shard is waiting for backup {backup.id}; {advice}")
     keys = 0
-    for number, shard in enumerate(shards, 1):
-        try:
-            for users in backup.batches(shard.lo, shard.hi or HASH_SPACE):
-                report(f"loading user state: shard {number} of {len(shards)}, {keys} keys")
-                client.state.import_users(shard, users, timeout_s=SHARD_WAIT_S)
-                keys += sum(len(page.items) for page in users)
-            _finish(client, shard)
-        except CoordinatorError as error:
-            raise CoordinatorError(
-                f"cannot load shard {shard.id} ({error}); resume with `clusterctl restore {backup.path} --load`"
-            ) from None
+    with closing(UserReader(backup)) as reader:
+        for number, shard in enumerate(sorted(shards, key=lambda shard: shard.lo), 1):
+            try:
+                for users in reader.batches(shard.lo, shard.hi or HASH_SPACE):
+                    report(f"loading user state: shard {number} of {len(shards)}, {keys} keys")
+                    client.state.import_users(shard, users, timeout_s=SHARD_WAIT_S)
+                    keys += sum(len(page.items) for page in users)
+                _finish(client, shard)
+            except CoordinatorError as error:
+                raise CoordinatorError(
+                    f"cannot load shard {shard.id} ({error}); resume with `{backup.restore_command} --load`"
+                ) from None
     return len(shards), keys
 
 

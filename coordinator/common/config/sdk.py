@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.toml import KeyPath
+from coordinator.common.model.hosts import HostRule
 from coordinator.common.model.options import DAY_S, NO_NUL, URL_ADDRESS, URL_LOGIN, URL_PATH, Range, matches
 
 ResourceType = Literal["image", "media", "font", "stylesheet", "script"]
@@ -64,9 +65,20 @@ class BrowserSettings:
         "googlesyndication.com",
     )
     """Advertising and tracking domains that pages do not load, including their subdomains."""
+    allowed_hosts: tuple[str, ...] = ()
+    """Private or local destinations that pages may reach, such as "wiki.internal", "127.0.0.1:8080" or "10.1.0.0/16".
+    A name does not include its subdomains. Without a port, every port is allowed."""
+    downloads: bool = False
+    """Let pages download files. They are deleted when the user's context closes."""
 
     def check(self, report: Report, path: KeyPath) -> None:
-        """Require plain domain names, because Chromium ignores a rule that it cannot parse."""
+        """Reject hosts that could never match."""
+        for host in self.allowed_hosts:
+            try:
+                HostRule.parse(host)
+            except ValueError:
+                advice = 'use a name, address or network, such as "wiki.internal", "127.0.0.1:8080" or "10.1.0.0/16"'
+                report.reject((*path, "allowed_hosts"), f"contains {host!r}; {advice}")
         for host in self.blocked_hosts:
             if not re.fullmatch(r"[\w-]+(\.[\w-]+)*", host):
                 report.reject((*path, "blocked_hosts"), f'contains {host!r}; use domains such as "example.com"')

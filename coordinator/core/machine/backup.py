@@ -97,7 +97,7 @@ def encode_backup(
 def decode_backup(data: bytes, name: str) -> Backup:
     """Parse the output of `encode_backup`. Raises CorruptData, with the file name `name`, for any other input."""
     if data[: len(MAGIC)] != MAGIC:
-        raise CorruptData(f"{name}: not a backup; use a file written by `clusterctl backup`")
+        raise CorruptData(f"{name}: not a backup; use a file written by `clusterctl backup create`")
     if len(data) < _HEADER.size:
         raise CorruptData(f"{name}: truncated after {len(data)} bytes; use another backup")
     _, version, header_bytes, body_bytes, checksum = _HEADER.unpack_from(data)

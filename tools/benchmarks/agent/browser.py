@@ -120,7 +120,9 @@ async def measure_memory(emit: Emit, pages: int) -> None:
 @contextlib.asynccontextmanager
 async def _pool(headless: bool = True, **options: Any) -> AsyncIterator[BrowserPool]:
     executable = str(chromium.install(headless=headless))
-    settings = BrowserSettings(executable=executable, headless=headless, sandbox=False, **options)
+    settings = BrowserSettings(
+        executable=executable, headless=headless, sandbox=False, allowed_hosts=("127.0.0.1",), **options
+    )
     pool = BrowserPool(SdkSettings.from_config(ClusterConfig(browser=settings), Path()))
     try:
         await pool.start()

@@ -14,9 +14,10 @@ import zlib
 from collections.abc import AsyncIterator, Collection, Coroutine
 from typing import TYPE_CHECKING, Any
 
-from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.background import BackgroundTasks
+from worker_agent.sdk.browser.navigation import GuardedPage
+from worker_agent.sdk.browser.network import Network
 from worker_agent.sdk.browser.process import BrowserProcess
 from worker_agent.sdk.browser.sessions import Sessions
 from worker_agent.sdk.resources import SdkSettings
@@ -30,9 +31,9 @@ _log = logging.getLogger(__name__)
 
 
 class _PooledBrowser:
-    def __init__(self, slot: int, settings: BrowserSettings) -> None:
+    def __init__(self, slot: int, process: BrowserProcess) -> None:
         self.slot = slot
-        self.process = BrowserProcess(settings)
+        self.process = process
         self.launched: asyncio.Future[Sessions | Exception] = asyncio.get_running_loop().create_future()
         self.ending = asyncio.Event()
         self.pages_open = 0
@@ -44,6 +45,7 @@ class BrowserPool:
 
     def __init__(self, settings: SdkSettings) -> None:
         self.settings = settings.browser
+        self._network = Network(self.settings)
         self._tabs = [asyncio.Semaphore(self.settings.tabs_max) for _ in range(self.settings.browsers)]
         self._current: dict[int, _PooledBrowser] = {}
         self._running: set[_PooledBrowser] = set()
@@ -80,13 +82,14 @@ class BrowserPool:
             browser.pages_total += 1
             if browser.pages_total >= self.settings.recycle_after_pages:
                 self._retire(browser)
-            opened: asyncio.Future[Page | Exception] = asyncio.get_running_loop().create_future()
+            opened: asyncio.Future[GuardedPage | Exception] = asyncio.get_running_loop().create_future()
             returned = asyncio.Event()
             self._spawn(self._lend(browser, owner, block, opened, returned))
             try:
                 result = await asyncio.shield(opened)
                 if not isinstance(result, Exception):
-                    yield result
+                    yield result.page
+                    result.check()
                     return
             finally:
                 returned.set()
@@ -98,7 +101,7 @@ class BrowserPool:
         browser: _PooledBrowser,
         owner: str,
         block: Collection[str],
-        opened: asyncio.Future[Page | Exception],
+        opened: asyncio.Future[GuardedPage | Exception],
         returned: asyncio.Event,
     ) -> None:
         """Own a page and its tab. This is a separate task, so that cancelling the caller cannot leak either."""
@@ -131,7 +134,7 @@ class BrowserPool:
         if (browser := self._current.get(slot)) and browser.process.has_lost_driver:
             self._on_death(browser)
         if slot not in self._current:
-            browser = self._current[slot] = _PooledBrowser(slot, self.settings)
+            browser = self._current[slot] = _PooledBrowser(slot, BrowserProcess(self.settings, self._network))
             self._running.add(browser)
             self._spawn(self._run(browser))
             self.launches += 1
@@ -160,7 +163,7 @@ class BrowserPool:
             browser.launched.set_result(error)
         else:
             connection.on("disconnected", lambda _: self._on_death(browser))
-            sessions = Sessions(connection, idle_max=self.settings.tabs_max)
+            sessions = Sessions(connection, self.settings, self._network)
             browser.launched.set_result(sessions)
             await browser.ending.wait()
             await sessions.close()

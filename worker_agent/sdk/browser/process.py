@@ -18,6 +18,9 @@ from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.runtime.threads import in_thread
+from worker_agent.sdk.browser.navigation import block_files
+from worker_agent.sdk.browser.network import Network
+from worker_agent.sdk.browser.proxy import Proxy
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser, Playwright
@@ -29,6 +32,13 @@ LAUNCH_TIMEOUT_S = 60.0
 CLOSE_TIMEOUT_S = 2.0
 """Time for each stage of closing: the browser's own exit, the kill, and the driver's exit."""
 MARKER_VARIABLE = "FLEET_BROWSER_ID"
+PROXY_ONLY_ARGUMENTS = (
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+    "--disable-quic",
+    "--force-webrtc-ip-handling-policy=disable_non_proxied_udp",  # The headless shell's spelling.
+    "--webrtc-ip-handling-policy=disable_non_proxied_udp",
+)
+"""Turn off the traffic that would not pass through the proxy: DNS prefetching and all UDP."""
 
 _log = logging.getLogger(__name__)
 
@@ -36,8 +46,9 @@ _log = logging.getLogger(__name__)
 class BrowserProcess:
     """A Chromium with its own Playwright driver, so that replacing it also cures a dead or leaking driver."""
 
-    def __init__(self, settings: BrowserSettings) -> None:
+    def __init__(self, settings: BrowserSettings, network: Network) -> None:
         self._settings = settings
+        self._proxy = Proxy(network)
         self._marker = secrets.token_hex(8)
         self._playwright: Playwright | None = None
         self._browser: Browser | None = None
@@ -53,7 +64,6 @@ class BrowserProcess:
         is_root = sys.platform != "win32" and os.geteuid() == 0
         if settings.sandbox and is_root:
             _log.warning("Chromium has no sandbox when it runs as root; run the worker as another user")
-        rules = ",".join(f"MAP {prefix}{host} ~NOTFOUND" for host in settings.blocked_hosts for prefix in ("", "*."))
         try:
             self._playwright = await async_playwright().start()
         except Exception as error:  # Playwright raises a plain Exception when its Node.js process exits.
@@ -64,7 +74,8 @@ class BrowserProcess:
                 executable_path=settings.executable or next(filter(None, map(shutil.which, programs)), None),
                 headless=settings.headless,
                 chromium_sandbox=settings.sandbox and not is_root,
-                args=[f"--host-resolver-rules={rules}"] if rules else [],
+                args=PROXY_ONLY_ARGUMENTS,
+                proxy=await self._proxy.start(),
                 env={**os.environ, MARKER_VARIABLE: self._marker},
                 timeout=1000 * LAUNCH_TIMEOUT_S,
             )
@@ -76,6 +87,7 @@ class BrowserProcess:
             )
             raise ConfigError([f"cannot launch a browser ({error.message.splitlines()[0]}); {advice}"]) from None
         async with asyncio.timeout(LAUNCH_TIMEOUT_S):
+            await block_files(self._browser)
             session = await self._browser.new_browser_cdp_session()
             processes = (await session.send("SystemInfo.getProcessInfo"))["processInfo"]
         main = psutil.Process(next(each["id"] for each in processes if each["type"] == "browser"))
@@ -96,6 +108,7 @@ class BrowserProcess:
             with contextlib.suppress(Exception):
                 await asyncio.wait_for(self._browser.close(), CLOSE_TIMEOUT_S)
         await in_thread(lambda: _kill(members | self._members()))
+        await self._proxy.close()
         # The driver goes last, because it reaps the browser and deletes its profile.
         if self._playwright:
             stopping = asyncio.create_task(self._playwright.stop())

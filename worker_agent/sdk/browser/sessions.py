@@ -1,7 +1,7 @@
 """The users' contexts and pages within one browser.
 
-Invariant: a browser context, with its cookies, storage and HTTP cache, serves one user only, and a page serves one
-caller only. Blank pages are opened ahead of demand, because starting a renderer is most of the cost of a page.
+Invariant: a browser context, with its cookies, storage, HTTP cache and proxy, serves one user only, and a page serves
+one caller only. Blank pages are opened ahead of demand, because starting a renderer is most of the cost of a page.
 """
 
 from __future__ import annotations
@@ -11,7 +11,11 @@ import contextlib
 from collections.abc import AsyncIterator, Collection
 from typing import TYPE_CHECKING, Any
 
+from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.runtime.background import BackgroundTasks, ignore_error
+from worker_agent.sdk.browser.navigation import GuardedPage
+from worker_agent.sdk.browser.network import Network
+from worker_agent.sdk.browser.proxy import Proxy
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser, BrowserContext, Page
@@ -24,20 +28,22 @@ CLOSE_TIMEOUT_S = 10.0
 class _Session:
     """One user's context."""
 
-    def __init__(self, context: asyncio.Task[BrowserContext]) -> None:
+    def __init__(self, context: asyncio.Task[BrowserContext], closed: asyncio.Event) -> None:
         self.context = context
+        self.guards: dict[Page, GuardedPage] = {}
         self.blank_page: asyncio.Task[Page] | None = None
         self.callers = 0
         self.visits = 0
-        self.is_closed = False
+        self.closed = closed
 
 
 class Sessions:
-    """Keeps the contexts that are in use, and those of the `idle_max` most recent other users."""
+    """Keeps the contexts that are in use, and those of the `tabs_max` most recent other users."""
 
-    def __init__(self, browser: Browser, idle_max: int) -> None:
+    def __init__(self, browser: Browser, settings: BrowserSettings, network: Network) -> None:
         self._browser = browser
-        self._idle_max = idle_max
+        self._settings = settings
+        self._network = network
         self._tasks = BackgroundTasks(ignore_error)  # Nobody may ever need their results.
         self._by_owner: dict[str, _Session] = {}
         """Least recently used first."""
@@ -48,10 +54,10 @@ class Sessions:
         await self._tasks.close()
 
     @contextlib.asynccontextmanager
-    async def page(self, owner: str, block: Collection[str]) -> AsyncIterator[Page]:
+    async def page(self, owner: str, block: Collection[str]) -> AsyncIterator[GuardedPage]:
         """Open a page in the owner's context. After any exception, the browser must be replaced."""
         session = self._by_owner.pop(owner, None)
-        if session is None or session.is_closed:
+        if session is None or session.closed.is_set():
             session, self._unused = self._unused or self._new_session(), None
         self._by_owner[owner] = session
         session.callers += 1
@@ -60,25 +66,41 @@ class Sessions:
         async with asyncio.timeout(OPEN_TIMEOUT_S):
             page = await (blank or _new_page(session))
             await _block(page, block)
-        yield page
+        yield session.guards[page]
         session.callers -= 1
         closing: list[Page | BrowserContext] = [page] if session.callers else [*page.context.pages]  # With pop-ups.
         self._unused = self._unused or self._new_session()
         if not session.callers and session.visits > 1:  # A user who returned once will probably return again.
             session.blank_page = self._tasks.spawn(_new_page(session))
         idle = [name for name, each in self._by_owner.items() if not each.callers]
-        closing += [self._by_owner.pop(name).context.result() for name in idle[: -self._idle_max]]
+        closing += [self._by_owner.pop(name).context.result() for name in idle[: -self._settings.tabs_max]]
         async with asyncio.timeout(CLOSE_TIMEOUT_S):
             for each in closing:
                 await each.close()
 
     def _new_session(self) -> _Session:
+        proxy, closed = Proxy(self._network), asyncio.Event()
+
+        async def close_proxy() -> None:
+            try:
+                await closed.wait()
+            finally:
+                await proxy.close()
+
+        def guard(page: Page) -> None:
+            session.guards[page] = GuardedPage(page, proxy)
+            page.on("close", lambda _: session.guards.__delitem__(page))
+
         async def new_context() -> BrowserContext:
-            context = await self._browser.new_context()
-            context.on("close", lambda _: setattr(session, "is_closed", True))
+            self._tasks.spawn(close_proxy())
+            context = await self._browser.new_context(
+                proxy=await proxy.start(), accept_downloads=self._settings.downloads
+            )
+            context.on("page", guard)
+            context.on("close", lambda _: closed.set())
             return context
 
-        session = _Session(self._tasks.spawn(new_context()))
+        session = _Session(self._tasks.spawn(new_context()), closed)
         session.blank_page = self._tasks.spawn(_new_page(session))
         return session
 

@@ -88,7 +88,7 @@ class Identity:
             found = f"the configuration's masters are {', '.join(masters)}"
             known = f"the data directory {self._path.parent} belongs to a cluster of {', '.join(self.masters)}"
             advice = (
-                "start all masters with the previous list, stop the workers, run `clusterctl backup --masters-only`, "
+                "start all masters with the previous list, stop the workers, run `clusterctl backup create --masters-only`, "
                 "then run `clusterctl restore` with the new list"
             )
             raise ConfigError([f"{found}, but {known}; the set of masters cannot change in place: {advice}"])

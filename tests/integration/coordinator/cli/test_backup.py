@@ -112,7 +112,7 @@ def check_disks_have_everything(cluster: LocalCluster, directory: Path, splits: 
     found = []
     for master_id in cluster.master_ids:
         file = directory / f"{master_id}.backup"
-        assert cli_main.run(["backup", str(file), "--from", str(cluster.directory / "data" / master_id)]) == 0
+        assert cli_main.run(["backup", "create", str(file), "--from", str(cluster.directory / "data" / master_id)]) == 0
         found.append(read_backup(file).masters)
     furthest = max(found, key=lambda backup: (backup.header.term, backup.header.index))
     assert len(furthest.state.shards) - SHARDS >= splits
@@ -155,7 +155,7 @@ def test_backup_while_writes_run_and_restore_into_a_new_cluster(cluster: LocalCl
     splitter.start()
     assert splitter.some_done.wait(WAIT_S)
     before = splitter.acknowledged
-    assert cli_main.run(["--config", config, "backup", str(file)]) == 0
+    assert cli_main.run(["--config", config, "backup", "create", str(file)]) == 0
     after = splitter.acknowledged + 1
     splitter.finish()
     backup = read_backup(file).masters

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import shutil
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
 
+import pyrage
 import pytest
 
 from coordinator.api.v1 import state_pb2
 from coordinator.cli import main as cli_main
 from coordinator.cli.backup.create import back_up_cluster
-from coordinator.cli.backup.file import read_backup
+from coordinator.cli.backup.file import UserReader, read_backup
 from coordinator.cli.backup.load import load_user_state
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
@@ -59,16 +61,18 @@ def contents(client: ClusterClient) -> Contents:
 
 
 def test_restore_into_a_cluster_with_more_workers(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A backup from two workers restores onto three. An interrupted load keeps its shards closed and can resume."""
-    file, truncated = tmp_path / "full", tmp_path / "truncated"
+    """An encrypted backup of two workers restores onto three. An interrupted load keeps shards closed and resumes."""
+    file, truncated, key = tmp_path / "full", tmp_path / "truncated", tmp_path / "key"
+    key.write_text(str(identity := pyrage.x25519.Identity.generate()))
     with make_cluster(tmp_path / "old", 2) as old:
         client = start_with_users(old)
-        assert clusterctl(old, "backup", file) == 0
+        assert clusterctl(old, "backup", "create", file, "--recipient", identity.to_public()) == 0
+        assert b"user1" not in file.read_bytes()
         assert "40 users, 80 keys" in capsys.readouterr().out
         assert file.stat().st_mode & 0o777 == 0o600
         lost_version = client.state.put(USERS[0], "name", b"after the backup").version
-        assert clusterctl(old, "restore", file, "--load") == 1
-        assert clusterctl(old, "backup", tmp_path / "masters", "--masters-only") == 0
+        assert clusterctl(old, "restore", file, "--identity", key, "--load") == 1
+        assert clusterctl(old, "backup", "create", tmp_path / "masters", "--masters-only") == 0
     truncated.write_bytes(file.read_bytes()[:-1])
 
     def interrupt(line: str) -> None:
@@ -76,13 +80,13 @@ def test_restore_into_a_cluster_with_more_workers(tmp_path: Path, capsys: pytest
             raise KeyboardInterrupt
 
     with make_cluster(tmp_path / "new", 3) as new:
-        for unusable in (truncated, tmp_path / "masters"):
-            assert clusterctl(new, "restore", unusable, "--all", "--user-state") == 1
+        for unusable in ([truncated, "--identity", key], [file], [tmp_path / "masters"]):
+            assert clusterctl(new, "restore", *unusable, "--all", "--user-state") == 1
         assert not (new.directory / "data").exists()
-        assert clusterctl(new, "restore", file, "--all", "--user-state") == 0
+        assert clusterctl(new, "restore", file, "--identity", key, "--all", "--user-state") == 0
         new.start()
         new.wait_leader()
-        client, backup = new.client(timeout_s=WAIT_S), read_backup(file)
+        client, backup = new.client(timeout_s=WAIT_S), read_backup(file, identity_path=key)
         with pytest.raises(KeyboardInterrupt):
             load_user_state(client, backup, interrupt)
         last = max(client.shards.list().shards, key=lambda shard: shard.lo)
@@ -99,9 +103,9 @@ def test_restore_into_a_cluster_with_more_workers(tmp_path: Path, capsys: pytest
         assert entry is not None
         assert entry.version > lost_version
         client.state.put(USERS[0], "name", b"new", expected_version=entry.version)
-        assert clusterctl(new, "restore", truncated, "--load") == 1
+        assert clusterctl(new, "restore", truncated, "--identity", key, "--load") == 1
         new.kill(last.primary)
-        assert clusterctl(new, "restore", file, "--load") == 0
+        assert clusterctl(new, "restore", file, "--identity", key, "--load") == 0
         expected = CONTENTS | {USERS[0]: {"name": b"new", "empty": b""}}
         assert contents(client) == expected
         with pytest.raises(Refused, match="not being restored"):
@@ -130,7 +134,8 @@ def test_backup_is_consistent_during_writes_and_failover(tmp_path: Path) -> None
 
         disturb("")
         backup = back_up_cluster(client, file, report=disturb)
-        pages = [page for batch in backup.batches(0, key_hash(user) + 1) for page in batch]
+        with closing(UserReader(backup)) as reader:
+            pages = [page for batch in reader.batches(0, key_hash(user) + 1) for page in batch]
         saved = {item.key: item.version for page in pages for item in page.items}
         assert len(pages) > 1
         assert saved["a"] == saved["z"]
@@ -149,7 +154,7 @@ def test_restore_keeps_newer_data_on_a_surviving_worker(tmp_path: Path) -> None:
     file = tmp_path / "full"
     with make_cluster(tmp_path / "cluster", 1, replicas=1) as cluster:
         client = start_with_users(cluster)
-        assert clusterctl(cluster, "backup", file) == 0
+        assert clusterctl(cluster, "backup", "create", file) == 0
         client.state.put("newer", "key", b"written after the backup")
 
         def restore(*flags: str, commits: int = 0) -> str:
@@ -179,7 +184,7 @@ def test_recover_lost_shards_from_a_backup(tmp_path: Path) -> None:
     file, truncated = tmp_path / "full", tmp_path / "truncated"
     with make_cluster(tmp_path / "cluster", 2) as cluster:
         client = start_with_users(cluster)
-        assert clusterctl(cluster, "backup", file) == 0
+        assert clusterctl(cluster, "backup", "create", file) == 0
         truncated.write_bytes(file.read_bytes()[:-1])
         client.shards.split(1)
         lost_version = client.state.put(USERS[0], "name", b"after the backup").version

@@ -227,7 +227,7 @@ def test_a_restored_task_continues_from_its_journal(tmp_path: Path, effects: Eff
         command, file = ["--config", str(cluster.config_path)], str(tmp_path / "backup")
         task_id = cluster.client().tasks.submit("count", effects.arguments, user="restored").id
         effects.wait_paused()
-        assert run([*command, "backup", file]) == 0
+        assert run([*command, "backup", "create", file]) == 0
         for daemon_id in ("w1", "m1"):
             cluster.kill(daemon_id)
         shutil.rmtree(cluster.directory / "data")

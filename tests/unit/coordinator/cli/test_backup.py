@@ -212,7 +212,7 @@ def test_master_starts_from_a_restored_directory(tmp_path: Path) -> None:
 def test_a_stopped_masters_disk_gives_a_backup(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A backup from a disk has its state and leaves it unchanged; a running master or a missing one is an error."""
     directory, file = tmp_path / "m1", tmp_path / "state.backup"
-    arguments = ["backup", str(file), "--from", str(directory)]
+    arguments = ["backup", "create", str(file), "--from", str(directory)]
     assert cli_main.run(arguments) == 1
     assert "not a master's data directory" in capsys.readouterr().err
     state = some_state()
@@ -230,7 +230,7 @@ def test_a_stopped_masters_disk_gives_a_backup(tmp_path: Path, capsys: pytest.Ca
 
     (directory / "lost+found").mkdir()
     inside = directory / "state.backup"
-    assert cli_main.run(["backup", str(inside), "--from", str(directory)]) == 0
+    assert cli_main.run(["backup", "create", str(inside), "--from", str(directory)]) == 0
     assert inside.read_bytes() == file.read_bytes()
     (directory / "snapshot").write_bytes(before["snapshot"][:-1] + b"?")
     capsys.readouterr()
@@ -254,7 +254,7 @@ def test_backup_from_disk_includes_entries_after_the_snapshot(tmp_path: Path) ->
     journal.add(stamp(pause.SerializeToString(), WallMs(state.time_ms + 1)), snapshot.index + 2, 9)
     journal.sync()
     journal.close()
-    assert cli_main.run(["backup", str(file), "--from", str(directory)]) == 0
+    assert cli_main.run(["backup", "create", str(file), "--from", str(directory)]) == 0
     made = decode_backup(file.read_bytes(), "file")
     assert made.state.settings == replace(state.settings, cron_paused=True)
     assert (made.header.term, made.header.index) == (9, snapshot.index + 2)
@@ -336,14 +336,14 @@ class TestCommands:
         self, file: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
         """A valid file is described; a corrupt or missing one gives a one-line error."""
-        assert cli_main.run(["backup", "--verify", str(file)]) == 0
+        assert cli_main.run(["backup", "verify", str(file)]) == 0
         assert "3 workers, 4 shards, 0 cron jobs" in capsys.readouterr().out
-        assert cli_main.run(["backup", "--verify", str(file), "-o", "json"]) == 0
+        assert cli_main.run(["backup", "verify", str(file), "-o", "json"]) == 0
         assert '"cluster_id": "c1"' in capsys.readouterr().out
         file.write_bytes(file.read_bytes()[:-1])
-        assert cli_main.run(["backup", "--verify", str(file)]) == 1
+        assert cli_main.run(["backup", "verify", str(file)]) == 1
         assert "use another backup" in capsys.readouterr().err
-        assert cli_main.run(["backup", "--verify", str(file.with_name("gone"))]) == 1
+        assert cli_main.run(["backup", "verify", str(file.with_name("gone"))]) == 1
         assert "cannot be read" in capsys.readouterr().err
 
     def test_a_failed_backup_leaves_the_old_file(
@@ -354,7 +354,7 @@ class TestCommands:
         ensure(certificates, "fleet", [(Role.OPERATOR, "ann")])
         shown = ["--certificate-directory", str(certificates)]
         before = file.read_bytes()
-        assert cli_main.run(["--address", "127.0.0.1:1", *shown, "--timeout", "1", "backup", str(file)]) == 3
+        assert cli_main.run(["--address", "127.0.0.1:1", *shown, "--timeout", "1", "backup", "create", str(file)]) == 3
         assert "cannot reach the cluster" in " ".join(capsys.readouterr().err.split())
         assert file.read_bytes() == before
         assert [path.name for path in file.parent.iterdir() if path != file.parent / "cluster.toml"] == [file.name]

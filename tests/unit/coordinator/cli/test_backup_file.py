@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from coordinator.api.v1.state_pb2 import ExportUsersResponse, Item, UserItems
-from coordinator.cli.backup.file import FullBackupWriter, read_backup
+from coordinator.cli.backup.file import FullBackupWriter, UserReader, read_backup
 from coordinator.common.model import HASH_SPACE, key_hash
 from coordinator.common.model.errors import CorruptData, OutcomeUnknown
 from coordinator.core.machine.backup import encode_backup
@@ -41,11 +42,13 @@ def path(tmp_path: Path) -> Path:
 
 
 def test_any_key_range_can_be_read(path: Path) -> None:
-    """A range need not match the shards at backup time, and the interrupted export leaves nothing behind."""
+    """A range need not match the shards at backup time, and the interrupted export is skipped."""
     backup = read_backup(path)
     assert (backup.users, backup.keys) == (4, 4)
-    batches = backup.batches(key_hash(USERS[1]), key_hash(USERS[3]))
-    assert [page.user for batch in batches for page in batch] == USERS[1:3]
+    with closing(UserReader(backup)) as reader:
+        for first, end in ((1, 3), (2, 3), (0, 1)):
+            batches = reader.batches(key_hash(USERS[first]), key_hash(USERS[end]))
+            assert [page.user for batch in batches for page in batch] == USERS[first:end]
 
 
 def test_every_truncation_and_corrupt_byte_is_detected(path: Path) -> None:

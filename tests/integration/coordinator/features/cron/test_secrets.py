@@ -94,7 +94,7 @@ def test_files_are_private_and_logs_are_clean(cluster: LocalCluster, tmp_path: P
     assert "hunter2" not in clusterctl(cluster, "events")
     for log in (cluster.directory / "logs").iterdir():
         assert "hunter2" not in log.read_text(), log
-    clusterctl(cluster, "backup", str(tmp_path / "backup"))
+    clusterctl(cluster, "backup", "create", str(tmp_path / "backup"))
     data = cluster.directory / "data"
     files = [path for path in [*data.rglob("*"), tmp_path / "backup"] if path.is_file() and "lock" not in path.name]
     for path in [*data.iterdir(), *files]:

@@ -17,7 +17,7 @@ from playwright.async_api import Page
 
 from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.model.errors import ConfigError
+from coordinator.common.model.errors import ConfigError, TaskError
 from tests.support.app_cluster import app_cluster
 from tests.support.faults.freezing import freeze
 from tests.support.raft.cluster import until
@@ -39,6 +39,8 @@ class Site:
 
     async def serve(self, request: web.BaseRequest) -> web.Response:
         self.requests[request.path] += 1
+        if request.path == "/redirect":
+            return web.Response(status=302, headers={"Location": "http://169.254.169.254/"})
         if request.path != "/":
             return web.Response(text="document.write('Rendered')", headers={"Cache-Control": "max-age=600"})
         tracker = f"<script src='http://a.ads.localhost:{request.url.port}/tracker'></script>"
@@ -56,7 +58,9 @@ async def site() -> AsyncIterator[Site]:
 
 @pytest.fixture
 def settings(chromium_binary: Path) -> BrowserSettings:
-    return BrowserSettings(executable=str(chromium_binary), sandbox=False, blocked_hosts=("ads.localhost",))
+    return BrowserSettings(
+        executable=str(chromium_binary), sandbox=False, blocked_hosts=("ads.localhost",), allowed_hosts=("127.0.0.1",)
+    )
 
 
 @contextlib.asynccontextmanager
@@ -190,5 +194,8 @@ async def test_example_on_a_worker(settings: BrowserSettings, site: Site, tmp_pa
             (page,) = await asyncio.to_thread(task.result, timeout_s=WAIT_S)
             assert (page["title"], page["text"]) == ("Home", "Rendered")
         assert site.requests["/"] == 1
+        task = cluster.client().tasks.submit("browse", {"urls": [site.url + "redirect"]}, user="ann")
+        with pytest.raises(TaskError, match=r"UrlRefused.*169\.254\.169\.254.*browser\.allowed_hosts"):
+            await asyncio.to_thread(task.result, timeout_s=WAIT_S)
         worker.kill()
         await until(lambda: all(map(is_dead, tree)))
