@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from coordinator.common.console.formatting import NOTHING
+from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.structure import Plain
 from coordinator.common.console.table import Column, paragraph, table
@@ -139,11 +140,9 @@ def issue_command(
             "authority": str(files.ca),
             "valid_until": _iso(info.valid_until),
         },
-        lambda: "\n".join(
-            [
-                f"issued {identity.uri}, valid until {info.valid_until:%Y-%m-%d}; its holder needs",
-                *(f"  {path}" for path in (files.certificate, files.key, files.ca)),
-            ]
+        lambda: join_lines(
+            f"issued {identity.uri}, valid until {info.valid_until:%Y-%m-%d}; its holder needs",
+            *(f"  {path}" for path in (files.certificate, files.key, files.ca)),
         ),
     )
 
@@ -187,7 +186,7 @@ def certs_text(found: Sequence[tuple[Path, CertificateInfo]], now: datetime.date
         ]
         for path, info in found
     ]
-    return "\n".join([table(COLUMNS, rows), *(paragraph(line) for line in _warnings(found, now))])
+    return join_lines(table(COLUMNS, rows), *(paragraph(line) for line in _warnings(found, now)))
 
 
 def _warnings(found: Sequence[tuple[Path, CertificateInfo]], now: datetime.datetime) -> list[str]:

@@ -3,6 +3,8 @@
 import click
 from click.shell_completion import get_completion_class
 
+from coordinator.common.console.output import echo, multiline
+
 
 @click.command()
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
@@ -20,4 +22,4 @@ def completion(shell: str) -> None:
     kind = get_completion_class(shell)
     assert kind is not None, f"click does not support completion for {shell}"
     command = click.get_current_context().find_root().command
-    click.echo(kind(command, {}, "clusterctl", "_CLUSTERCTL_COMPLETE").source())
+    echo(multiline(kind(command, {}, "clusterctl", "_CLUSTERCTL_COMPLETE").source()))

@@ -8,6 +8,7 @@ import click
 
 from coordinator.common.config.loader import find_daemon_config, load
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.table import paragraph
 from coordinator.common.model.errors import ConfigError
@@ -53,7 +54,7 @@ def check(session: Session, file: Path | None) -> int:
     def text() -> str:
         if found is not None:
             return paragraph(summary(source, found))
-        return "\n".join(f"error: {problem}" for problem in problems)
+        return join_lines(*(f"error: {problem}" for problem in problems))
 
     session.show({"file": source, "valid": found is not None, "problems": list(problems)}, text)
     return 0 if found is not None else 1

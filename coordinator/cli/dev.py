@@ -23,6 +23,7 @@ from coordinator.cli.nodes import nodes_table
 from coordinator.cli.status import status_text
 from coordinator.client import LINEARIZABLE, STALE, ClusterClient
 from coordinator.common.config.loader import CONFIG_NAME, load
+from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Session, pass_session
 from coordinator.common.console.table import paragraph
 from coordinator.common.model.errors import CoordinatorError
@@ -151,9 +152,7 @@ def _run_cluster(directory: Path, app: str | None, workers: int | None, use_cons
     quickstart.check_not_in_use(directory, config, worker_ids)
     if config != saved:
         quickstart.save_directory(directory, config)
-    click.echo(
-        f"{'resuming' if saved else 'starting'} {len(config.masters)} masters and {count} workers in {directory}"
-    )
+    echo(f"{'resuming' if saved else 'starting'} {len(config.masters)} masters and {count} workers in {directory}")
     config = load(directory / CONFIG_NAME)  # With environment overrides, as the daemons see it.
     with consul or contextlib.nullcontext(), LocalCluster(directory, existing=config) as cluster:
         for worker_id in worker_ids:  # Not saved, because the next start may be from another directory.
@@ -167,17 +166,17 @@ def _run_cluster(directory: Path, app: str | None, workers: int | None, use_cons
                 running_dashboard(cluster, DASHBOARD_PORT) as address,
                 sign_in_link(cluster.client().tokens, address) as link,
             ):
-                click.echo(_summary(cluster, worker_ids, consul, app, tasks, link))
+                echo(_summary(cluster, worker_ids, consul, app, tasks, link))
                 if is_demo:
                     for line in demo.run(client):
-                        click.echo(line)
+                        echo(line)
                 else:
                     (_show_live if sys.stdout.isatty() else _show_events)(cluster, client)
         except KeyboardInterrupt:
-            click.echo("\nstopping")
+            echo(join_lines("", "stopping"))
         finally:
             _stop(cluster)
-    click.echo(f"stopped; the data remains in {directory}")
+    echo(f"stopped; the data remains in {directory}")
 
 
 def _summary(
@@ -190,24 +189,28 @@ def _summary(
     command = shlex.join([str(program("clusterctl")), "--config", str(cluster.config_path)])
     if sys.platform == "win32":  # PowerShell needs this operator before a quoted program.
         command = f"& {command}"
-    return "\n".join(
-        [
-            f"\nThe cluster is running; {cluster.wait_leader()} is the leader.",
-            *(row.format("master", master) for master in cluster.config.masters),
-            *(row.format("worker", worker) for worker in cluster.config.workers if worker.id in worker_ids),
-            f"  app         {app} (tasks: {', '.join(tasks)})",
-            *(
-                [f"  gateway     {gateway} (needs a token: clusterctl tokens create NAME)"]
-                if instance.gateway_address
-                else []
-            ),
-            *([f"  Consul      {consul.ui_url}"] if consul else []),
-            f"  files       {cluster.directory} (cluster.toml, certificates, data, logs)",
-            f"\nOpen the dashboard (this link signs you in as an operator):\n  {link}",
-            "\nTry next, in another terminal:",
-            *(f"  {command} {example}" for example in (submit_example(tasks), *scaling, *EXAMPLES)),
-            "\nCtrl-C stops everything.\n",
-        ]
+    return join_lines(
+        "",
+        f"The cluster is running; {cluster.wait_leader()} is the leader.",
+        *(row.format("master", master) for master in cluster.config.masters),
+        *(row.format("worker", worker) for worker in cluster.config.workers if worker.id in worker_ids),
+        f"  app         {app} (tasks: {', '.join(tasks)})",
+        *(
+            [f"  gateway     {gateway} (needs a token: clusterctl tokens create NAME)"]
+            if instance.gateway_address
+            else []
+        ),
+        *([f"  Consul      {consul.ui_url}"] if consul else []),
+        f"  files       {cluster.directory} (cluster.toml, certificates, data, logs)",
+        "",
+        "Open the dashboard (this link signs you in as an operator):",
+        f"  {link}",
+        "",
+        "Try next, in another terminal:",
+        *(f"  {command} {example}" for example in (submit_example(tasks), *scaling, *EXAMPLES)),
+        "",
+        "Ctrl-C stops everything.",
+        "",
     )
 
 
@@ -219,14 +222,16 @@ def _show_live(cluster: LocalCluster, client: ClusterClient) -> None:
             for consistency in (LINEARIZABLE, STALE):
                 try:
                     lines += [
-                        status_text(client.status(consistency=consistency)) + "\n",
-                        nodes_table(client.nodes.list(consistency=consistency).nodes) + "\n",
+                        status_text(client.status(consistency=consistency)),
+                        "",
+                        nodes_table(client.nodes.list(consistency=consistency).nodes),
+                        "",
                         *map(event_text, client.events(latest=EVENTS_SHOWN)),
                     ]
                     break
                 except CoordinatorError as error:
                     lines.append(f"error: {error}" if consistency == STALE else f"warning: {error}; data may be stale")
-            live.update(Text("\n".join(lines)), refresh=True)
+            live.update(Text(join_lines(*lines)), refresh=True)
             time.sleep(REFRESH_S)
 
 
@@ -237,15 +242,15 @@ def _show_events(cluster: LocalCluster, client: ClusterClient) -> None:
     while True:
         for line in sorted(set(cluster.exited()) - reported):
             reported.add(line)
-            click.echo(f"warning: {line}")
+            echo(f"warning: {line}")
         try:
             events = client.events(from_sequence=last + 1) if last else client.events(latest=EVENTS_SHOWN)
             for event in events:
                 if event.sequence > last:
                     last = event.sequence
-                    click.echo(event_text(event))
+                    echo(event_text(event))
         except CoordinatorError as error:
-            click.echo(f"warning: {error}")
+            echo(f"warning: {error}")
         time.sleep(REFRESH_S)
 
 
@@ -279,12 +284,12 @@ def _run_check(directory: Path | None, keys: Sequence[str]) -> bool:
             except (LocalError, WaitTimeout, CoordinatorError) as error:
                 result, details = "FAILED", [str(error), *cluster.exited()]
                 details.append(f"see {directory / 'logs'}" if directory else "run with --dir DIR to keep the logs")
-            click.echo(f"{result}  {title:<84} {time.monotonic() - step_started_s:5.1f} s")
-            click.echo("\n".join(paragraph(line, " " * 8) for line in details))
+            echo(f"{result}  {title:<84} {time.monotonic() - step_started_s:5.1f} s")
+            echo(join_lines(*(paragraph(line, " " * 8) for line in details)))
             if result == "FAILED":
                 break
             passed += 1
         _stop(cluster)
-    click.echo("\n" + paragraph(f"settings changed for the check: {check.changed_settings(cluster.config)}"))
-    click.echo(f"{passed} of {len(check.STEPS)} steps passed in {time.monotonic() - started_s:.0f} s")
+    echo(join_lines("", paragraph(f"settings changed for the check: {check.changed_settings(cluster.config)}")))
+    echo(f"{passed} of {len(check.STEPS)} steps passed in {time.monotonic() - started_s:.0f} s")
     return passed == len(check.STEPS)

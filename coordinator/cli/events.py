@@ -9,6 +9,7 @@ import click
 from coordinator.api.v1 import types_pb2
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import local_time
+from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.table import WIDTH, paragraph
 from coordinator.common.feature_list import FEATURES
@@ -29,7 +30,7 @@ def event_text(event: types_pb2.Event) -> str:
     if len(head) <= HEAD_MAX:
         return paragraph(event.message, head)
     # A long subject leaves too little room, so start the message on its own line.
-    return f"{head.rstrip()}\n{paragraph(event.message, INDENT)}"
+    return join_lines(head.rstrip(), paragraph(event.message, INDENT))
 
 
 @click.command(cls=Command)

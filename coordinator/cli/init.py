@@ -21,6 +21,7 @@ from coordinator.common.config.settings import (
     StateSettings,
     WorkerSettings,
 )
+from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.common.runtime.files import make_private_directory, write_durably
@@ -90,10 +91,11 @@ def machines(session: Session, directory: Path, hosts: tuple[str, ...], masters:
     write_durably(path, text)
     session.show(
         {"config": str(path), "bundles": {host: str(directory / "machines" / host) for host in hosts}},
-        lambda: (
-            f"Created {path}. Copy each bundle in {directory / 'machines'} to its machine, and run there:\n"
-            "  sudo tools/deploy/systemd/install BUNDLE\n"
-            f"Then run here:\n  clusterctl --config {path} wait"
+        lambda: join_lines(
+            f"Created {path}. Copy each bundle in {directory / 'machines'} to its machine, and run there:",
+            "  sudo tools/deploy/systemd/install BUNDLE",
+            "Then run here:",
+            f"  clusterctl --config {path} wait",
         ),
     )
 
@@ -124,7 +126,10 @@ def kubernetes(session: Session, directory: Path, masters: str, name: str, worke
         secrets.append({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": data})
     path = directory / "secrets.yaml"
     write_durably(path, yaml.safe_dump_all(secrets).encode())
-    session.show({"secrets": str(path)}, lambda: f"Created {path}. Next, run:\n  kubectl apply --server-side -f {path}")
+    session.show(
+        {"secrets": str(path)},
+        lambda: join_lines(f"Created {path}. Next, run:", f"  kubectl apply --server-side -f {path}"),
+    )
 
 
 @init.command()

@@ -20,6 +20,7 @@ from coordinator.common.config.loader import load, worker_settings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import duration, percent
+from coordinator.common.console.output import join_lines
 from coordinator.common.console.progress import Progress, wait_until
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.discovery.consul_access import load_access
@@ -106,7 +107,7 @@ def join(
         raise LocalError(f"{node} is already running at {view.node.grpc_address}; choose another id")
     elif dry_run:
         plan = _describe_join(session.client(ClusterClient), worker_settings(config, node))
-        session.say(f"would write {worker.config}\n{plan}")
+        session.say(join_lines(f"would write {worker.config}", plan))
     else:
         try:
             if cluster.security.mode != PLAINTEXT and not masters:
@@ -168,7 +169,9 @@ def leave(session: Session, node: str, directory: Path | None, wait_timeout: flo
                 client.nodes.drain(node)
             session.say(wait_drained(client, node, wait_timeout, force))
     if dry_run:
-        session.say((f"would stop process {process.pid}\n" if process else "") + "dry run: nothing was changed")
+        if process:
+            session.say(f"would stop process {process.pid}")
+        session.say("dry run: nothing was changed")
         return
     if process is not None:
         session.say(f"{'stopped' if stop_process(process) else 'killed'} process {process.pid}")

@@ -5,8 +5,10 @@ A command's module is imported only when it runs. Keep gRPC and other slow impor
 
 from __future__ import annotations
 
+import io
 import os
 import sys
+import traceback
 from contextlib import closing
 from pathlib import Path
 
@@ -123,7 +125,8 @@ def run(arguments: list[str] | None = None) -> int:
     except click.exceptions.Exit as stop:
         return stop.exit_code
     except click.ClickException as error:
-        error.show()
+        error.show(message := io.StringIO())
+        _print_error(message.getvalue())
         return error.exit_code
     except (click.Abort, KeyboardInterrupt):
         return 130
@@ -133,8 +136,15 @@ def run(arguments: list[str] | None = None) -> int:
         return 0
 
 
+def _print_error(text: str) -> None:
+    from coordinator.common.console.output import echo, multiline
+
+    echo(multiline(text.removesuffix("\n")), err=True)
+
+
 def main() -> None:
     """Run `clusterctl`."""
+    sys.excepthook = lambda kind, error, trace: _print_error("".join(traceback.format_exception(error)))
     # clusterctl reports connection errors itself. gRPC reads this variable when it is imported.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     if sys.platform == "win32":  # Redirected output would use the ANSI code page, which lacks most characters.

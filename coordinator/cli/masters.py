@@ -9,6 +9,7 @@ import click
 from coordinator.api.v1 import cluster_pb2
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import NOTHING, age, size
+from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, paragraph, table
 from coordinator.common.model.clock import format_offset
@@ -46,7 +47,7 @@ def masters_table(masters: Iterable[cluster_pb2.Master]) -> str:
             problems.append(paragraph(master.problem, f"{master.id}: "))
         if master.clock_is_skewed or master.refuses_to_lead:
             problems.append(paragraph(clock_skew_text(master), f"{master.id}: "))
-    return "\n".join([table(COLUMNS, rows), *problems])
+    return join_lines(table(COLUMNS, rows), *problems)
 
 
 def clock_skew_text(master: cluster_pb2.Master) -> str:

@@ -15,6 +15,7 @@ from coordinator.client import ClusterClient
 from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import NOTHING, age, duration, local_time, percent, size, word
 from coordinator.common.console.nodes import get_node
+from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.progress import Progress, wait_until
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, facts, paragraph, table
@@ -199,7 +200,7 @@ def drain(
                 lines += ["", planned_moves_table(response.moves)]
         elif not wait:
             lines.append(f"{node} is being drained; `clusterctl nodes show {node}` shows the progress")
-        return "\n".join(lines)
+        return join_lines(*lines)
 
     session.show(response, text)
     if wait and not dry_run:
@@ -209,7 +210,7 @@ def drain(
         after, behind = duration(progress.elapsed_s), "" if is_empty and not force else monitor.left_behind()
         if not is_empty:
             problem = f"{node} is not empty after {after}: {behind}. The drain continues"
-            click.echo(paragraph(problem, "error: "), err=True)
+            echo(paragraph(problem, "error: "), err=True)
             return 1
         if behind:
             session.say(paragraph(f"{node} has no shards and no jobs, after {after}; {behind}"))

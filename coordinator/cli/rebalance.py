@@ -10,6 +10,7 @@ from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.cli.moves import moves_table, planned_moves_table
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import duration, percent, size
+from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.progress import Progress, wait_until
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.structure import to_plain
@@ -56,7 +57,7 @@ def plan_text(plan: cluster_pb2.PlanRebalanceResponse) -> str:
         ]
     else:
         lines.append(f"nothing to move; peak to average {plan.peak_to_average_before:.3f}")
-    return "\n".join([*lines, "", loads_table(plan.loads)])
+    return join_lines(*lines, "", loads_table(plan.loads))
 
 
 def activity_text(plan: cluster_pb2.PlanRebalanceResponse, moves: cluster_pb2.ListMovesResponse) -> str:
@@ -69,7 +70,7 @@ def activity_text(plan: cluster_pb2.PlanRebalanceResponse, moves: cluster_pb2.Li
     ]
     if moves.moves:
         lines += ["", moves_table(moves.moves, moves.progress)]
-    return "\n".join([*lines, "", loads_table(plan.loads)])
+    return join_lines(*lines, "", loads_table(plan.loads))
 
 
 def settings_text(settings: types_pb2.Settings) -> str:
@@ -140,9 +141,7 @@ def rebalance(
     if wait:
         with Progress() as progress:
             if not wait_until(lambda: left_to_move(client), wait_timeout, progress):
-                click.echo(
-                    f"error: {left_to_move(client)} after {duration(wait_timeout)}; rebalancing continues", err=True
-                )
+                echo(f"error: {left_to_move(client)} after {duration(wait_timeout)}; rebalancing continues", err=True)
                 return 1
             session.say(f"no moves are active or planned, after {duration(progress.elapsed_s)}")
     elif dry_run:

@@ -11,6 +11,7 @@ from coordinator.cli.backup.options import identity_option
 from coordinator.client import ClusterClient
 from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import local_time
+from coordinator.common.console.output import join_lines
 from coordinator.common.console.progress import Progress
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.structure import to_plain
@@ -122,4 +123,6 @@ def discard(session: Session, shard: int, worker: str, accept_data_loss: bool) -
     if others := ", ".join(map(str, response.kept_for_shard_ids)):
         session.show(response, lambda: f"kept the copy: it also holds shard {others}; recover or discard that too")
         return
-    session.show(response, lambda: "\n".join(f"deleted the copy on {describe_copy(copy)}" for copy in response.copies))
+    session.show(
+        response, lambda: join_lines(*(f"deleted the copy on {describe_copy(copy)}" for copy in response.copies))
+    )

@@ -12,10 +12,12 @@ import click
 
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import hash_text, size
+from coordinator.common.console.output import RawOutput, join_lines
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.structure import Plain, hex_fields
 from coordinator.common.console.table import GAP, WIDTH, Column, facts, table
 from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.model.escaping import escape
 from coordinator.common.rpc.state.types import Entry, Scan, UserDescription
 
 COLUMNS = (Column("KEY"), Column("VERSION", right=True), Column("BYTES", right=True), Column("VALUE", wrap=True))
@@ -49,18 +51,13 @@ def age_text(age_s: float) -> str:
     return f"at most {age_s:.1f} s old"
 
 
-def line_text(text: str) -> str:
-    """Escape newlines and terminal control characters in user data."""
-    return "".join(one if one.isprintable() else repr(one)[1:-1] for one in text)
-
-
 def value_text(value: bytes, width: int = SHOWN_CHARACTERS) -> str:
     """Format a value on one line, truncated to `width`."""
     try:
         text = value.decode("utf-8")
     except UnicodeDecodeError:
         return f"(binary) {value[:16].hex(' ')}{' ...' if len(value) > 16 else ''}"
-    shown = line_text(text[:width])
+    shown = escape(text[:width])
     if len(text) > width or len(shown) > width:
         return f"{shown[:width]}{MORE}"
     return shown or "(empty)"
@@ -70,7 +67,7 @@ def entries_table(entries: list[Entry]) -> str:
     """Format entries as a table. A single value may wrap; several are truncated to one line each."""
     if not entries:
         return "no keys"
-    rows = [[line_text(entry.key), str(entry.version), str(len(entry.value))] for entry in entries]
+    rows = [[escape(entry.key), str(entry.version), str(len(entry.value))] for entry in entries]
     width = SHOWN_CHARACTERS
     if len(entries) > 1:
         used = sum(max(len(column.title), *(len(row[n]) for row in rows)) for n, column in enumerate(COLUMNS[:-1]))
@@ -109,7 +106,7 @@ def state() -> None:
 @click.argument("user")
 @click.argument("key")
 @stale
-@click.option("--raw", is_flag=True, help="Print only the value's raw bytes.")
+@click.option("--raw", is_flag=True, help="Print only the value's bytes; escaped on a terminal.")
 @pass_session
 def get_key(session: Session, user: str, key: str, stale: bool, raw: bool) -> None:
     """Show one key of USER.
@@ -128,10 +125,10 @@ def get_key(session: Session, user: str, key: str, stale: bool, raw: bool) -> No
         advice = f"`clusterctl state scan {user}` lists the keys"
         raise Refused(RefusalReason.NOT_FOUND, f"user {user} has no key {key!r}; {advice}")
     if raw:
-        sys.stdout.buffer.write(entry.value)
+        RawOutput().write(entry.value, is_last=True)
         return
     plain = entry_structure(entry) | ({"age_s": found.age_s} if stale else {})
-    text = entries_table([entry]) + (f"\n{age_text(found.age_s)}" if stale else "")
+    text = join_lines(entries_table([entry]), *([age_text(found.age_s)] if stale else []))
     session.show(plain, lambda: text)
 
 
@@ -190,7 +187,7 @@ def delete_user(session: Session, user: str) -> None:
     """
     written = session.client(ClusterClient).state.delete_user(user)
     response: dict[str, Plain] = {"user": user, "version": written.version}
-    session.show(response, lambda: f"user {line_text(user)} has no keys now (version {written.version})")
+    session.show(response, lambda: f"user {user} has no keys now (version {written.version})")
 
 
 @state.command("users")
@@ -209,7 +206,7 @@ def list_users(session: Session, limit: int | None) -> None:
             session.show({"users": list(islice(users, limit))}, str)
             return
         for user in islice(users, limit):
-            session.say(line_text(user))
+            session.say(user)
 
 
 @state.command("scan")
@@ -239,7 +236,7 @@ def scan_keys(session: Session, user: str, prefix: str, from_key: str, limit: in
     response: dict[str, Plain] = {"user": user, "entries": [entry_structure(entry) for entry in entries]}
     if stale:
         response["age_s"] = max(ages_s)
-    text = entries_table(entries) + (f"\n{age_text(max(ages_s))}" if stale else "")
+    text = join_lines(entries_table(entries), *([age_text(max(ages_s))] if stale else []))
     session.show(response, lambda: text)
 
 

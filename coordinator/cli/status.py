@@ -10,6 +10,7 @@ from coordinator.api.v1 import cluster_pb2
 from coordinator.cli.masters import masters_table
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import local_time
+from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.table import facts, paragraph
 from coordinator.common.model.errors import CoordinatorError, Expired, IndefiniteError, NoLeader, NotLeader, Overloaded
@@ -51,7 +52,7 @@ def status_text(response: cluster_pb2.GetStatusResponse, pools: Sequence[PoolSum
         ("time", local_time(response.time_unix_ms)),
     ]
     parts = [*warnings, *([""] if warnings else []), facts(pairs), "", masters_table(response.masters)]
-    return "\n".join(parts)
+    return join_lines(*parts)
 
 
 def _tasks_text(pools: Sequence[PoolSummary]) -> str:

@@ -35,7 +35,8 @@ def configure(config: ClusterConfig) -> ClusterConfig:
 
 def run(client: ClusterClient, period_s: float = PERIOD_S) -> Iterator[str]:
     """Submit tasks for as long as the caller iterates, and yield lines of the chart."""
-    yield f"The load on pool {POOL} rises and falls every {period_s:g} s. The demo uses shortened cooldowns.\n"
+    yield f"The load on pool {POOL} rises and falls every {period_s:g} s. The demo uses shortened cooldowns."
+    yield ""
     yield " TIME  LOAD  READY  SLOTS (# busy, . free)"
     started_s, shown_ms = time.monotonic(), time.time() * 1_000
     elapsed_s = report_s = due = 0.0

@@ -6,6 +6,8 @@ from typing import IO, Any
 
 import click
 
+from coordinator.common.console.output import echo
+
 
 class LocalError(click.ClickException):
     """An operation on this machine failed; clusterctl prints the message and exits with status 1.
@@ -14,4 +16,4 @@ class LocalError(click.ClickException):
     """
 
     def show(self, file: IO[Any] | None = None) -> None:
-        click.echo(f"error: {self.message}", file=file, err=True)
+        echo(f"error: {self.message}", file=file, err=True)

@@ -13,6 +13,7 @@ import psutil
 
 from coordinator.client import AsyncClusterClient, ClusterClient
 from coordinator.common.config.addresses import is_loopback
+from coordinator.common.console.output import echo
 from coordinator.common.console.session import Session, pass_session
 from coordinator.features.auth.tokens.sign_in import sign_in_link
 from coordinator.ui.server import serve
@@ -46,13 +47,11 @@ async def _run(session: Session, listen: str, hosts: Sequence[str], parent: psut
     cluster = AsyncClusterClient(session.masters()[0], timeout_s=session.timeout_s, credentials=session.credentials())
     async with cluster, serve(cluster, listen, hosts, any_port=parent is not None) as address:
         if not is_loopback(address):
-            click.echo("warning: the dashboard uses plain HTTP; put it behind a proxy that terminates TLS", err=True)
+            echo("warning: the dashboard uses plain HTTP; put it behind a proxy that terminates TLS", err=True)
         with ExitStack() as stack:
             if sys.stdout.isatty():  # Anything else may be a log.
-                click.echo(
-                    f"Dashboard: {stack.enter_context(sign_in_link(session.client(ClusterClient).tokens, address))}"
-                )
+                echo(f"Dashboard: {stack.enter_context(sign_in_link(session.client(ClusterClient).tokens, address))}")
             else:
-                click.echo(f"Dashboard: http://{address}/ (sign in with a token from `clusterctl tokens create`)")
+                echo(f"Dashboard: http://{address}/ (sign in with a token from `clusterctl tokens create`)")
             while parent is None or parent.is_running():  # noqa: ASYNC110  # There is no portable event for this.
                 await asyncio.sleep(1)

@@ -8,6 +8,7 @@ python -m worker_agent.examples.chat ann "What is my name?"
 
 import click
 
+from coordinator.common.model.escaping import escape
 from worker_agent import App, Context
 from worker_agent.sdk.llm import trim_history
 
@@ -43,7 +44,7 @@ def main(user: str, message: str) -> None:
     with connect() as cluster:
         task = cluster.tasks.submit("chat", {"message": message}, user=user)
         for text in task.stream():
-            click.echo(" [interrupted]\n" if isinstance(text, Retraction) else text, nl=False)
+            click.echo(" [interrupted]\n" if isinstance(text, Retraction) else escape(text, keep="\n\t"), nl=False)
     click.echo()
 
 

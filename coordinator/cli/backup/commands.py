@@ -15,6 +15,7 @@ from coordinator.cli.backup.options import identity_option
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import master_settings
 from coordinator.common.console.formatting import local_time, size
+from coordinator.common.console.output import join_lines
 from coordinator.common.console.progress import Progress
 from coordinator.common.console.session import Command, Group, Session, pass_session
 from coordinator.common.console.structure import Plain, to_plain
@@ -219,7 +220,7 @@ def restore(
         "masters_left": list(remaining),
     }
     summary = facts([*_summary(source), ("new cluster id", cluster_id), *written])
-    session.show(plain, lambda: "\n".join([summary, *_next_steps(source, path, cluster_id, remaining, options)]))
+    session.show(plain, lambda: join_lines(summary, *_next_steps(source, path, cluster_id, remaining, options)))
 
 
 def _load(session: Session, file: Path, identity_path: Path | None) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
@@ -15,6 +16,8 @@ from coordinator.common.rpc.admin import NodesClient
 
 COMPLETION_TIMEOUT_S = 0.7
 """Keeps the shell responsive when the cluster is unreachable."""
+_PLAIN_WORD = re.compile(r"[\w@%+=:./-]+")
+"""Shells may insert a completion without quoting it."""
 
 
 if TYPE_CHECKING:
@@ -45,7 +48,8 @@ class ClusterName(TextType):
         )
         # An error message would corrupt the command line being typed.
         with contextlib.suppress(CoordinatorError, OSError), contextlib.closing(session):
-            return [CompletionItem(name) for name in self._fetch(session) if name.startswith(incomplete)]
+            names = filter(_PLAIN_WORD.fullmatch, self._fetch(session))
+            return [CompletionItem(name) for name in names if name.startswith(incomplete)]
         return []
 
 

@@ -5,6 +5,7 @@ from contextlib import contextmanager
 
 import click
 
+from coordinator.common.console.output import echo, join_lines, safe
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import (
     ConfigError,
@@ -28,7 +29,7 @@ def explain(error: CoordinatorError, session: Session) -> tuple[str, int]:
     """Return the message and exit status for an error."""
     match error:
         case ConfigError():
-            return "\n".join(error.problems), EXIT_FAILED
+            return join_lines(*error.problems), EXIT_FAILED
         case WorkerUnreachable():
             return str(error), EXIT_FAILED
         case Unreachable():
@@ -55,12 +56,12 @@ def report_errors(session: Session) -> Iterator[None]:
         yield
     except CoordinatorError as error:
         message, exit_status = explain(error, session)
-        for line in message.splitlines():
+        for line in safe(message).splitlines():
             # Keep each error on one line for grep and log collectors.
-            click.echo(f"error: {line}", err=True)
+            echo(f"error: {line}", err=True)
         raise click.exceptions.Exit(exit_status) from error
     except ValueError as error:
         if (refusal := refusal_of(error)) is None:
             raise
-        click.echo(f"error: {refusal}", err=True)
+        echo(f"error: {refusal}", err=True)
         raise click.exceptions.Exit(EXIT_USAGE) from error

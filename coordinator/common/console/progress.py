@@ -8,9 +8,10 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import TextIO
 
-import click
 from rich.console import Console
 from rich.text import Text
+
+from coordinator.common.console.output import echo, safe
 
 POLL_S = 0.25
 PLAIN_LINE_EVERY_S = 2.0
@@ -48,10 +49,10 @@ class Progress:
         if line == self._last:
             return
         if self._spinner:
-            self._spinner.update(Text(line))
+            self._spinner.update(Text(safe(line)))
             self._spinner.start()
         elif self._now() - self._last_s >= PLAIN_LINE_EVERY_S:
-            click.echo(line, file=self._stream)
+            echo(line, file=self._stream)
         else:
             return
         self._last, self._last_s = line, self._now()

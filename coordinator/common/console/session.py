@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
 import click
-import yaml
 from google.protobuf.message import Message
 
 from coordinator.common.console.options import output_option
+from coordinator.common.console.output import echo, json_text, yaml_text
 from coordinator.common.console.structure import Plain, to_plain
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.locator import ClusterLocator
@@ -52,27 +51,27 @@ class Session(ClusterLocator):
         if self.output == "table":
             message = text()
             if message:
-                click.echo(message)
+                echo(message)
             return
         plain = to_plain(response) if isinstance(response, Message) else response
         if self.output == "json":
-            click.echo(json.dumps(plain, indent=2, ensure_ascii=False))
+            echo(json_text(plain, indent=2))
         else:
-            click.echo(yaml.safe_dump(plain, sort_keys=False, allow_unicode=True, width=100), nl=False)
+            echo(yaml_text(plain))
 
     def show_item(self, item: Message | Plain, text: str) -> None:
         """Print one item of a stream: as a line of JSON, a YAML document, or `text`."""
         if self.output == "json":
-            click.echo(json.dumps(to_plain(item) if isinstance(item, Message) else item, ensure_ascii=False))
+            echo(json_text(to_plain(item) if isinstance(item, Message) else item))
             return
         if self.output == "yaml":
-            click.echo("---")
+            echo("---")
         self.show(item, lambda: text)
 
     def say(self, line: str) -> None:
         """Print a status message, unless the output is JSON or YAML."""
         if self.output == "table":
-            click.echo(line)
+            echo(line)
 
 
 def now_unix_ms() -> int:

@@ -8,12 +8,15 @@ from __future__ import annotations
 import io
 import textwrap
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rich.cells import cell_len
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
+
+from coordinator.common.console.output import Block, join_lines, join_sections, safe
+from coordinator.common.model.escaping import escape
 
 WIDTH = 100
 GAP = "  "
@@ -32,31 +35,38 @@ class Column:
     """Whether to align cells to the right, as for numbers."""
 
 
-def table(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int = WIDTH) -> str:
+def table(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int = WIDTH) -> Block:
     """Render a header and rows within `width` terminal cells."""
+    columns = [replace(column, title=escape(column.title)) for column in columns]
+    rows = [[safe(cell) for cell in row] for row in rows]
     widths = _widths(columns, rows, width)
     if widths is None:
         return _blocks(columns, rows, width)
     return _render(columns, [[column.title for column in columns], *rows], widths)
 
 
-def facts(pairs: Sequence[tuple[str, str]], width: int = WIDTH) -> str:
+def facts(pairs: Sequence[tuple[str, str]], width: int = WIDTH) -> Block:
     """Render name-value pairs, one per line, with the values aligned and wrapped."""
+    pairs = [(escape(name), safe(value)) for name, value in pairs]
     name_width = max((cell_len(name) for name, _ in pairs), default=0)
     value_width = max(WRAPPED_WIDTH_MIN, width - name_width - len(GAP))
     # An overlong word may be an ID or a path, so it widens its own row instead of being split.
-    return "\n".join(
-        _render((Column(""), Column("")), [pair], (name_width, max(value_width, _longest_word(pair[1]))))
-        for pair in pairs
+    return join_lines(
+        *(
+            _render((Column(""), Column("")), [pair], (name_width, max(value_width, _longest_word(pair[1]))))
+            for pair in pairs
+        )
     )
 
 
-def paragraph(text: str, first: str = "", width: int = WIDTH) -> str:
+def paragraph(text: str, first: str = "", width: int = WIDTH) -> Block:
     """Wrap text between words, with `first` as a prefix and a matching hanging indent."""
+    text, first = safe(text), escape(first)
     indent = " " * len(first)
-    return textwrap.fill(
+    lines = textwrap.wrap(
         text, width, initial_indent=first, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
     )
+    return join_lines(*lines)
 
 
 def _longest_word(text: str) -> int:
@@ -84,7 +94,7 @@ def _widths(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int
     return natural
 
 
-def _render(columns: Sequence[Column], rows: Sequence[Sequence[str]], widths: Sequence[int]) -> str:
+def _render(columns: Sequence[Column], rows: Sequence[Sequence[str]], widths: Sequence[int]) -> Block:
     lines = []
     for row in rows:
         cells = list(zip(columns, row, widths, strict=True))
@@ -99,7 +109,7 @@ def _render(columns: Sequence[Column], rows: Sequence[Sequence[str]], widths: Se
         grid.add_row(*(Text(text) for cell in row for text in (cell, "")))  # Text disables markup in user data.
         Console(file=output, width=sum(widths) + len(GAP) * len(widths), force_terminal=False).print(grid)
         lines += output.getvalue().splitlines()
-    return "\n".join(line.rstrip() for line in lines)
+    return join_lines(*(line.rstrip() for line in lines))
 
 
 def _pad(column: Column, cell: str, width: int) -> str:
@@ -107,6 +117,8 @@ def _pad(column: Column, cell: str, width: int) -> str:
     return padding + cell if column.right else cell + padding
 
 
-def _blocks(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int) -> str:
+def _blocks(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int) -> Block:
     titles = [column.title for column in columns]
-    return "\n\n".join(facts(list(zip(titles, row, strict=True)), width) for row in rows) or GAP.join(titles)
+    return join_sections(*(facts(list(zip(titles, row, strict=True)), width) for row in rows)) or Block(
+        GAP.join(titles)
+    )

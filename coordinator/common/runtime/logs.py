@@ -9,7 +9,6 @@ the tasks started in it.
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import sys
 from collections.abc import Iterator
@@ -19,6 +18,7 @@ from typing import TextIO
 
 from coordinator.common.config.settings import LoggingSettings
 from coordinator.common.model.errors import ConfigError
+from coordinator.common.model.escaping import escape, safe_json
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 QUIET_LOGGERS = ("aiohttp.access", "asyncio", "grpc", "pysyncobj", "urllib3", "consul")
@@ -75,12 +75,12 @@ class TextFormatter(logging.Formatter):
         self._daemon_id = daemon_id
 
     def format(self, record: logging.LogRecord) -> str:
-        parts = [_time(record), f"{record.levelname:<7}", self._daemon_id, f"{record.name}:", _message(record)]
+        parts = [_time(record), f"{record.levelname:<7}", self._daemon_id, f"{record.name}:", record.getMessage()]
         if cause_id := _cause_id(record):
-            parts.append(f"cause={_one_line(cause_id)}")
-        line = " ".join(parts)
+            parts.append(f"cause={cause_id}")
+        line = escape(" ".join(parts))
         if trace := _trace(self, record):
-            line += "\n" + "\n".join(f"    {part}" for part in trace.splitlines())
+            line += "\n" + "\n".join(f"    {escape(part)}" for part in trace.splitlines())
         return line
 
 
@@ -103,7 +103,7 @@ class JsonFormatter(logging.Formatter):
             fields["cause"] = cause_id
         if trace := _trace(self, record):
             fields["exception"] = trace
-        return json.dumps(fields, separators=(",", ":"), ensure_ascii=False)
+        return safe_json(fields, separators=(",", ":"))
 
 
 def _time(record: logging.LogRecord) -> str:
@@ -113,15 +113,6 @@ def _time(record: logging.LogRecord) -> str:
 
 def _cause_id(record: logging.LogRecord) -> str:
     return str(getattr(record, "cause", "") or _cause.get())
-
-
-def _message(record: logging.LogRecord) -> str:
-    return _one_line(record.getMessage())
-
-
-def _one_line(text: str) -> str:
-    """Escape control characters so that untrusted input cannot forge a log line."""
-    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
 
 
 def _trace(formatter: logging.Formatter, record: logging.LogRecord) -> str:

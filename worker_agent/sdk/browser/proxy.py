@@ -48,7 +48,8 @@ class Proxy:
 
     async def start(self) -> ProxySettings:
         """Listen on a loopback port, and return the settings for Playwright."""
-        self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
+        self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0, start_serving=False)
+        await self._server.start_serving()  # Only now, so that `close` finds the socket if this is cancelled.
         # "<-loopback>" removes Chromium's built-in exception for loopback and link-local addresses.
         return {"server": f"socks5://127.0.0.1:{self._server.sockets[0].getsockname()[1]}", "bypass": "<-loopback>"}
 

@@ -44,6 +44,7 @@ class Sessions:
         self._browser = browser
         self._settings = settings
         self._network = network
+        self._is_closed = False
         self._tasks = BackgroundTasks(ignore_error)  # Nobody may ever need their results.
         self._by_owner: dict[str, _Session] = {}
         """Least recently used first."""
@@ -51,6 +52,7 @@ class Sessions:
 
     async def close(self) -> None:
         """Stop the background work. The contexts end with the browser."""
+        self._is_closed = True
         await self._tasks.close()
 
     @contextlib.asynccontextmanager
@@ -92,6 +94,8 @@ class Sessions:
             page.on("close", lambda _: session.guards.__delitem__(page))
 
         async def new_context() -> BrowserContext:
+            if self._is_closed:  # A page was returned while the browser was ending.
+                raise asyncio.CancelledError
             self._tasks.spawn(close_proxy())
             context = await self._browser.new_context(
                 proxy=await proxy.start(), accept_downloads=self._settings.downloads

@@ -88,8 +88,8 @@ class Identity:
             found = f"the configuration's masters are {', '.join(masters)}"
             known = f"the data directory {self._path.parent} belongs to a cluster of {', '.join(self.masters)}"
             advice = (
-                "start all masters with the previous list, stop the workers, run `clusterctl backup create --masters-only`, "
-                "then run `clusterctl restore` with the new list"
+                "start all masters with the previous list, stop the workers, "
+                "run `clusterctl backup create FILE --masters-only`, then run `clusterctl restore` with the new list"
             )
             raise ConfigError([f"{found}, but {known}; the set of masters cannot change in place: {advice}"])
         self.masters = masters

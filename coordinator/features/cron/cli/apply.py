@@ -8,6 +8,7 @@ import click
 
 from coordinator.api.v1 import cron_pb2
 from coordinator.common.console.formatting import names
+from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.table import paragraph
 from coordinator.features.cron.cli.job_file import load_jobs
@@ -34,7 +35,7 @@ def applied_text(response: cron_pb2.ApplyJobsResponse, dry_run: bool) -> str:
             lines += [f"{dry_run_verb if dry_run else verb} {job_id}", *changes.get(job_id, [])]
     if response.unchanged:
         lines.append(paragraph(names(response.unchanged), "unchanged: "))
-    return "\n".join(lines) or "nothing to do: the file defines no jobs"
+    return join_lines(*lines) or "nothing to do: the file defines no jobs"
 
 
 def _change_text(change: cron_pb2.JobFieldChange, is_new: bool) -> str:

@@ -6,6 +6,7 @@ import click
 
 from coordinator.api.v1 import cluster_pb2, cron_pb2
 from coordinator.common.console.formatting import NOTHING, duration, local_time
+from coordinator.common.console.output import join_lines, join_sections, multiline
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import paragraph
 from coordinator.common.console.times import MOMENT
@@ -177,7 +178,7 @@ def cancel(session: Session, job: str, at: int | None, reason: str) -> None:
         for launch in [launch for launch in exact if launch.state in OPEN] or exact[:1]:
             cancelled = client.cancel(job, scheduled_at_unix_ms=launch.scheduled_at_unix_ms, reason=reason)
             response.launches.extend(cancelled.launches)
-    session.show(response, lambda: f"cancellation requested:\n{launches_table(response.launches)}")
+    session.show(response, lambda: join_lines("cancellation requested:", launches_table(response.launches)))
 
 
 @cron.command("trigger")
@@ -284,17 +285,18 @@ def history(
     def text() -> str:
         parts = [launches_table(response.launches)]
         if output_of_runs and response.output_redacted:
-            parts.append("\nrun output is hidden; reading it requires an operator certificate")
+            parts.append("run output is hidden; reading it requires an operator certificate")
         elif output_of_runs:
             with_output = len(response.launches) - response.without_output
             for launch in response.launches[:with_output]:
                 printed = launch.output.decode("utf-8", errors="replace").rstrip()
-                parts.append(f"\n{launch.job_id} at {local_time(launch.scheduled_at_unix_ms)}:\n{printed or NOTHING}")
+                heading = f"{launch.job_id} at {local_time(launch.scheduled_at_unix_ms)}:"
+                parts.append(join_lines(heading, multiline(printed or NOTHING, "  ")))
             if response.without_output:
                 notice = f"output of {response.without_output} earlier launches omitted to limit the response size"
-                parts.append("\n" + paragraph(f"{notice}; use `clusterctl cron logs JOB --at TIME`"))
+                parts.append(paragraph(f"{notice}; use `clusterctl cron logs JOB --at TIME`"))
         if since is not None and (pruned := retention_notice(session, job, since)):
-            parts.append(f"\n{pruned}")
-        return "\n".join(parts)
+            parts.append(pruned)
+        return join_sections(*parts)
 
     session.show(response, text)

@@ -8,6 +8,7 @@ from datetime import UTC, tzinfo
 
 from coordinator.api.v1 import cron_pb2, types_pb2
 from coordinator.common.console.formatting import NOTHING, age, ahead, duration, local_time, names, size, word
+from coordinator.common.console.output import join_sections
 from coordinator.common.console.session import now_unix_ms
 from coordinator.common.console.table import Column, facts, paragraph, table
 from coordinator.common.model import WallMs
@@ -103,7 +104,7 @@ def jobs_text(response: cron_pb2.ListJobsResponse) -> str:
     ]
     text = table(COLUMNS, rows) if rows else "no jobs; create them with `clusterctl cron apply FILE`"
     if response.cron_paused:
-        text = f"all schedules are paused; `clusterctl cron resume --all` resumes them\n\n{text}"
+        text = join_sections("all schedules are paused; `clusterctl cron resume --all` resumes them", text)
     return text
 
 
@@ -132,7 +133,7 @@ def job_text(view: cron_pb2.CronJobView, cron_paused: bool = False) -> str:
             ("changed", local_time(job.updated_unix_ms)),
         ]
     )
-    return f"{described}\n\n{next_times_text(view, cron_paused)}"
+    return join_sections(described, next_times_text(view, cron_paused))
 
 
 def _last(view: cron_pb2.CronJobView) -> str:
@@ -218,7 +219,7 @@ def next_times_text(view: cron_pb2.CronJobView, cron_paused: bool = False) -> st
     last = WallMs(view.next_unix_ms[-1])
     later = next_clock_note(schedule, last, WallMs(last + NOTE_DAYS * DAY_S * 1_000)) if schedule else None
     if later is not None and not any(notes):
-        text += "\n\n" + paragraph(f"{_day_and_time(later[0], zone)}: {later[1]}", "later, ")
+        text = join_sections(text, paragraph(f"{_day_and_time(later[0], zone)}: {later[1]}", "later, "))
     return text
 
 

@@ -9,6 +9,7 @@ import click
 import yaml
 
 from coordinator.common.config.schema import to_table
+from coordinator.common.console.output import echo, yaml_text
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.cron.importing.conversion import Conversion
@@ -36,13 +37,11 @@ def import_jobs(session: Session, file: Path, time_zone: str, system: bool) -> N
     load_zone(time_zone)
     conversion = _convert(file, time_zone, system)
     jobs = [to_table(job) for job in conversion.jobs.values()]
-    session.show(
-        {"jobs": list(jobs)}, lambda: yaml.safe_dump({"jobs": jobs}, sort_keys=False, allow_unicode=True).rstrip()
-    )
+    session.show({"jobs": list(jobs)}, lambda: yaml_text({"jobs": jobs}))
     for warning in conversion.warnings:
-        click.echo(f"warning: {warning}", err=True)
+        echo(f"warning: {warning}", err=True)
     for entry in conversion.skipped:
-        click.echo(f"skipped {entry}", err=True)
+        echo(f"skipped {entry}", err=True)
     if conversion.skipped:
         raise click.exceptions.Exit(1)
 

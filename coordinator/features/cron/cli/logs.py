@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import codecs
-import json
 
 import click
-import yaml
 
 from coordinator.api.v1 import launch_pb2, types_pb2
 from coordinator.common.console.formatting import local_time
+from coordinator.common.console.output import RawOutput, echo, join_lines, json_text, yaml_text
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.times import MOMENT
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused, TimedOut, Unreachable
@@ -45,6 +44,7 @@ class Printer:
     def __init__(self, output: str) -> None:
         self._output = output
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
+        self._raw = RawOutput()
         self._end = 0
         self.has_printed = False
 
@@ -57,8 +57,8 @@ class Printer:
         self.has_printed = True
         if self._output == "table":
             if discarded_bytes:
-                click.echo(f"\n[{discarded_bytes:,} bytes discarded]", err=True)
-            click.echo(chunk.data, nl=False)
+                echo(join_lines("", f"[{discarded_bytes:,} bytes discarded]"), err=True)
+            self._raw.write(chunk.data)
             return
         document = {
             "attempt": chunk.attempt,
@@ -66,9 +66,9 @@ class Printer:
             "text": self._decoder.decode(chunk.data),
         }
         if self._output == "json":
-            click.echo(json.dumps(document, ensure_ascii=False))
+            echo(json_text(document))
         else:
-            click.echo("---\n" + yaml.safe_dump(document, sort_keys=False, allow_unicode=True, width=100), nl=False)
+            echo(join_lines("---", yaml_text(document)))
 
 
 @click.command("logs", cls=Command)
@@ -81,7 +81,8 @@ def logs(session: Session, job: str, at: int | None, attempt: int | None, follow
     """Show a run's combined standard output and standard error.
 
     The worker keeps the head and tail of the output, up to worker.run_output_bytes_max. If the worker is
-    unreachable or has deleted the output, the shorter tail stored on the masters is shown.
+    unreachable or has deleted the output, the shorter tail stored on the masters is shown. On a terminal, control
+    characters are escaped; a pipe gets the exact bytes.
 
     \b
     Examples:
@@ -101,5 +102,5 @@ def logs(session: Session, job: str, at: int | None, attempt: int | None, follow
 
 
 def _show_tail(printer: Printer, launch: types_pb2.Launch, error: CoordinatorError) -> None:
-    click.echo(f"{error}; showing the last {len(launch.output):,} bytes, stored on the masters:", err=True)
+    echo(f"{error}; showing the last {len(launch.output):,} bytes, stored on the masters:", err=True)
     printer.show(launch_pb2.ReadOutputResponse(attempt=launch.attempt, data=launch.output))

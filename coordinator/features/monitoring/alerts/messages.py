@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 
 from coordinator.api.v1.alert_types_pb2 import Alert, AlertRule, Notification, QueueNotification
+from coordinator.common.model.escaping import escape
 
 TEST_RULE = "(test)"
 """No rule can have this name, so the next evaluation resolves a test alert."""
@@ -27,14 +28,14 @@ def firing_message(
         rule=rule.name,
         severity=rule.severity,
         title=f"{rule.severity.upper()}: {rule.name} ({len(alerts)} firing)",
-        body="\n".join(filter(None, lines)),
+        body="\n".join(escape(line) for line in lines if line),
     )
     return QueueNotification(notification=notification, subjects=[alert.subject for alert in alerts])
 
 
 def resolved_message(channel: str, rule: str, ended: Mapping[str, str]) -> QueueNotification:
     """Report that a rule's last alerts ended. `ended` has the reason by subject, where it is known."""
-    body = "\n".join(_ended_lines(ended))
+    body = "\n".join(map(escape, _ended_lines(ended)))
     notification = Notification(channel=channel, rule=rule, severity=RESOLVED, title=f"RESOLVED: {rule}", body=body)
     return QueueNotification(notification=notification)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from coordinator.api.v1.metrics_pb2 import CapacityPlan, PlanCapacityResponse
+from coordinator.common.console.output import join_sections
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.structure import to_plain
 from coordinator.common.console.table import Column, paragraph, table
@@ -79,7 +80,7 @@ def plan(session: Session, users: int, peak: float) -> None:
         )
     columns = [Column("RESOURCE"), *(Column(title, right=True) for title in plans)]
     rows = list(zip(RESOURCES, *map(_resources, plans.values()), strict=True))
-    session.show(response, lambda: f"{table(columns, rows)}\n\n{paragraph(note)}")
+    session.show(response, lambda: join_sections(table(columns, rows), paragraph(note)))
 
 
 @capacity.command()

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 import click
 
 from coordinator.common.console.formatting import NOTHING, local_time
+from coordinator.common.console.output import echo
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.structure import Plain
 from coordinator.common.console.table import Column, table
@@ -143,9 +144,9 @@ def query(
     series = {subject or scope: dict(points) for subject, points in found.items()}
     times = sorted(set().union(*series.values()))
     if as_csv:
-        click.echo(",".join(["timestamp", *series]))
+        echo(",".join(["timestamp", *series]))
         for at_ms in times:
-            click.echo(",".join([f"{at_ms / 1000:.13g}", *(str(each.get(at_ms, "")) for each in series.values())]))
+            echo(",".join([f"{at_ms / 1000:.13g}", *(str(each.get(at_ms, "")) for each in series.values())]))
         return
     rows = [[local_time(at), *(format_value(each.get(at), unit) for each in series.values())] for at in times]
     plain: Plain = {subject: [[at_ms, value] for at_ms, value in each.items()] for subject, each in series.items()}

@@ -6,6 +6,7 @@ import click
 
 from coordinator.api.v1.quota_pb2 import GetQuotaUsageResponse, QuotaAccount, QuotaAllocation
 from coordinator.api.v1.quota_types_pb2 import QuotaRule
+from coordinator.common.console.output import join_lines, join_sections
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.table import Column, table
 from coordinator.features.quotas.client import QuotasClient
@@ -143,8 +144,8 @@ def _describe(response: GetQuotaUsageResponse, with_allocations: bool) -> str:
     if with_allocations:
         columns = [Column("CLASS"), *(Column(name.upper(), right=True) for name in BASE_ALLOCATION)]
         allocations = table(columns, [_allocation_row(each) for each in response.allocations])
-        blocks.append(f"Allocation per task (granted/requested):\n{allocations}")
-    return "\n\n".join(blocks)
+        blocks.append(join_lines("Allocation per task (granted/requested):", allocations))
+    return join_sections(*blocks)
 
 
 def _usage_rows(account: QuotaAccount) -> list[list[str]]:

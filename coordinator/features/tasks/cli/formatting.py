@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
-import re
-import textwrap
 from collections.abc import Iterable, Sequence
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.common.console.formatting import NOTHING, age, duration, local_time, names, percent, word
+from coordinator.common.console.output import join_lines, join_sections, json_text, multiline
 from coordinator.common.console.session import now_unix_ms
 from coordinator.common.console.structure import Plain, to_plain
 from coordinator.common.console.table import Column, facts, paragraph, table
@@ -19,17 +18,11 @@ from coordinator.features.tasks.summary import PoolSummary, QueueSummary
 NO_APPLICATION = "no application is registered; start a worker with --app MODULE:APP"
 PAYLOAD_CHARS_MAX = 500
 RESULT_CHARS_MAX = 80
-_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff]")
-
-
-def escape(text: str) -> str:
-    """Escape control characters, so that a caller's data cannot drive the operator's terminal."""
-    return _CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def value_text(value: object) -> str:
     """Format a string as itself and any other value as JSON."""
-    return escape(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False))
+    return multiline(value) if isinstance(value, str) else json_text(value)
 
 
 def task_to_plain(task: task_pb2.Task) -> dict[str, Plain]:
@@ -69,15 +62,15 @@ def task_text(task: task_pb2.Task, overview: Overview) -> str:
         ("arguments", _shorten(task.arguments)),
         ("result", _shorten(task.result)),
     ]
-    summary = facts([(name, escape(value)) for name, value in pairs if value])
+    summary = facts([pair for pair in pairs if pair[1]])
     steps = [step_text(step, step.result) for step in overview.steps]
     if overview.has_more_steps:
         steps.append(f"[only the first {len(steps)} steps; see `clusterctl tasks steps {task.id}`]")
-    sections = [summary, "steps\n" + textwrap.indent("\n".join(steps), "  ")] if steps else [summary]
+    sections = [summary, join_lines("steps", *(f"  {step}" for step in steps))] if steps else [summary]
     sections += [
         _attempt_text(each, overview.log(task.pipeline.stage, each.number, each.error)) for each in task.attempts
     ]
-    return "\n\n".join(sections)
+    return join_sections(*sections)
 
 
 def _state_text(task: task_pb2.Task) -> str:
@@ -91,8 +84,7 @@ def step_text(step: Step, result_json: str) -> str:
     """Format a step as one line, with its result or error shortened."""
     took = duration(max(0, step.finished_unix_ms - step.started_unix_ms) / 1_000)
     outcome = shorten(f"raised {step.error}" if step.error else result_json, RESULT_CHARS_MAX)
-    line = f"{local_time(step.started_unix_ms)}  {took:>6}  {attempt_name(step)}  {step.name}: {outcome}"
-    return escape(line).replace("\n", "\\n")
+    return f"{local_time(step.started_unix_ms)}  {took:>6}  {attempt_name(step)}  {step.name}: {outcome}"
 
 
 def attempt_name(entry: Step | LogLine) -> str:
@@ -102,20 +94,20 @@ def attempt_name(entry: Step | LogLine) -> str:
 
 def line_text(line: LogLine) -> str:
     """Format a log entry with its time on every line, so that none can pass for an attempt's heading."""
-    return "\n".join(f"{local_time(line.unix_ms)}  {text}" for text in escape(line.text).split("\n"))
+    return multiline(line.text, f"{local_time(line.unix_ms)}  ")
 
 
 def retraction_text(retraction: Retraction) -> str:
     """Say which printed values are void."""
     values = shorten(", ".join(json.dumps(value, ensure_ascii=False) for value in retraction.values))
-    return f"retracted, because the work was interrupted or redone: {escape(values)}"
+    return f"retracted, because the work was interrupted or redone: {values}"
 
 
 def _attempt_text(attempt: task_pb2.TaskAttempt, details: str) -> str:
     took = age(attempt.started_unix_ms, attempt.finished_unix_ms or now_unix_ms())
     outcome = f"{word(task_pb2.AttemptOutcome.DESCRIPTOR, attempt.outcome)} after" if attempt.outcome else "running for"
     heading = f"attempt {attempt.number} on {attempt.instance_id}: {outcome} {took}"
-    return f"{heading}\n{textwrap.indent(escape(details), '  ')}".rstrip()
+    return join_lines(heading, multiline(details.rstrip(), "  ")) if details.strip() else heading
 
 
 def _shorten(payload: str) -> str:
@@ -129,7 +121,7 @@ def tasks_table(response: task_pb2.ListTasksResponse) -> str:
         [
             task.id,
             task.name,
-            escape(task.user) or NOTHING,
+            task.user or NOTHING,
             _class_name(task.priority),
             state_name(task.state),
             age(task.submitted_unix_ms, now_ms),
@@ -137,7 +129,7 @@ def tasks_table(response: task_pb2.ListTasksResponse) -> str:
         for task in response.tasks
     ]
     columns = [*map(Column, ("ID", "NAME", "USER", "CLASS", "STATE")), *_numbers("AGE")]
-    return (table(columns, rows) if rows else "no tasks") + _truncation_note(response)
+    return join_sections(table(columns, rows) if rows else "no tasks", _truncation_note(response))
 
 
 def dead_letters_table(response: task_pb2.ListTasksResponse) -> str:
@@ -147,18 +139,18 @@ def dead_letters_table(response: task_pb2.ListTasksResponse) -> str:
         [
             task.id,
             task.name,
-            escape(task.user) or NOTHING,
+            task.user or NOTHING,
             age(task.finished_unix_ms, now_ms),
-            escape(task.error) or NOTHING,
+            task.error or NOTHING,
         ]
         for task in response.tasks
     ]
     columns = [*map(Column, ("ID", "NAME", "USER")), *_numbers("AGE"), Column("ERROR", wrap=True)]
-    return (table(columns, rows) if rows else "no dead letters") + _truncation_note(response)
+    return join_sections(table(columns, rows) if rows else "no dead letters", _truncation_note(response))
 
 
 def _truncation_note(response: task_pb2.ListTasksResponse) -> str:
-    return "\n\nmore tasks may match; raise --limit or add a filter" if response.is_truncated else ""
+    return "more tasks may match; raise --limit or add a filter" if response.is_truncated else ""
 
 
 def catalog_table(catalog: catalog_pb2.Catalog) -> str:
@@ -235,7 +227,7 @@ def pool_text(pool: PoolSummary) -> str:
         for each in pool.instances
     ]
     columns = [Column("INSTANCE"), *_numbers("SLOTS", "RUNNING"), Column("STATUS", wrap=True)]
-    return f"{pools_table([pool])}\n\n{table(columns, rows) if rows else 'no instance is connected'}"
+    return join_sections(pools_table([pool]), table(columns, rows) if rows else "no instance is connected")
 
 
 def _class_name(priority: Priority) -> str:
@@ -247,5 +239,5 @@ def _numbers(*titles: str) -> list[Column]:
 
 
 def _with_warnings(problems: Iterable[str], text: str) -> str:
-    warnings = "\n".join(paragraph(problem, "warning: ") for problem in dict.fromkeys(problems))
-    return f"{warnings}\n\n{text}" if warnings else text
+    warnings = join_lines(*(paragraph(problem, "warning: ") for problem in dict.fromkeys(problems)))
+    return join_sections(warnings, text)

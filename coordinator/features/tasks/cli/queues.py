@@ -8,6 +8,7 @@ from dataclasses import asdict
 import click
 
 from coordinator.common.console.errors import EXIT_FAILED
+from coordinator.common.console.output import echo
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.model.errors import Forbidden, TaskNotFound
 from coordinator.features.tasks.cli.formatting import dead_letters_table, queues_table
@@ -110,7 +111,7 @@ def _check_selection(ids: tuple[str, ...], all: bool) -> None:
 def _report(session: Session, verb: str, ids: tuple[str, ...], count: int) -> int:
     session.show({"count": count}, lambda: f"{verb} {count} task{'' if count == 1 else 's'}")
     if (skipped := len(set(ids)) - count) > 0:
-        click.echo(
+        echo(
             f"error: {skipped} of the ids matched no dead letter or expired task; see `clusterctl queues dead`",
             err=True,
         )

@@ -11,6 +11,7 @@ import click
 
 from coordinator.api.v1 import task_pb2
 from coordinator.common.console.errors import EXIT_FAILED
+from coordinator.common.console.output import echo
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.model.errors import CoordinatorError, TaskError
 from coordinator.common.model.options import parse_json_object
@@ -91,7 +92,7 @@ def submit(
     _check_follow(session, follow)
     handle = session.client(TasksClient).submit(name, arguments, **options)
     if handle.is_duplicate and options["idempotency_key"]:
-        click.echo("a task with this idempotency key already exists", err=True)
+        echo("a task with this idempotency key already exists", err=True)
     if wait or follow:
         return _show_result(session, handle, wait_timeout_s, follow)
     session.show({"id": handle.id, "is_duplicate": handle.is_duplicate}, lambda: handle.id)
@@ -130,12 +131,12 @@ def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow:
             with suppress(TaskError):  # Reported below.
                 for value in handle.stream(timeout_s or None):
                     if isinstance(value, Retraction):
-                        click.echo(formatting.retraction_text(value), err=True)
+                        echo(formatting.retraction_text(value), err=True)
                     else:
-                        click.echo(formatting.value_text(value))
+                        echo(formatting.value_text(value))
         task = handle.wait(timeout_s or None)
     except KeyboardInterrupt:
-        click.echo(f"the task continues; stop it with `clusterctl tasks cancel {handle.id}`", err=True)
+        echo(f"the task continues; stop it with `clusterctl tasks cancel {handle.id}`", err=True)
         raise
     finally:
         notice.cancel()
@@ -143,7 +144,7 @@ def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow:
     try:
         text = formatting.value_text(task_result(task))
     except TaskError as error:
-        click.echo(f"error: {formatting.escape(str(error))}", err=True)
+        echo(f"error: {error}", err=True)
         exit_status = EXIT_FAILED
     session.show(formatting.task_to_plain(task), lambda: text)
     return exit_status
@@ -152,7 +153,7 @@ def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow:
 def _explain_wait(handle: TaskHandle) -> None:
     with suppress(CoordinatorError):
         if reason := handle.get().waiting_reason:
-            click.echo(f"task {handle.id} is waiting: {formatting.escape(reason)}", err=True)
+            echo(f"task {handle.id} is waiting: {reason}", err=True)
 
 
 @tasks.command("list")
@@ -191,7 +192,7 @@ def show(session: Session, task_id: str) -> None:
     try:
         overview = handle.overview()
     except CoordinatorError as error:  # The journal is in another shard, whose outage may be why the task waits.
-        click.echo(f"warning: cannot read the steps and logs: {error}", err=True)
+        echo(f"warning: cannot read the steps and logs: {error}", err=True)
     session.show(formatting.overview_to_plain(task, overview), lambda: formatting.task_text(task, overview))
 
 

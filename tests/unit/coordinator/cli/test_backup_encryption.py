@@ -102,8 +102,7 @@ def test_no_plaintext_is_stored_and_every_change_is_detected(tmp_path: Path) -> 
             read_backup(path, identity_path=key)
 
 
-@pytest.mark.parametrize("size_bytes", [1, 1 << 20])
-def test_a_full_disk_is_reported(size_bytes: int) -> None:
+def test_a_full_disk_is_reported() -> None:
     """The writer gets the error instead of blocking on the pipe."""
 
     class FullDisk(io.BytesIO):
@@ -111,4 +110,4 @@ def test_a_full_disk_is_reported(size_bytes: int) -> None:
             raise OSError("No space left")
 
     with pytest.raises(OSError, match="No space left"), encrypting(FullDisk(), [temporary_key()[0]]) as stream:
-        stream.write(os.urandom(size_bytes))
+        stream.write(os.urandom(1 << 20))

@@ -9,6 +9,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 
 from coordinator.api.v1.access_pb2 import GetAccessStatusResponse, ListAuditRecordsResponse
 from coordinator.common.console.formatting import local_time
+from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.structure import to_plain
 from coordinator.common.console.table import Column, table
@@ -26,8 +27,10 @@ CONFIRM_TIMEOUT_S = 5.0
 ROLE_NAMES = [role.value for role in Role]
 STATUS_FIELDS = ("daemon", "expires", "signed_by", "trusts", "problem")
 STEP_RESULTS = {
-    "start": "The daemons trust both CAs. Run `clusterctl certs refresh` for every other client certificate,\n"
-    "give proxies the new authority.crt, then run `clusterctl certs rotate switch`.",
+    "start": join_lines(
+        "The daemons trust both CAs. Run `clusterctl certs refresh` for every other client certificate,",
+        "give proxies the new authority.crt, then run `clusterctl certs rotate switch`.",
+    ),
     "switch": "The daemons use the new CA. Back up authority.key, then run `clusterctl certs rotate finish`.",
     "finish": "The daemons no longer trust the old CA. Clients drop it with `clusterctl certs refresh`.",
 }
@@ -61,7 +64,7 @@ def revoke(session: Session, role: str, identifier: str) -> None:
     lines.append("Check the role and ID: the cluster cannot tell whether this holder has any certificates.")
     session.show(
         {"role": role, "id": identifier, "unconfirmed": [*pending]},
-        lambda: "\n".join([f"Revoked the certificates of {role}/{identifier}.", *lines]),
+        lambda: join_lines(f"Revoked the certificates of {role}/{identifier}.", *lines),
     )
 
 
@@ -125,7 +128,7 @@ def status(session: Session) -> None:
     daemons: list[Any] = [dict(zip(STATUS_FIELDS, row, strict=True)) for row in rows]
     session.show(
         {"daemons": daemons, "revocations": [to_plain(row) for row in revocations]},
-        lambda: "\n".join([table(_columns(*STATUS_FIELDS), rows), *lines]),
+        lambda: join_lines(table(_columns(*STATUS_FIELDS), rows), *lines),
     )
 
 
@@ -170,14 +173,14 @@ def audit(session: Session, kind: str | None, limit: int) -> None:
     if len(errors) == len(results):
         raise next(iter(errors.values()))
     for name, error in errors.items():
-        click.echo(f"warning: the records of {name} are missing: {error}", err=True)
+        echo(f"warning: the records of {name} are missing: {error}", err=True)
     found = (row for each in results.values() if not isinstance(each, CoordinatorError) for row in each.records)
     records = sorted(found, key=lambda row: row.time_unix_ms)[-limit:]
     lines = [
         "  ".join([local_time(row.time_unix_ms), row.daemon, row.caller, row.action, row.outcome, row.details])
         for row in records
     ]
-    session.show(ListAuditRecordsResponse(records=records), lambda: "\n".join(lines) or "No audit records.")
+    session.show(ListAuditRecordsResponse(records=records), lambda: join_lines(*lines) or "No audit records.")
 
 
 def _status_row(name: str, status: GetAccessStatusResponse | CoordinatorError) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from coordinator.common.console.formatting import ahead, duration
+from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, table
 from coordinator.common.console.times import parse_duration_s
@@ -41,7 +42,10 @@ def create(session: Session, node_id: str, uses: int, ttl: str) -> None:
     session.show({"id": token.id, "token": token.encode(), "join": addresses, "ttl_s": ttl_s}, token.encode)
     if session.output == "table":
         command = f"worker-agent --id {node_id or 'NODE'} --join {addresses} --token TOKEN"
-        click.echo(f"Token {token.id} expires in {duration(ttl_s)}. On the new machine, run:\n  {command}", err=True)
+        echo(
+            join_lines(f"Token {token.id} expires in {duration(ttl_s)}. On the new machine, run:", f"  {command}"),
+            err=True,
+        )
 
 
 @join_tokens.command("list")

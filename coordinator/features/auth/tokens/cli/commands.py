@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from coordinator.common.console.formatting import ahead, duration, local_time
+from coordinator.common.console.output import echo
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, table
 from coordinator.common.console.times import parse_duration_s
@@ -47,7 +48,7 @@ def create(session: Session, name: str, role: str, ttl: str) -> None:
     secret = session.client(TokensClient).create(name, role=role, ttl_s=ttl_s)
     session.show({"name": name, "role": role, "ttl_s": ttl_s, "secret": secret}, lambda: secret)
     if session.output == "table":
-        click.echo(f"Token {name} expires in {duration(ttl_s)}. Save it now; it cannot be shown again.", err=True)
+        echo(f"Token {name} expires in {duration(ttl_s)}. Save it now; it cannot be shown again.", err=True)
 
 
 @tokens.command("list")

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import click
-import yaml
 
 from coordinator.api.v1.alert_pb2 import ListAlertsResponse
 from coordinator.common.console.formatting import age, ahead, duration
+from coordinator.common.console.output import echo, join_lines, join_sections, json_text, yaml_text
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, table
 from coordinator.common.console.times import parse_duration_s
@@ -64,7 +63,7 @@ def _format_list(response: ListAlertsResponse, now_ms: int) -> str:
         table(SILENCE_COLUMNS, silences) if silences else "",
         table(CHANNEL_COLUMNS, channels) if channels else "No channel is configured; see [alerts] in cluster.toml.",
     )
-    return "\n\n".join(filter(None, sections))
+    return join_sections(*sections)
 
 
 @alerts.command()
@@ -173,7 +172,7 @@ def send_test(session: Session, channels: tuple[str, ...]) -> None:
     """
     errors = session.client(AlertsClient).test(channels)
     lines = [f"{name}: {error or 'delivered'}" for name, error in errors.items()]
-    session.show([{"channel": name, "error": error} for name, error in errors.items()], lambda: "\n".join(lines))
+    session.show([{"channel": name, "error": error} for name, error in errors.items()], lambda: join_lines(*lines))
     if any(errors.values()):
         raise click.exceptions.Exit(1)
 
@@ -197,7 +196,7 @@ def prometheus(session: Session, built_in: bool, job: str) -> None:
       clusterctl alerts export prometheus > fleet.rules.yml
     """
     groups = rule_groups(BUILT_IN.values() if built_in else session.client(AlertsClient).rules(), job)
-    session.show(groups, lambda: yaml.safe_dump(groups, sort_keys=False, width=1_000).rstrip())
+    session.show(groups, lambda: yaml_text(groups, width=1_000))
 
 
 @export.command()
@@ -208,4 +207,4 @@ def grafana() -> None:
     Examples:
       clusterctl alerts export grafana > fleet.json
     """
-    click.echo(json.dumps(dashboard(), indent=2))
+    echo(json_text(dashboard(), indent=2))

@@ -7,6 +7,7 @@ import click
 from coordinator.api.v1.scaling_pb2 import DemandForecast, ScalingStatus
 from coordinator.api.v1.scaling_types_pb2 import ScalingDecision
 from coordinator.common.console.formatting import NOTHING, age, ahead, local_time
+from coordinator.common.console.output import join_lines, join_sections
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import facts, paragraph
 from coordinator.features.scaling.autoscaling.cli.simulate import simulate
@@ -32,7 +33,7 @@ def status(session: Session, pool: str) -> None:
       clusterctl scale status
     """
     response = session.client(ScalingClient).status(pool)
-    session.show(response, lambda: "\n\n".join(map(_format_status, response.pools)) or NO_POOLS)
+    session.show(response, lambda: join_sections(*map(_format_status, response.pools)) or NO_POOLS)
 
 
 @scale.command()
@@ -58,7 +59,7 @@ def history(session: Session, pool: str, limit: int) -> None:
         lines.append(paragraph(_describe(decision), prefix))
         if decision.inputs:
             lines.append(paragraph(_format_inputs(decision), " " * len(prefix)))
-    session.show(response, lambda: "\n".join(lines) or ("No decisions yet." if response.pools else NO_POOLS))
+    session.show(response, lambda: join_lines(*lines) or ("No decisions yet." if response.pools else NO_POOLS))
 
 
 @scale.command("set")

@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from coordinator.common.console.formatting import duration
+from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.table import Column, paragraph, table
 from coordinator.common.model.options import DAY_S
@@ -107,10 +108,10 @@ def simulate(
         paragraph(f"{path.name}: {trace.source} over {duration(trace.duration_s)}, peak {peak:,.1f} busy instances")
     )
     if peak > settings.instances_max:
-        click.echo(f"warning: the peak exceeds the maximum of {settings.instances_max}; use --peak or --max", err=True)
+        echo(f"warning: the peak exceeds the maximum of {settings.instances_max}; use --peak or --max", err=True)
     for rule in settings.rules:
         if rule in settings.active_rules() and (missing := ", ".join(missing_metrics(rule))):
-            click.echo(f"warning: the replay has no data for {missing}, which rule {rule.name} uses", err=True)
+            echo(f"warning: the replay has no data for {missing}, which rule {rule.name} uses", err=True)
     workload, forecasts = Workload(slots, startup_s, service_s, cpu_percent), replay_forecasts(trace, settings)
     outcomes = {
         name: replay(trace, make_policy(name, settings), settings, workload, forecasts) for name in policies or POLICIES
@@ -146,4 +147,4 @@ def _format_outcomes(outcomes: Mapping[str, Outcome]) -> str:
         for name, outcome in outcomes.items()
     ]
     legend = "In band: {}-{}% of the slots are busy. Overloaded: tasks wait for a slot.".format(*BAND_PERCENT)
-    return f"\n{table(columns, rows)}\n\n{legend}"
+    return join_lines("", table(columns, rows), "", legend)

@@ -8,6 +8,7 @@ import click
 
 from coordinator.api.v1.bottleneck_pb2 import Bottleneck, ListBottlenecksResponse, PipelineAnalysis
 from coordinator.common.console.formatting import age
+from coordinator.common.console.output import join_lines, join_sections
 from coordinator.common.console.session import Command, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, paragraph, table
 from coordinator.features.monitoring.cli.formatting import NO_DATA, format_value
@@ -28,7 +29,7 @@ def bottlenecks(session: Session) -> None:
       clusterctl bottlenecks
     """
     response = session.client(BottlenecksClient).list()
-    session.show(response, lambda: "\n\n".join(_sections(response)))
+    session.show(response, lambda: join_sections(*_sections(response)))
 
 
 def _sections(response: ListBottlenecksResponse) -> Iterator[str]:
@@ -51,7 +52,7 @@ def _format_bottleneck(found: Bottleneck) -> str:
         values = ", ".join(f"{name}={format_value(value)}" for name, value in sorted(each.values.items()))
         lines.append(paragraph(each.condition + (f" ({values})" if values else ""), f"  {result:<10}"))
     lines += [paragraph(each, "  withheld  ") for each in found.withheld]
-    return "\n".join([*lines, paragraph(found.advice, "  advice    ")])
+    return join_lines(*lines, paragraph(found.advice, "  advice    "))
 
 
 def _format_pipeline(pipeline: PipelineAnalysis) -> str:
@@ -71,4 +72,4 @@ def _format_pipeline(pipeline: PipelineAnalysis) -> str:
         for stage in pipeline.stages
     ]
     title = paragraph(f"Pipeline {pipeline.name} is limited by {limiting.task}: {pipeline.reason}.")
-    return f"{title}\n{table([Column('STAGE'), Column('POOL'), *numbers], rows)}"
+    return join_lines(title, table([Column("STAGE"), Column("POOL"), *numbers], rows))

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from coordinator.common.console.output import echo, multiline
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.retry import may_retry
@@ -68,8 +69,10 @@ def render(session: Session, proxy: str, listen: str, certificate: str | None, c
     edge = _with_backends(session, _configure(session, listen, certificate, ca_file))
     text = RENDERERS[proxy](edge)
     if not edge.backends:
-        click.echo(f"warning: {NO_GATEWAYS}", err=True)
-    session.show({"backends": [asdict(backend) for backend in edge.backends], "config": text}, text.rstrip)
+        echo(f"warning: {NO_GATEWAYS}", err=True)
+    session.show(
+        {"backends": [asdict(backend) for backend in edge.backends], "config": text}, lambda: multiline(text.rstrip())
+    )
 
 
 @lb.command()
@@ -104,7 +107,7 @@ def watch(
                 if not isinstance(error, ReloadFailed) and not may_retry(error):
                     raise
                 if str(error) != last_warning:
-                    click.echo(f"warning: {error}; retrying", err=True)
+                    echo(f"warning: {error}; retrying", err=True)
                 last_warning = str(error)
             time.sleep(POLL_S)
 
