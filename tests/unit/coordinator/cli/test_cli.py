@@ -138,7 +138,7 @@ class TestTable:
     def test_wide_characters_and_markup(self) -> None:
         """Columns align by terminal width, and user data is never parsed as markup."""
         text = table((Column("ID"), Column("VALUE", wrap=True)), [["日本", "a"], ["b", "[red]x[/red]\n:smile:"]])
-        assert text.splitlines() == ["ID    VALUE", "日本  a", "b     [red]x[/red]", "      :smile:"]
+        assert text.splitlines() == ["ID    VALUE", "日本  a", r"b     [red]x[/red]\n:smile:"]
 
     def test_long_text_wraps_but_ids_do_not(self) -> None:
         """A long reason wraps, while ids stay whole."""

@@ -110,7 +110,7 @@ async def test_an_idempotency_key_returns_the_same_task() -> None:
 def test_output_formats(cli: Cli) -> None:
     """Text escapes control characters, and JSON has decoded payloads."""
     command = r"""tasks submit chat --user dee --args '{"message": "\u001b"}'"""
-    assert cli(f"{command} --follow").splitlines() == ['{"turn": 1}', r"\u001b"]
+    assert cli(f"{command} --follow").splitlines() == ['{"turn": 1}', r"\x1b"]
     task = json.loads(cli(f"{command} --wait -o json"))
     assert (task["state"], task["arguments"], task["result"]) == ("succeeded", {"message": "\x1b"}, "\x1b \x1b")
     assert "already succeeded" in cli(f"tasks cancel {task['id']}", 1)

@@ -136,7 +136,7 @@ def test_logs_mark_attempts_and_escape_text(router: FakeRouter, cli: Cli) -> Non
     router.add("a", "line", "again", attempt=2)
     lines = cli("logs a").splitlines()
     assert [line for line in lines if line.startswith("-")] == ["--- attempt 1 ---", "--- attempt 2 ---"]
-    assert lines[1].endswith(r"  \u001b[2J")
+    assert lines[1].endswith(r"  \x1b[2J")
     assert [json.loads(line)["attempt"] for line in cli("logs a -o json").splitlines()] == [1, 2]
 
 
