@@ -12,14 +12,14 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, TypeAlias
 
 import pyrage
 
 from coordinator.common.model.errors import CorruptData, InvalidRequest
 
-Recipient = pyrage.x25519.Recipient | pyrage.ssh.Recipient
-Identity = pyrage.x25519.Identity | pyrage.ssh.Identity
+Recipient: TypeAlias = pyrage.x25519.Recipient | pyrage.ssh.Recipient
+Identity: TypeAlias = pyrage.x25519.Identity | pyrage.ssh.Identity
 
 _PREFIXES = (b"age-encryption.org/", b"-----BEGIN AGE ENCRYPTED FILE-----")
 
