@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from coordinator.common.console.formatting import ahead, duration
+from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, table
 from coordinator.common.console.times import parse_duration_s
@@ -54,8 +55,8 @@ def create(session: Session, /, node_id: str, uses: int, ttl: str, **terms: Any)
     if session.output == "table":
         command = f"worker-agent --id {node_id or 'NODE'} --join {addresses} --token TOKEN"
         role = "a shard worker" if terms["role"] == "worker" else "a stateless instance (see --role)"
-        click.echo(f"Token {token.id} admits {role} and expires in {duration(ttl_s)}.", err=True)
-        click.echo(f"On the new machine, run:\n  {command}", err=True)
+        echo(f"Token {token.id} admits {role} and expires in {duration(ttl_s)}.", err=True)
+        echo(join_lines("On the new machine, run:", f"  {command}"), err=True)
 
 
 @join_tokens.command("list")
