@@ -43,7 +43,7 @@ class AsyncJoinTokensClient(Namespace):
             holds_shards=role == "worker",
             pools=[pools] if isinstance(pools, str) else pools,
             labels=labels,
-            weight=weight,
+            weight=weight or 0,
             zone=zone,
             dedicated=dedicated,
         )

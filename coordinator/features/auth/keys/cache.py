@@ -48,7 +48,8 @@ class KeyCache(TableCache):
     async def start(self) -> None:
         """Load the saved keys and start following the masters."""
         with suppress(DecodeError):
-            saved = GetClusterKeysResponse.FromString(await in_thread(read_if_exists, self._path) or b"")
+            data = await in_thread(read_if_exists, self._path)
+            saved = GetClusterKeysResponse.FromString(data or b"")
             if saved.cluster_id == self._cluster_id():
                 self._known = saved
         self.start_polling()

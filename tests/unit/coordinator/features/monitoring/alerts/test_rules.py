@@ -74,7 +74,9 @@ def test_channel_urls_are_secret(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv(variable, url)
         config = load(ROOT / "cluster.toml")
         assert config.alerts.urls == {"ops": url}
-        assert "hunter2" not in repr(config) + render(config) + render(worker_config(config, "w1"), all_secrets=True)
+        assert "hunter2" not in repr(config) + render(config) + render(
+            worker_config(config, "w1", None), all_secrets=True
+        )
         digests.add(shared_digest(config))
     assert len(digests) == 1
     assert variable not in list(without_secrets())
