@@ -12,8 +12,8 @@ from functools import cached_property, partial
 from typing import Any, NamedTuple, ParamSpec, TypeVar, overload
 from uuid import UUID, uuid4
 
-from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
-from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.keys import check_key
 from coordinator.features.tasks.model import parse_priority
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.browser.api import BlockingBrowser, Browser
@@ -33,19 +33,15 @@ from worker_agent.sdk.runtime import (
     CacheInvalidate,
     CacheVersion,
     Invocation,
-    ReadState,
     Result,
     Runtime,
     Submission,
     Submit,
 )
+from worker_agent.sdk.state import BlockingState, State
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-WRITE_KEYS_MAX = 900
-WRITE_BYTES_MAX = 6 << 20
-"""A task's state changes must fit one atomic write."""
 
 
 class _CacheVersions(NamedTuple):
@@ -58,63 +54,6 @@ class _CacheVersions(NamedTuple):
 
     async def cache_invalidate(self, key: str) -> tuple[int, CacheTuning]:
         return await self.runtime.call(CacheInvalidate(key))
-
-
-class State:
-    """The user's replicated state, as JSON values. Changes commit together, exactly once, if the task succeeds."""
-
-    def __init__(self, user: str, runtime: Runtime, replay: Replay, value_bytes_max: int) -> None:
-        self._replay = replay
-        self._write_bytes = 0
-        self._user = user
-        self._runtime = runtime
-        self._value_bytes_max = value_bytes_max
-        self.writes: dict[str, str | None] = {}
-        """Uncommitted values as JSON; None deletes the key."""
-
-    async def get(self, key: str, default: Any = None) -> Any:
-        """Return a copy of a value, including this task's own changes, or `default` if the key does not exist."""
-        self._check(key)
-        if key in self.writes:
-            text = self.writes[key]
-        else:
-            text = await self._runtime.call(ReadState(key))
-            self._replay.note_read(key, text)
-        try:
-            return default if text is None else json.loads(text)
-        except ValueError as error:
-            raise InvalidRequest(f"state key {key!r} does not hold JSON ({error}); overwrite or delete it") from None
-
-    async def put(self, key: str, value: Any) -> None:
-        """Set a value. If this task read the key and another writer changes it first, the task runs again."""
-        self._write(key, encode(value, f"the value of state key {key!r}", self._value_bytes_max))
-
-    async def delete(self, key: str) -> None:
-        """Delete a key. A missing key is not an error."""
-        self._write(key, None)
-
-    def _write(self, key: str, text: str | None) -> None:
-        self._check(key)
-        if step := self._replay.step_name:
-            raise InvalidRequest(f"step {step!r} changes ctx.state, but a retry would skip it; write after the step")
-        size = self._write_bytes + _size(key, text) - (_size(key, self.writes[key]) if key in self.writes else 0)
-        if size > WRITE_BYTES_MAX or len(self.writes) + (key not in self.writes) > WRITE_KEYS_MAX:
-            raise PayloadTooLarge(
-                f"with state key {key!r}, the task changes more than {WRITE_KEYS_MAX} keys or {WRITE_BYTES_MAX} bytes; "
-                "divide the work among several tasks"
-            )
-        self.writes[key], self._write_bytes = text, size
-
-    def _check(self, key: str) -> None:
-        if not self._user:
-            raise InvalidRequest("ctx.state needs a user; submit the task with one")
-        check_key(key)
-        if key.startswith(SYSTEM_PREFIX):
-            raise InvalidRequest(f"state key {key!r} is reserved; use one that does not start with {SYSTEM_PREFIX!r}")
-
-
-def _size(key: str, text: str | None) -> int:
-    return len(key.encode()) + len((text or "").encode())
 
 
 class _TaskInfo:
@@ -277,14 +216,6 @@ def _check_name(name: str) -> None:
     check_key(name, "step name")
     if not name.isprintable():
         raise InvalidRequest(f"step name {name!r} has control characters; use printable text")
-
-
-class BlockingState(BlockingView[State]):
-    """The blocking form of `State`."""
-
-    get = blocking(State.get)
-    put = blocking(State.put)
-    delete = blocking(State.delete)
 
 
 class BlockingCache(BlockingView[Cache]):

@@ -25,7 +25,7 @@ from worker_agent.sdk.invoke import current_caller
 from worker_agent.sdk.order import CompletionOrder
 from worker_agent.sdk.output import Output, Position, to_ranges
 from worker_agent.sdk.payloads import ResultType
-from worker_agent.sdk.runtime import Append, JournalEntry, ReadJournal, Runtime, StartStep
+from worker_agent.sdk.runtime import Append, Changes, JournalEntry, ReadJournal, Runtime, StartStep
 from worker_agent.sdk.survival import Survival, Survived
 
 STEP_BYTES_MAX = 1 << 20
@@ -78,6 +78,7 @@ class Replay:
     """The journal as one attempt sees it. Create it in the handler's asyncio task."""
 
     def __init__(self, runtime: Runtime) -> None:
+        self.changes = Changes()
         self._runtime = runtime
         self._root = _Scope(current_caller())
         self._loading = asyncio.Lock()
@@ -115,12 +116,14 @@ class Replay:
         """Return the context manager in which the handler must run."""
         return self._enter(self._root)
 
-    def note_read(self, key: str, text: str | None) -> None:
-        """Remember a committed value that the handler read."""
+    async def read(self, key: str, fetch: Callable[[], Awaitable[str | None]]) -> str | None:
+        """Return committed state as text. `key` identifies the question: equal keys must fetch the same thing."""
+        text = await fetch()
         if key not in self._reads:
             self._reads[key] = digest(text)
             self._unsent_reads.append(key)
             self._compare_read(key)
+        return text
 
     def note_unrecorded_input(self) -> None:
         """Allow this attempt to differ from earlier ones, because it used something that the journal does not hold."""

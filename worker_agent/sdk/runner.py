@@ -19,7 +19,7 @@ from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay import Replay
 from worker_agent.sdk.resources import Resources, SdkSettings
-from worker_agent.sdk.runtime import Invocation, Runtime
+from worker_agent.sdk.runtime import Changes, Invocation, Runtime
 
 
 def describe_error(error: BaseException) -> str:
@@ -59,8 +59,8 @@ class Runner:
             for hook in self._app.shutdown_hooks:
                 stack.push_async_callback(invoke, hook)
 
-    async def run(self, invocation: Invocation, runtime: Runtime) -> tuple[str, dict[str, str | None], list[str]]:
-        """Run one attempt. Return its JSON result, uncommitted state changes, and the names of unused recorded steps.
+    async def run(self, invocation: Invocation, runtime: Runtime) -> tuple[str, Changes, list[str]]:
+        """Run one attempt. Return its JSON result, uncommitted changes, and the names of unused recorded steps.
 
         Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
         """
@@ -87,7 +87,7 @@ class Runner:
                 raise
             replay.check()
             text = encode(result, "the result", self._resources.settings.payload_bytes_max)
-            return text, context.state.writes, await replay.finish(is_retry=invocation.attempt > 1)
+            return text, replay.changes, await replay.finish(is_retry=invocation.attempt > 1)
 
     async def check_dependencies(self, timeout_s: float) -> dict[str, str]:
         """Run the health checks concurrently. Return each one's error, or "" if it passed."""

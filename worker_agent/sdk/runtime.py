@@ -7,7 +7,7 @@ Class names and field order are also the wire format; see worker_agent/tasks/exe
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, NamedTuple, NewType, Protocol, TypeAlias, TypeVar, cast
 
 from coordinator.features.tasks.model import Priority
@@ -53,6 +53,16 @@ class Submission:
     idempotency_key: str
     """Unique only within the parent task. The runtime adds the parent's key."""
     trace_context: dict[str, str]
+
+
+@dataclass
+class Changes:
+    """What a handler has changed and not yet committed. All of it commits in one atomic write."""
+
+    writes: dict[str, str | None] = field(default_factory=dict)
+    """State values as JSON; None deletes the key."""
+    size_bytes: int = 0
+    """The total, which must fit one write."""
 
 
 @dataclass(frozen=True)

@@ -31,6 +31,7 @@ from worker_agent.sdk.runtime import (
     Append,
     CacheInvalidate,
     CacheVersion,
+    Changes,
     Invocation,
     JournalEntry,
     R,
@@ -127,11 +128,11 @@ class AppTester:
         task = self._tasks[task_id]
         task.attempt += 1
         runtime = _MemoryRuntime(self, Invocation(task_id, task.attempt, name, user, text, task_id, {}), task)
-        result, writes, unused = await runtime.run()
+        result, changes, unused = await runtime.run()
         if self._replays and (task.steps or runtime.children) and not self._app.handlers[name].batch_size:
             await _Rehearsal(self, runtime.invocation, task, dict(runtime.reads)).compare(runtime, unused)
         self.unused_steps = unused
-        for key, written in writes.items():
+        for key, written in changes.writes.items():
             if written is None:
                 self.state[user].pop(key, None)
             else:
@@ -174,7 +175,7 @@ class _MemoryRuntime:
         definition = self.tester._app.handlers[self.invocation.name].definition
         return Scope.of_handler(self.invocation.user, definition.cross_user)
 
-    async def run(self) -> tuple[str, dict[str, str | None], list[str]]:
+    async def run(self) -> tuple[str, Changes, list[str]]:
         try:
             return await self.tester._runner.run(self.invocation, self)
         finally:

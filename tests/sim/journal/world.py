@@ -34,7 +34,7 @@ from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent import App, Context
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner
-from worker_agent.sdk.runtime import Invocation, StartStep
+from worker_agent.sdk.runtime import Changes, Invocation, StartStep
 from worker_agent.tasks.backends import brokers
 from worker_agent.tasks.dispatcher import queries, records
 from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch
@@ -458,7 +458,7 @@ async def _run_handler(runner: Runner, attempt: Attempt, invocation: Invocation)
         return serving if isinstance(request, StartStep) else asyncio.create_task(serving)
 
     try:
-        result, writes, _ = await runner.run(invocation, SimpleNamespace(call=call))
+        result, changes, _ = await runner.run(invocation, SimpleNamespace(call=call))
     except (ConnectionError, CoordinatorError) as error:
-        return SimpleNamespace(outcome=task_pb2.ATTEMPT_OUTCOME_FAILED, error=str(error)), {}
-    return SimpleNamespace(outcome=task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result=result), writes
+        return SimpleNamespace(outcome=task_pb2.ATTEMPT_OUTCOME_FAILED, error=str(error)), Changes()
+    return SimpleNamespace(outcome=task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result=result), changes

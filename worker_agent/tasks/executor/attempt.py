@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, assert_never, cast
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptRef, AttemptResult, TaskAssignment
-from coordinator.api.v1.state_pb2 import Item, ReadRequest, ScanRequest, WriteRequest
+from coordinator.api.v1.state_pb2 import Item, Mutation, ReadRequest, ScanRequest, WriteRequest
 from coordinator.common.model.errors import (
     CoordinatorError,
     Expired,
@@ -30,6 +30,7 @@ from worker_agent.sdk.runtime import (
     Append,
     CacheInvalidate,
     CacheVersion,
+    Changes,
     Invocation,
     JournalEntry,
     ReadJournal,
@@ -189,7 +190,7 @@ class Attempt:
             return AttemptResult(outcome=outcome, error=str(error), retry_after_s=RELEASE_DELAY_S)
         timer = asyncio.get_running_loop().call_later(assignment.timeout_s, self._time_out)
         try:
-            handled, writes = await process.run(self, self._invocation())
+            handled, changes = await process.run(self, self._invocation())
         except ChannelClosed:
             return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_CRASHED, error=process.exit_reason)
         finally:
@@ -199,9 +200,20 @@ class Attempt:
         if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
             self._cancel_calls()
             self._lines.close()
-            versions = {key: item.version for key, item in self._reads.items()}
-            await self._journal.commit(result.result, writes, versions)
+            await self._journal.commit(result.result, await self._mutations(changes))
         return result
+
+    async def _mutations(self, changes: Changes) -> list[Mutation]:
+        """Return the rows that commit a handler's changes. A key that it read must still have that version."""
+        mutations = []
+        for key, value in changes.writes.items():
+            version = self._reads[key].version if key in self._reads else None
+            mutations.append(
+                Mutation(key=key, delete=True, expected_version=version)
+                if value is None
+                else Mutation(key=key, put=value.encode(), expected_version=version)
+            )
+        return mutations
 
     @property
     def _idempotency_key(self) -> str:

@@ -7,7 +7,7 @@ from typing import TypeAlias
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from worker_agent.sdk.resources import SdkSettings
-from worker_agent.sdk.runtime import Invocation, Request
+from worker_agent.sdk.runtime import Changes, Invocation, Request
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,7 @@ class HandlerResult:
     """Names of recorded steps that the attempt did not ask for."""
 
 
-RunResult: TypeAlias = tuple[HandlerResult, dict[str, str | None]]
+RunResult: TypeAlias = tuple[HandlerResult, Changes]
 """An attempt's result and its uncommitted state changes."""
 
 

@@ -27,7 +27,7 @@ from worker_agent.sdk.loader import load_app, locate_error
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
-from worker_agent.sdk.runtime import Invocation, R, Request, Response, Result
+from worker_agent.sdk.runtime import Changes, Invocation, R, Request, Response, Result
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, RequestDecoder
 from worker_agent.tasks.executor.commands import (
     Cancel,
@@ -136,7 +136,7 @@ class _Service:
     async def _run(self, number: int, invocation: Invocation, log: AttemptLog) -> RunResult:
         metrics.current_pool.set(self._pools.get(invocation.name, ""))
         try:
-            result, writes, unused = await self._runner.run(invocation, _RemoteRuntime(self.channel, number))
+            result, changes, unused = await self._runner.run(invocation, _RemoteRuntime(self.channel, number))
         except BaseException as error:
             if isinstance(error, Throttled):
                 outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
@@ -152,8 +152,8 @@ class _Service:
                 error=_valid_unicode(describe_error(error)[:ERROR_CHARS_MAX]),
                 retry_after_s=_retry_after_s(error),
                 throttle=throttle,
-            ), {}
-        return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result, unused_steps=tuple(unused)), writes
+            ), Changes()
+        return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result, unused_steps=tuple(unused)), changes
 
     def _cancel(self, number: int) -> None:
         if number in self._running:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from functools import partial
 from typing import TypeVar
@@ -129,21 +129,15 @@ class JournalWriter:
         if self._written < self._appended:
             await self._exclusively(partial(self._write_through, self._appended))
 
-    async def commit(self, result: str, writes: Mapping[str, str | None], versions: Mapping[str, int]) -> None:
-        """Write the outcome and the state changes. `versions` has the version of each key that the handler read.
+    async def commit(self, result: str, changes: Sequence[Mutation] = ()) -> None:
+        """Write the outcome and the state changes.
 
         Raises:
             VersionConflict: A written key has changed since it was read. The journal stays open.
         """
         # A caller may ask for the outcome after the queue record has expired.
-        if not (self._fence or self._appended or writes or self._assignment.caller_id):
+        if not (self._fence or self._appended or changes or self._assignment.caller_id):
             return
-        changes = [
-            Mutation(key=key, delete=True, expected_version=versions.get(key))
-            if value is None
-            else Mutation(key=key, put=value.encode(), expected_version=versions.get(key))
-            for key, value in writes.items()
-        ]
         if self._backlog_bytes > BACKLOG_BYTES_MAX:
             await self.flush()
         async with self._lock:

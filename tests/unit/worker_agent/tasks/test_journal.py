@@ -40,6 +40,10 @@ SETTINGS = TaskSettings(history_bytes_max=100_000)
 YOUNG_S = LEASES_KEPT * SETTINGS.lease_s
 
 
+def puts(values: dict[str, str]) -> list[Mutation]:
+    return [Mutation(key=key, put=value.encode()) for key, value in values.items()]
+
+
 class Shard:
     """One shard with its collector. It also stands in for the dispatchers."""
 
@@ -85,7 +89,7 @@ class Shard:
         return writer
 
     async def finish(self, task_id: str, user: str = "ann", size: int = 10, **fields: Any) -> None:
-        await (await self.start(task_id, user, size, **fields)).commit("1", {}, {})
+        await (await self.start(task_id, user, size, **fields)).commit("1")
         self.records[task_id] = SUCCEEDED
         self.clock.advance(0.01)
 
@@ -138,7 +142,7 @@ async def test_a_budget_full_of_live_journals_refuses_new_ones(shard: Shard) -> 
         await shard.start("c")
     await shard.start("d", "bob")
     await shard.journals.seal(Task(id="c", user="ann", closing_state=CANCELLED))
-    await writers[0].commit("1", {}, {})
+    await writers[0].commit("1")
     shard.records["a"] = SUCCEEDED
     assert "a" not in await shard.collect(YOUNG_S)
     await shard.start("e")
@@ -214,18 +218,18 @@ def test_fair_share(amounts: list[int], share: int) -> None:
 
 async def test_journals_do_not_count_against_a_users_limits(shard: Shard) -> None:
     """The state changes in a commit still do."""
-    await (await shard.start("a", size=5000)).commit("1", {"x": "1", "y": "2"}, {})
+    await (await shard.start("a", size=5000)).commit("1", puts({"x": "1", "y": "2"}))
     size = writes.describe(state_pb2.DescribeUserRequest(user="ann"), shard.rows)
     assert (size.keys, size.bytes) == (2, 4)
-    await (await shard.start("b", size=5000)).commit("1", {"x": "3"}, {})
+    await (await shard.start("b", size=5000)).commit("1", puts({"x": "3"}))
     for changes in ({"z": "1"}, {"x": "1" * 2000}):
         with pytest.raises(Refused):
-            await (await shard.start(min(changes))).commit("1", changes, {})
+            await (await shard.start(min(changes))).commit("1", puts(changes))
 
 
 async def test_a_user_who_has_only_journals_is_not_listed(shard: Shard) -> None:
     """Deleting a user keeps them, because they stop finished tasks from running again."""
-    await (await shard.start("a")).commit("1", {"x": "1"}, {})
+    await (await shard.start("a")).commit("1", puts({"x": "1"}))
     await shard.finish("b", "")
     assert bulk.list_users(state_pb2.ListUsersRequest(), shard.rows, HASH_SPACE).users == ["ann"]
     await shard.state.send(WriteRequest(user="ann", delete_user=True))
