@@ -155,8 +155,8 @@ def test_move_survives_two_simultaneous_crashes(number: int, victims: tuple[str,
 def test_other_move_kinds_use_the_same_steps(shape: Shape) -> None:
     """The other moves use the steps in `KINDS`. Only the removal of a backup needs an extra commit."""
     steps = undisturbed(shape)
-    # R may hear from B in the next epoch before it gets A's last heartbeat.
-    assert set(steps) <= KINDS | {"commit removing", "R to A: refuse"}
+    # R may hear from B in the next epoch before it gets A's last heartbeat, and A's probe may overtake B's start.
+    assert set(steps) <= KINDS | {"commit removing", "R to A: refuse", "B to A: refuse"}
     assert [name for name in steps if name.startswith("commit")] == COMMITS[shape]
 
 

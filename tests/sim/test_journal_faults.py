@@ -81,11 +81,11 @@ def test_a_late_commit_does_not_follow_the_cancellation_of_a_rewound_task() -> N
     assert world.outcome.state == CANCELLED
 
 
-def test_a_replay_that_the_broker_forgets_still_succeeds() -> None:
-    """The record is a dead letter again, but the journal has the replay's outcome."""
+@pytest.mark.parametrize(("label", "fate"), [("commit reply", "on time"), ("open", "late"), ("open", "very late")])
+def test_a_replay_that_the_broker_forgets_still_succeeds(label: str, fate: str) -> None:
+    """The record is a dead letter again, but the journal knows the replay, or is about to."""
     scenario = SCENARIOS["replay_on_redis"]
-    messages = play(scenario).messages
-    world = play(scenario, Fault(messages.index("commit reply"), "on time", "forget replay"))
+    world = play(scenario, Fault(play(scenario).messages.index(label), fate, "forget replay"))
     assert world.outcome
     assert world.outcome.state == SUCCEEDED
 

@@ -42,7 +42,7 @@ from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, FAILED, SUCCEEDED
 from worker_agent.tasks.executor.attempt import Attempt, Services
 from worker_agent.tasks.executor.stream import DispatcherStream
-from worker_agent.tasks.journal.collector import NO_RECORD, Collector
+from worker_agent.tasks.journal.collector import LEASES_KEPT, NO_RECORD, Collector
 from worker_agent.tasks.journal.layout import HEAD, OPEN, ROWS, STEPS
 from worker_agent.tasks.journal.store import Journals
 
@@ -301,6 +301,8 @@ class World(logging.Handler):
         if "dispatcher" in event:
             self._dispatcher_process.freeze(pause_s)
         if event in BROKER_EVENTS:
+            if self._is_replayed:  # Only a later look at the journal finds a replay whose attempt had not opened it.
+                self._stay_for((LEASES_KEPT + 2) * self._config.tasks.lease_s)
             stored = [each for each in self.snapshots if records.OPEN + self._task.id in each] or [dict(self.records)]
             earlier = {} if event == "lose record" else stored[-1 if event == "rewind" else 0]
             if event == "forget replay":

@@ -40,9 +40,10 @@ from worker_agent.tasks.dispatcher.admission import admit
 from worker_agent.tasks.dispatcher.backlog import BacklogPump
 from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch, WatchedStore
 from worker_agent.tasks.dispatcher.load import LoadMeter
-from worker_agent.tasks.dispatcher.machine import DispatchMachine
+from worker_agent.tasks.dispatcher.machine import LEASE_MARGIN, DispatchMachine
 from worker_agent.tasks.dispatcher.records import DONE, EXPIRED_INDEX, OPEN, PAGE_ROWS, Records
 from worker_agent.tasks.dispatcher.table import Turn
+from worker_agent.tasks.journal.collector import LEASES_KEPT
 from worker_agent.tasks.journal.layout import Address
 from worker_agent.tasks.journal.store import Journals
 
@@ -503,6 +504,14 @@ class Dispatcher:
 
     async def _restore_replays(self) -> None:
         """Find replays that only a journal remembers. Whatever rewinds a record also restarts its dispatcher."""
+        await self._compare_runs()
+        if any(isinstance(store, WatchedStore) for store in self.records.stores):
+            # A forgotten attempt can still write until its lease ends, and a write can be delayed beyond that.
+            for leases in (LEASE_MARGIN, LEASES_KEPT):
+                await asyncio.sleep(leases * self._config.tasks.lease_s)
+                await self._compare_runs()
+
+    async def _compare_runs(self) -> None:
         task_ids = [*self.machine.table.dead, *await self.records.newest_ids(EXPIRED_INDEX, sys.maxsize)]
         for start in range(0, len(task_ids), PAGE_ROWS):
             for task in (await self.records.find(task_ids[start : start + PAGE_ROWS])).values():

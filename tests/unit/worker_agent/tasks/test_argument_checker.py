@@ -6,7 +6,7 @@ import asyncio
 import json
 from collections.abc import Sequence
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -82,7 +82,7 @@ async def test_other_users_pass_a_deferred_submission() -> None:
     calls: Any = SimpleNamespace(call_primary=lambda _, attempt, timeout_s: attempt(link, timeout_s))
     masters: Any = SimpleNamespace(timeout_s=10, digests=None)
     router = TaskRouter(masters, calls)
-    router.catalog = SimpleNamespace(get=lambda _: asyncio.sleep(0, CATALOG))  # type: ignore[assignment]
+    router.catalog = cast(Any, SimpleNamespace(get=lambda _: asyncio.sleep(0, CATALOG), instance_id=""))
 
     def submit(key: str, arguments: str = "") -> asyncio.Task[SubmitOutcome]:
         submission = TaskSubmission(name="job", user=key[:3], arguments=arguments, idempotency_key=key)
