@@ -29,6 +29,7 @@ from coordinator.common.model.errors import (
     CoordinatorError,
     InvalidRequest,
     QueueFull,
+    QuotaExceeded,
     TaskNotFound,
 )
 from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
@@ -113,6 +114,8 @@ class DispatchMachine:
         self._expired: list[Entry] = []
         self._refusals: defaultdict[str, dict[str, str]] = defaultdict(dict)
         """Why the next stage refused an item, by stage and task id."""
+        self._user_refusals: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        """The user of each item that was refused for that user only, by stage and task id."""
         self._background_interval_s = partitions / self.pool.background_per_s
         self._background_at_s = -math.inf
         self._now_s, self._now_ms, self._claims = 0.0, 0, 0
@@ -142,7 +145,7 @@ class DispatchMachine:
     # Requests
 
     def submit(self, task: Task) -> bool:
-        """Queue a task, or return False if it already exists. Raises QueueFull or BackendUnavailable."""
+        """Queue a task, or return False if it already exists. Raises QueueFull, QuotaExceeded or BackendUnavailable."""
         table, entry = self.table, Entry(task)
         if entry.id in table.entries or entry.id in table.turn.changed or entry.id in self._finished:
             return False
@@ -161,7 +164,9 @@ class DispatchMachine:
             buffer = position.definition.stages[position.stage].buffer or DEFAULT_STAGE_BUFFER
             waiting = sum(table.stage_counts[entry.stage, phase] for phase in WAITING_PHASES)
             if position.stage and waiting >= buffer:
-                waiting -= self._count_behind_waiters(entry.stage)
+                waiting -= self._count_behind_waiters(entry.stage).total()
+            if position.stage and entry.is_serial:
+                self._check_line(entry, buffer - waiting)
             limits.append((entry.stage, buffer, waiting))
         for name, limit, size in limits:
             # Refusing a later stage holds up all users of the stage before it, so only a full buffer does that.
@@ -176,17 +181,23 @@ class DispatchMachine:
                     problem = f"queue {name} of pool {self.pool.name} is full{whom} ({size} tasks); {advice}"
                 raise QueueFull(problem)
 
-    def _count_behind_waiters(self, stage: str) -> int:
-        """Count a stage's items that are in line behind one that awaits a result.
+    def _check_line(self, entry: Entry, room: int) -> None:
+        """Keep a user's serial items to half of a later stage's buffer, because more slots would not drain them."""
+        size = self.table.user_sizes[entry.stage, entry.user]
+        if 0 < room <= size and room <= size - self._count_behind_waiters(entry.stage)[entry.user]:
+            raise QuotaExceeded(f"pipeline stage {entry.name} has {size} waiting items of this user")
+
+    def _count_behind_waiters(self, stage: str) -> Counter[str]:
+        """Count, by user, a stage's items that are in line behind one that awaits a result.
 
         They do not use the buffer, because the awaited task may have to pass through it.
         """
-        return sum(
-            self.table.line_length(entry) - 1
-            for instance in self.instances.values()
-            for task_id, _ in instance.waits
-            if (entry := instance.running.get(task_id)) and entry.is_serial and entry.stage == stage
-        )
+        counts = Counter[str]()
+        for instance in self.instances.values():
+            for task_id, _ in instance.waits:
+                if (entry := instance.running.get(task_id)) and entry.is_serial and entry.stage == stage:
+                    counts[entry.user] = self.table.line_length(entry) - 1
+        return counts
 
     def cancel(self, task_id: str) -> Task:
         """Cancel a waiting task, or ask for an active one to stop. Raises the error of `not_found`."""
@@ -257,14 +268,18 @@ class DispatchMachine:
     def on_forward_failed(self, task_id: str, error: CoordinatorError) -> bool:
         """Record that the next stage did not accept an item. Return whether the item has finished as a result."""
         entry = self.table.entries[task_id]
-        # Duplicates are detected before limits, so QueueFull proves that no earlier try has been accepted.
-        is_absent = isinstance(error, QueueFull)
+        # Duplicates are detected before limits, so these prove that no earlier try has been accepted.
+        is_absent = isinstance(error, QueueFull | QuotaExceeded)
         if isinstance(error, InvalidRequest):
             self._finish(entry, lifecycle.FAILED, f"the next stage rejected the result: {error}")
         elif is_absent and entry.task.cancel_requested:
             self._finish(entry, lifecycle.CANCELLED, lifecycle.CANCEL_REASON)
         elif is_absent and entry.task.has_deadline and entry.expires_ms <= self._now_ms:
             self._finish(entry, lifecycle.EXPIRED, f"the deadline passed: {error}")
+        elif isinstance(error, QuotaExceeded):
+            self._refusals[entry.stage].pop(task_id, None)
+            self._user_refusals[entry.stage][task_id] = entry.user
+            self.table.gates.close(entry, self._now_ms, RECHECK_S)
         else:
             self._refusals[entry.stage][task_id] = str(error)
         return entry.phase is None
@@ -381,6 +396,7 @@ class DispatchMachine:
 
     def _finish(self, entry: Entry, state: task_pb2.TaskState.ValueType, error: str = "") -> None:
         self._refusals[entry.stage].pop(entry.id, None)
+        self._user_refusals[entry.stage].pop(entry.id, None)
         lifecycle.finish(entry.task, state, self._now_ms, error)
         self.table.update(entry, self._now_ms)
 
@@ -492,7 +508,7 @@ class DispatchMachine:
     def _back_pressure(self, stage: str) -> str:
         if refusals := self._refusals.get(stage):
             return f"back pressure: {next(iter(refusals.values()))}"
-        is_slow = self.table.stage_counts[stage, Phase.FORWARDING] >= FORWARDS_MAX
+        is_slow = self.table.stage_counts[stage, Phase.FORWARDING] - len(self._user_refusals[stage]) >= FORWARDS_MAX
         return "back pressure: the next stage has not confirmed earlier items" if is_slow else ""
 
     def _hold_reason(self, entry: Entry, now_s: float) -> str:
@@ -593,6 +609,8 @@ class DispatchMachine:
             case Phase.RUNNING:
                 holder = self.instances[entry.task.attempts[-1].instance_id]
                 return "" if holder.is_connected else f"instance {holder.id} is disconnected; its lease has not ended"
+            case Phase.FORWARDING | Phase.THROTTLED if entry.user in self._user_refusals[entry.stage].values():
+                return "back pressure: the next stage has a long line of this user's items"
             case Phase.FORWARDING:
                 return self._back_pressure(entry.stage)
             case Phase.SEALING:

@@ -203,13 +203,29 @@ def test_items_behind_a_waiter_leave_room_in_their_stage(pool: MachineDriver) ->
     stages = [PipelineStage(task="work"), PipelineStage(task="chat", buffer=2)]
     position = PipelinePosition(definition=PipelineDefinition(name="talk", stages=stages), stage=1)
     pool.attach()
-    head, *_ = [pool.submit("chat", user="ann", pipeline=position) for _ in range(3)]
-    with pytest.raises(errors.QueueFull):
-        pool.submit("chat", user="bob", pipeline=position)
+    head, _ = [pool.submit("chat", user="ann", pipeline=position) for _ in range(2)]
+    with pytest.raises(errors.QuotaExceeded):
+        pool.submit("chat", user="ann", pipeline=position)
     frame = ExecutorFrame()
     frame.waits.attempts.add(id=head, attempt=1, waits_for=["child"])
     pool.send("w1", frame)
-    pool.submit("chat", user="bob", pipeline=position)
+    for user in ("ann", "ann", "bob"):
+        pool.submit("chat", user=user, pipeline=position)
+
+
+def test_a_long_line_in_the_next_stage_holds_back_only_its_user(pool: MachineDriver) -> None:
+    """That user's items continue once the refused one has been accepted."""
+    first, second = [pool.submit("line", user="ann") for _ in range(2)]
+    pool.attach()
+    assert pool.finish() == first
+    held = pool.submit("line", user="ann")
+    pool.turn(lambda: pool.machine.on_forward_failed(first, errors.QuotaExceeded("a long line")))
+    others = [pool.submit("line", user="bob") for _ in range(2)]
+    assert [pool.finish() for _ in range(3)] == [second, *others]
+    assert "long line" in pool.machine.waiting_reason(pool.machine.table.entries[held], 0, 0)
+    pool.turn(lambda: pool.machine.on_forwarded(first, "next", was_cancelled=False))
+    pool.wait(1)
+    assert pool.finish() == held
 
 
 def test_the_background_queue_is_rate_limited() -> None:
