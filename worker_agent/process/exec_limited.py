@@ -1,14 +1,17 @@
-"""Load a run's secret files, apply its limits, user and working directory, then exec its program.
+"""Load a run's secret files, apply its limits, user, confinement and working directory, then exec its program.
 
     python -I -S exec_limited.py [--secret NAME=PATH]... [--memory BYTES] [--cpu SECONDS] [--files COUNT]
-        [--user NAME] [--python-file PATH]... [--directory PATH] -- PROGRAM [ARGUMENT...]
+        [--user NAME] [--python-file PATH]... [--directory PATH]
+        [--confine mounts|landlock] [--hide PATH]... [--read-only PATH]... [--own PATH] -- PROGRAM [ARGUMENT...]
 
-Only jobs that use one of these options start through this script. It imports only the standard library and adds about
-10 ms. On failure it prints one line that starts with `error_prefix()` and exits with status 127, like a shell.
+Handler processes and jobs start through this script if they use one of these options. It imports no third-party
+package and adds about 20 ms. On failure it prints one line that starts with `error_prefix()` and exits with status
+127, like a shell.
 
 Order rules:
 - Secret files are read here, so that a hung mount blocks the run and not the agent. They are read before the user
   changes, so they can stay private to the worker. Their contents never appear in arguments or errors.
+- Mounts need the worker's privileges, so they precede the change of user. Landlock drops them, so it follows.
 - Nothing is imported after the user changes, because the new user may be unable to read the standard library.
 - The working directory is entered after the user changes, so that the user's permissions apply.
 
@@ -27,6 +30,7 @@ import sys
 import warnings  # noqa: F401  # os.execvpe() would import it after the user changes.
 
 NOT_STARTED_STATUS = 127
+CONFINE_ERROR = "cannot confine the process: "
 SECRET_BYTES_MAX = 65_536
 """Linux limits one environment variable to 128 KiB."""
 
@@ -38,6 +42,15 @@ class SetupError(Exception):
 def error_prefix(program: str) -> str:
     """Return the start of the line that reports a setup failure."""
     return f"could not start {program!r}: "
+
+
+def command_line(options: list[str], program: list[str]) -> list[str]:
+    """Return a command line that runs `program` through this script, or directly if there are no options."""
+    if not options:
+        return program
+    # -I and -S stop the job's environment and site-packages from running Python code before the limits apply.
+    flags = ["-I", "-S", "-B"] if os.name == "posix" else ["-I"]  # Windows needs pywin32 from site-packages.
+    return [sys.executable, *flags, __file__, *options, "--", *program]
 
 
 def load_secret(name: str, path: str) -> None:
@@ -89,6 +102,24 @@ def switch_user(name: str) -> None:
         os.environ.setdefault(variable, value)
 
 
+def confine(pairs: list[tuple[str, str]], options: dict[str, str]) -> None:
+    """Confine this process, and switch to the user in `options`, if any."""
+    sys.path.append(__file__.rsplit(os.sep, 3)[0])  # -I and -S leave this package off the path.
+    from worker_agent.process.restrictions import landlock, mounts
+
+    hidden, read_only, own = ([path for name, path in pairs if name == kind] for kind in ("hide", "read-only", "own"))
+    try:
+        if options["confine"] == "mounts":
+            mounts.protect(hidden, read_only, own)
+            hidden, read_only, own = [], [], []
+        ruleset = landlock.build_ruleset(hidden, read_only, own)
+        if "user" in options:
+            switch_user(options["user"])
+        landlock.enforce(ruleset)
+    except OSError as error:
+        raise SetupError(f"{CONFINE_ERROR}{error.filename}: {error.strerror}") from None
+
+
 def prepare(arguments: list[str]) -> dict[str, str]:
     """Apply the `--name value` options to this process, and return them. Raises SetupError."""
     pairs = [(name.removeprefix("--"), value) for name, value in zip(arguments[::2], arguments[1::2], strict=True)]
@@ -98,7 +129,9 @@ def prepare(arguments: list[str]) -> dict[str, str]:
             load_secret(*value.split("=", 1))
     if sys.platform != "win32":
         set_limits(options)
-    if "user" in options:
+    if "confine" in options:
+        confine(pairs, options)
+    elif "user" in options:
         switch_user(options["user"])
     for name, path in pairs:
         if name == "python-file" and not os.access(path, os.R_OK):

@@ -1,0 +1,1 @@
+"""Apply mounts and Landlock to this process. ../confinement/ decides what to protect."""

@@ -1,0 +1,83 @@
+"""The Linux system calls that confine a process. They raise OSError.
+
+Every cron run imports this module before it starts, so it imports nothing slow. The Landlock packages on PyPI cover
+neither mounts nor capabilities.
+"""
+
+import ctypes
+import os
+import sys
+
+CLONE_NEWNS, CLONE_NEWUSER = 0x20000, 0x10000000
+MS_BIND, MS_REC, MS_SLAVE = 0x1000, 0x4000, 0x80000
+TRUNCATE_ABI, SIGNALS_ABI = 3, 6
+"""The versions of Landlock that can deny truncation (Linux 6.2) and signals (Linux 6.12)."""
+
+_MOUNT_SETATTR, _LANDLOCK_CREATE_RULESET, _LANDLOCK_ADD_RULE, _LANDLOCK_RESTRICT_SELF = 442, 444, 445, 446
+"""System call numbers, which are the same on all architectures but Alpha and MIPS."""
+_AT_FDCWD, _AT_RECURSIVE, _MOUNT_ATTR_RDONLY = -100, 0x8000, 1
+_LANDLOCK_CREATE_RULESET_VERSION = _LANDLOCK_RULE_PATH_BENEATH = 1
+_PR_SET_NO_NEW_PRIVS = 38
+_CAPABILITY_VERSION_3 = 0x20080522
+
+_libc = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
+
+
+def _call(function: str, *arguments: int | bytes | None, what: str = "") -> int:
+    values = [ctypes.c_long(each) if isinstance(each, int) else each for each in arguments]
+    result: int = getattr(_libc, function)(*values)
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number), what or function)
+    return result
+
+
+def _u64(*values: int) -> bytes:
+    return b"".join(value.to_bytes(8, sys.byteorder) for value in values)
+
+
+def _u32(*values: int) -> bytes:
+    return b"".join(value.to_bytes(4, sys.byteorder) for value in values)
+
+
+def landlock_abi() -> int:
+    """Return the version of Landlock, or 0 if it is missing, disabled or blocked."""
+    try:
+        return _call("syscall", _LANDLOCK_CREATE_RULESET, None, 0, _LANDLOCK_CREATE_RULESET_VERSION) if _libc else 0
+    except OSError:
+        return 0
+
+
+def create_ruleset(rights: int, scopes: int) -> int:
+    """Return the descriptor of a ruleset that denies these file rights and scopes."""
+    attributes = _u64(rights, 0, scopes)
+    return _call("syscall", _LANDLOCK_CREATE_RULESET, attributes, len(attributes), 0, what="landlock_create_ruleset")
+
+
+def add_rule(ruleset: int, descriptor: int, rights: int) -> None:
+    """Allow `rights` on a file, or on everything beneath a directory."""
+    rule = _u64(rights) + _u32(descriptor)
+    _call("syscall", _LANDLOCK_ADD_RULE, ruleset, _LANDLOCK_RULE_PATH_BENEATH, rule, 0, what="landlock_add_rule")
+
+
+def restrict_self(ruleset: int) -> None:
+    """Enforce a ruleset on this thread and its descendants, and drop all capabilities for good."""
+    _call("prctl", _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)  # This also stops exec from giving root its capabilities back.
+    _call("syscall", _LANDLOCK_RESTRICT_SELF, ruleset, 0, what="landlock_restrict_self")
+    _call("capset", _u32(_CAPABILITY_VERSION_3, 0), _u32(0, 0, 0, 0, 0, 0))
+
+
+def unshare(flags: int) -> None:
+    """Move this process into new namespaces."""
+    _call("unshare", flags)
+
+
+def mount(source: str, target: str, flags: int = 0, kind: str = "", options: str = "") -> None:
+    """Call mount(2)."""
+    _call("mount", os.fsencode(source), os.fsencode(target), kind.encode(), flags, options.encode(), what=target)
+
+
+def set_read_only(path: str) -> None:
+    """Make a mount and those beneath it read-only."""
+    change = _u64(_MOUNT_ATTR_RDONLY, 0, 0, 0)
+    _call("syscall", _MOUNT_SETATTR, _AT_FDCWD, os.fsencode(path), _AT_RECURSIVE, change, len(change), what=path)
