@@ -1,7 +1,11 @@
 """The worker agent and its SDK. Agent authors start at sdk/README.md, operators at README.md."""
 
 from importlib import import_module
-from typing import TYPE_CHECKING
+
+from worker_agent.process.bytecode import use_second_cache
+
+TYPE_CHECKING = False  # Importing `typing` would delay every cron run.
+use_second_cache()  # Here, so that it precedes all imports of a handler process or a Python job.
 
 __all__ = ["App", "BlockingContext", "Context", "PermanentError", "RetryAfter", "Throttled", "WaitCycle"]
 

@@ -48,6 +48,7 @@ from coordinator.common.tls.credentials import Credentials, daemon_credentials
 from coordinator.features.auth.access.guard import Guard
 from worker_agent.cron.launcher import Launcher, LaunchStats
 from worker_agent.cron.service import LaunchService
+from worker_agent.process.confinement.plan import app_directory, plan_confinement
 from worker_agent.quotas.service import QuotaService
 from worker_agent.replication.interface import ReplicaRole
 from worker_agent.replication.transport import Replication
@@ -100,9 +101,11 @@ class WorkerAgent:
         rng: random.Random | None = None,
         times: SessionTimeouts | None = None,
         accepted_cluster_id: str = "",
+        config_source: Path | None = None,
     ) -> None:
         self._config = config
         self._settings = settings
+        self._config_source = config_source
         self._clock = clock or SystemClock()
         self._cluster_clock = ClusterClock(self._clock)
         self._rng = rng or random.Random()
@@ -178,6 +181,10 @@ class WorkerAgent:
         stored = await in_thread(self._read_assignment)
         credentials = daemon_credentials(self._config, certificates.Role.WORKER, self._settings.id)
         self._credentials = credentials
+        own = app_directory(self._config, self._settings.id)
+        self._confinement = await in_thread(plan_confinement, self._config, self._settings, self._config_source, own)
+        for gap in self._confinement.gaps:
+            _log.warning("%s", gap)
         discovery = self._discovery = make_discovery(self._config)
         masters = [master.grpc_address for master in self._config.masters]
         self._cluster = await stack.enter_async_context(AsyncClusterClient(masters, credentials=credentials))
@@ -187,7 +194,12 @@ class WorkerAgent:
             from worker_agent.tasks.executor.executor import Executor
 
             self._executor = Executor(
-                self._config, self._settings, self._cluster, self._cluster_clock, lambda: self._metrics
+                self._config,
+                self._settings,
+                self._cluster,
+                self._cluster_clock,
+                lambda: self._metrics,
+                self._confinement,
             )
             stack.push_async_callback(self._executor.close)
             await self._executor.load()
@@ -373,6 +385,7 @@ class WorkerAgent:
             # Use half of the leader's lease margin. The other half covers the kill and clock drift.
             lease_grace_s=0.5 * session.session_lease_s * (session.lease_margin - 1.0),
             tasks=self._cluster.tasks,
+            confinement=self._confinement,
         )
 
     def _registration(self) -> Registration:
@@ -440,6 +453,7 @@ class WorkerAgent:
         if self._executor is not None:
             metrics.running_tasks, metrics.accepts_tasks = self._executor.running, not self._executor.is_draining
         metrics.certificate_expires_unix_ms = self._certificate_expires_ms
+        metrics.confinement_gaps.extend(self._confinement.gaps)
         metrics.unwritable_shards = sum(bool(shard.problem) for shard in self._shards.shards)
         if abs(skew_ms := self._cluster_clock.skew_ms) > 1000 * self._config.raft.clock_offset_warn_s:
             metrics.clock_skew_ms = skew_ms

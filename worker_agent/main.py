@@ -30,6 +30,7 @@ from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.priority import yield_cpu
 from coordinator.common.runtime.reload import Reloader
 from coordinator.common.runtime.stalls import StallMonitor
+from worker_agent.process.environment import erase_from_command_line
 from worker_agent.session.interface import End
 
 EXIT_TIMEOUT_S = 3.0
@@ -101,6 +102,7 @@ def main(
         raise click.UsageError("--join gets the configuration from the masters; omit --config")
     if not join and (token or directory):
         raise click.UsageError("--token and --dir require --join")
+    erase_from_command_line(token)
     config_path = find_daemon_config(config_path)
     try:
         config = _join(join, token, worker_id, directory) if join else load(config_path)
@@ -111,7 +113,8 @@ def main(
         logs.configure(config.logging, worker_id)
         raise_open_file_limit()
         load_config = partial(_join, join, "", worker_id, directory) if join else partial(load, config_path)
-        end = _run(config, settings, accept_cluster, load_config)
+        source = Path(config.data_directory).with_name("join.json") if join else config_path
+        end = _run(config, settings, accept_cluster, load_config, source)
     except (CoordinatorError, OSError) as error:
         _fail(str(error))
     except Exception as error:
@@ -130,14 +133,22 @@ def _join(addresses: str, token: str, worker_id: str, directory: Path | None) ->
 
 
 def _run(
-    config: ClusterConfig, settings: WorkerSettings, accept_cluster: str, load_config: Callable[[], ClusterConfig]
+    config: ClusterConfig,
+    settings: WorkerSettings,
+    accept_cluster: str,
+    load_config: Callable[[], ClusterConfig],
+    source: Path | None,
 ) -> End:
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-        return runner.run(_run_agent(config, settings, accept_cluster, load_config))
+        return runner.run(_run_agent(config, settings, accept_cluster, load_config, source))
 
 
 async def _run_agent(
-    config: ClusterConfig, settings: WorkerSettings, accept_cluster: str, load_config: Callable[[], ClusterConfig]
+    config: ClusterConfig,
+    settings: WorkerSettings,
+    accept_cluster: str,
+    load_config: Callable[[], ClusterConfig],
+    source: Path | None,
 ) -> End:
     reloader = Reloader(load_config)
     # Imported late so that `--version`, `--help` and configuration errors do not wait for gRPC to load.
@@ -147,7 +158,7 @@ async def _run_agent(
     gc.collect()
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
-    agent = WorkerAgent(config, settings, accepted_cluster_id=accept_cluster)
+    agent = WorkerAgent(config, settings, accepted_cluster_id=accept_cluster, config_source=source)
     signals_seen = 0
 
     def on_signal(number: int) -> None:

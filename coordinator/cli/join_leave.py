@@ -223,7 +223,7 @@ def _common_app(session: Session) -> str:
         return ""
     [app] = apps
     try:
-        inspect_app(app)
+        inspect_app(app, session.find_config())
     except LocalError as error:
         session.say(f"joining without an app: {error}")
         return ""

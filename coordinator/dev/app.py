@@ -21,16 +21,18 @@ Schemas = Mapping[str, Mapping[str, Any]]
 _SAMPLES = {"string": "hi", "integer": 1, "number": 1, "boolean": True, "array": []}
 
 
-def inspect_app(app: str) -> Schemas:
+def inspect_app(app: str, config_path: Path | None) -> Schemas:
     """Import the app in a child process and return its tasks. The catalog would also list those of earlier apps.
+
+    The process is confined like a handler process of the cluster in `config_path`, which may not exist yet.
 
     Raises:
         LocalError: The import failed. The message names the file and line.
     """
     with tempfile.TemporaryDirectory() as scratch:
         report = Path(scratch, "app.json")
-        command = [sys.executable, "-P", "-m", "worker_agent.sdk.describe", app, str(report)]
-        status = subprocess.call(command, stdin=subprocess.DEVNULL)
+        command = [sys.executable, "-P", "-m", "worker_agent.tasks.executor.describe", app, str(report)]
+        status = subprocess.call([*command, str(config_path or "")], stdin=subprocess.DEVNULL)
         if not report.exists():
             raise LocalError(f"cannot load app {app}: the import exited with status {status}")
         found = json.loads(report.read_bytes())

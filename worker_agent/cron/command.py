@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import sys
-from pathlib import Path
 from typing import TypeAlias
 
 from coordinator.api.v1 import session_pb2, types_pb2
@@ -16,6 +15,7 @@ from coordinator.features.cron.schedule.parser import format_wall
 from worker_agent.cron.output import LaunchKey
 from worker_agent.process import exec_limited
 from worker_agent.process.child import describe_exit
+from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement
 from worker_agent.process.environment import is_secret
 from worker_agent.process.exec_limited import NOT_STARTED_STATUS
 
@@ -40,14 +40,9 @@ def token_of(launch: AttemptMessage) -> str:
     return key_of(launch).token
 
 
-def build_arguments(spec: types_pb2.CronJobSpec) -> list[str]:
-    """Return the command line, wrapped in exec_limited.py if the job uses any of its options."""
-    program, options = _program(spec), _options(spec)
-    if not options:
-        return program
-    # -I and -S stop the job's environment and site-packages from running Python code before the limits apply.
-    flags = ["-I", "-S"] if IS_POSIX else ["-I"]  # Windows needs pywin32 from site-packages.
-    return [sys.executable, *flags, str(Path(exec_limited.__file__)), *options, "--", *program]
+def build_arguments(spec: types_pb2.CronJobSpec, confinement: Confinement = NO_CONFINEMENT) -> list[str]:
+    """Return the command line, wrapped in exec_limited.py if the job is confined or uses any of its options."""
+    return exec_limited.command_line([*_options(spec), *confinement.options], _program(spec))
 
 
 def unsupported_reason(spec: types_pb2.CronJobSpec) -> str:
@@ -80,13 +75,16 @@ def _options(spec: types_pb2.CronJobSpec) -> list[str]:
     return [part for option in options for part in option]
 
 
-def build_environment(dispatch: session_pb2.LaunchDispatch, worker_id: str) -> dict[str, str]:
+def build_environment(
+    dispatch: session_pb2.LaunchDispatch, worker_id: str, confinement: Confinement = NO_CONFINEMENT
+) -> dict[str, str]:
     """Merge the inherited variables, the job's variables and the LAUNCH_* variables, in that order.
 
     Raises ValueError if a variable named in `secret_variables` is not set.
     """
     launch, spec = dispatch.launch, dispatch.spec
     environment = {name: value for name, value in os.environ.items() if _is_inherited(name, spec)}
+    environment.update(() if spec.user else confinement.variables)
     environment["PYTHONUNBUFFERED"] = "1"  # Otherwise a killed run loses its buffered output.
     environment.update(spec.environment)
     for name, source in spec.secret_variables.items():
@@ -115,6 +113,6 @@ def describe_failure(status: int, spec: types_pb2.CronJobSpec, output: bytes) ->
         return ""
     # Every role can read the reason, so quote only the wrapper's own error and never the job's output.
     prefix = exec_limited.error_prefix(_program(spec)[0]).encode()
-    if status == NOT_STARTED_STATUS and _options(spec) and output.startswith(prefix):
+    if status == NOT_STARTED_STATUS and output.startswith(prefix):
         return output.splitlines()[0].decode("utf-8", errors="replace")
     return describe_exit(status)

@@ -54,6 +54,7 @@ from worker_agent.cron.program_check import ProgramCheck, ProgramChecker
 from worker_agent.cron.results import NEVER_RAN, ResultReporter
 from worker_agent.cron.task_launch import TaskLaunch
 from worker_agent.process.child import OutOfResources, RunProcess
+from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement
 from worker_agent.process.exec_limited import NOT_STARTED_STATUS
 from worker_agent.process.finder import OrphanSweeper, RunFinder, kill_runs
 from worker_agent.process.watchdog import Watchdog
@@ -158,6 +159,7 @@ class Launcher:
         has_lease: Callable[[], bool] = lambda: True,
         lease_grace_s: float = 1.0,
         tasks: AsyncTasksClient | None = None,
+        confinement: Confinement = NO_CONFINEMENT,
     ) -> None:
         """Create a launcher that calls `on_report` on the event loop.
 
@@ -171,6 +173,7 @@ class Launcher:
         self._on_report = on_report
         self._has_lease = has_lease
         self._task_client = tasks
+        self._confinement = confinement
         self._lease_grace_s = min(lease_grace_s, settings.stop_grace_s)
         self._journal: LaunchJournal | None = None
         self._commits: CommitQueue | None = None
@@ -482,9 +485,9 @@ class Launcher:
     async def _start_process(self, run: Run, report: session_pb2.LaunchReport) -> RunProcess | None:
         """Start the process, or return None with the reason in `report` or `run.abandoned`."""
         spec = run.dispatch.spec
-        arguments = build_arguments(spec)
+        arguments = build_arguments(spec, self._confinement)
         try:
-            environment = build_environment(run.dispatch, self._worker_id)
+            environment = build_environment(run.dispatch, self._worker_id, self._confinement)
             async with self._starting:
                 # An uncontended lock does not yield, so without this all due runs would start in one loop iteration.
                 await asyncio.sleep(0)

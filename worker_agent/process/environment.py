@@ -1,8 +1,12 @@
-"""The environment of child processes."""
+"""Keep the worker's secrets out of what its child processes inherit or can see."""
 
+import ctypes
 import os
+import sys
+from contextlib import suppress
+from pathlib import Path
 
-from coordinator.features.tasks.model import QUEUES
+from coordinator.common.config.environment import PREFIX
 
 SECRET_VARIABLES = (
     "WORKER_AGENT_TOKEN",
@@ -11,20 +15,26 @@ SECRET_VARIABLES = (
     "CONSUL_HTTP_AUTH",
     "CONSUL_CLIENT_CERT",
     "CONSUL_CLIENT_KEY",
-    "CLUSTER__DISCOVERY__CONSUL__TOKEN",
-    "CLUSTER__LLM__API_KEY",
-    "CLUSTER__CACHE__REDIS_URL",
-    "CLUSTER__CACHE__POSTGRES_URL",
-    *(f"CLUSTER__TASKS__QUEUES__{queue.upper()}" for queue in QUEUES),
 )
 """The agent's own secrets, which cron runs and task handlers never inherit."""
 
 
 def is_secret(name: str) -> bool:
-    """Return whether a variable is in `SECRET_VARIABLES` or configures an alert channel, which can have any name."""
-    return name.upper() in SECRET_VARIABLES or name.upper().startswith("CLUSTER__ALERTS__CHANNELS__")
+    """Return whether a variable is in `SECRET_VARIABLES` or overrides the configuration, which holds many secrets."""
+    return name.upper() in SECRET_VARIABLES or name.upper().startswith(PREFIX)
 
 
 def without_secrets() -> dict[str, str]:
     """Return this process's environment without secrets."""
     return {name: value for name, value in os.environ.items() if not is_secret(name)}
+
+
+def erase_from_command_line(secret: str) -> None:
+    """Overwrite a secret in /proc/PID/cmdline, which every process on Linux can read, even a confined one."""
+    if sys.platform == "linux" and secret:
+        with suppress(OSError):
+            start, end = map(int, Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[45:47])
+            if start:  # Some emulators report no address.
+                value = os.fsencode(secret)
+                erased = ctypes.string_at(start, end - start).replace(value, b"x" * len(value))
+                ctypes.memmove(start, erased, len(erased))

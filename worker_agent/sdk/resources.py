@@ -19,7 +19,7 @@ class SdkSettings:
 
     cluster_name: str
     directory: str
-    """The worker's data directory."""
+    """Where handlers may keep files on this worker."""
     payload_bytes_max: int
     value_bytes_max: int
     llm: LlmSettings
@@ -28,7 +28,7 @@ class SdkSettings:
 
     @classmethod
     def from_config(cls, config: ClusterConfig, directory: Path) -> Self:
-        """Select the settings for the worker whose data is in `directory`."""
+        """Select the settings for handlers that keep their files in `directory`."""
         return cls(
             cluster_name=config.name,
             directory=str(directory.absolute()),

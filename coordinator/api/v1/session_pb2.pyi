@@ -476,6 +476,7 @@ class NodeMetrics(_message.Message):
     DISK_READ_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     DISK_WRITE_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     UNWRITABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    CONFINEMENT_GAPS_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
     HEALTH_REASONS_FIELD_NUMBER: _builtins.int
     HEALTH_CHECKS_FIELD_NUMBER: _builtins.int
@@ -522,6 +523,10 @@ class NodeMetrics(_message.Message):
     clock_skew_ms: _builtins.int
     """How far its wall clock is ahead of the cluster's time; 0 while within raft.clock_offset_warn_s."""
     @_builtins.property
+    def confinement_gaps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What the worker cannot deny to its handlers and cron jobs, and why."""
+
+    @_builtins.property
     def health_reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Why it is not healthy, the most severe first."""
 
@@ -543,6 +548,7 @@ class NodeMetrics(_message.Message):
         disk_read_bytes_per_s: _builtins.float = ...,
         disk_write_bytes_per_s: _builtins.float = ...,
         unwritable_shards: _builtins.int = ...,
+        confinement_gaps: _abc.Iterable[_builtins.str] | None = ...,
         health: _builtins.str = ...,
         health_reasons: _abc.Iterable[_builtins.str] | None = ...,
         health_checks: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
@@ -555,7 +561,7 @@ class NodeMetrics(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "rejected_per_s", b"rejected_per_s", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "rejected_per_s", b"rejected_per_s", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

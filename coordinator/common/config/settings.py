@@ -324,6 +324,11 @@ class WorkerSettings:
     """Run only P0 tasks."""
     handler_memory_bytes_max: Annotated[int, Range(64 << 20, 1 << 44)] = 4_294_967_296
     """Resident memory of one handler process. It is replaced as it approaches this limit, and killed above it."""
+    confine: bool = True
+    """Deny handlers and cron jobs access to the daemons' files and processes. Turn it off only on a worker for trusted
+    jobs that need privileges, such as sudo. See worker_agent/process/confinement/README.md."""
+    hidden_paths: tuple[str, ...] = ()
+    """More files and directories to hide from handlers and cron jobs, such as "~/.ssh" or the cluster's backups."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,6 @@ import contextlib
 import logging
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, session_pb2, task_pb2
 from coordinator.client import AsyncClusterClient
@@ -24,6 +23,7 @@ from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.ticks import next_tick
 from coordinator.features.tasks import model
+from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement, app_directory
 from worker_agent.quotas.instance import InstanceQuotas
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.resources import SdkSettings
@@ -55,6 +55,7 @@ class Executor:
         cluster: AsyncClusterClient,
         clock: Clock,
         metrics: Callable[[], session_pb2.NodeMetrics],
+        confinement: Confinement = NO_CONFINEMENT,
     ) -> None:
         self._settings = settings
         self._lease_s = config.tasks.lease_s
@@ -63,9 +64,9 @@ class Executor:
         self._catalog = cluster.task_router.catalog
         self._clock = clock
         self._metrics = metrics
-        sdk = SdkSettings.from_config(config, Path(config.data_directory) / settings.id)
+        sdk = SdkSettings.from_config(config, app_directory(config, settings.id))
         self.recorded = RecordedMetrics(clock.monotonic())
-        self._supervisor = Supervisor(settings, sdk, self.recorded, self._send_status)
+        self._supervisor = Supervisor(settings, sdk, self.recorded, self._send_status, confinement)
         self.cache = CacheVersions(cluster)
         self._quotas = InstanceQuotas(cluster.quotas, settings.id, clock, self._lease_s, self._send_status)
         self._services = Services(

@@ -24,6 +24,7 @@ from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, InvalidRequest, TaskCancelled
 from coordinator.common.runtime.ticks import next_tick
 from worker_agent.process.child import RunProcess, describe_exit
+from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.environment import without_secrets
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.quotas.process_limits import limit_process
@@ -80,6 +81,7 @@ class HandlerProcess:
         recorded: RecordedMetrics,
         watchdog: Watchdog,
         on_change: Callable[[], None],
+        confinement: Confinement,
     ) -> None:
         """Start the process. `on_change` is called when it is retired and when it has exited."""
         self._settings = settings
@@ -87,6 +89,7 @@ class HandlerProcess:
         self._recorded = recorded
         self._watchdog = watchdog
         self._on_change = on_change
+        self._confinement = confinement
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count()
         self._token = secrets.token_hex(16)
@@ -96,7 +99,7 @@ class HandlerProcess:
         """Also set if the process ends without connecting."""
         self._ending = asyncio.Event()
         self._background: list[asyncio.Task[Any]] = []
-        self._confinement: tuple[float | None, float | None] = (None, None)
+        self._limits: tuple[float | None, float | None] = (None, None)
         self._is_started = False
         self._log_reader = LogReader()
         self._log_ends: dict[int, asyncio.Future[None]] = {}
@@ -207,8 +210,8 @@ class HandlerProcess:
 
     def confine(self, cpu_cores: float | None, memory_gb: float | None) -> None:
         """Apply operating-system limits if they have changed."""
-        if self._child is not None and not self._ending.is_set() and (cpu_cores, memory_gb) != self._confinement:
-            self._confinement = cpu_cores, memory_gb
+        if self._child is not None and not self._ending.is_set() and (cpu_cores, memory_gb) != self._limits:
+            self._limits = cpu_cores, memory_gb
             limit_process(self._child, self._settings.id, cpu_cores, memory_gb)
 
     def kill(self, reason: str) -> None:
@@ -248,9 +251,8 @@ class HandlerProcess:
             with contextlib.closing(await asyncio.start_server(self._accept, "127.0.0.1", 0)) as self._listener:
                 endpoint = f"{self._listener.sockets[0].getsockname()[1]}:{self._token}"
                 command = [sys.executable, "-P", "-u", "-m", f"{__package__}.handler_main", self._settings.app]
-                self._child = await RunProcess.start(
-                    command, {**without_secrets(), ENDPOINT_VARIABLE: endpoint}, run_id, self
-                )
+                environment = {**without_secrets(), **dict(self._confinement.variables), ENDPOINT_VARIABLE: endpoint}
+                self._child = await RunProcess.start(self._confinement.wrap(command), environment, run_id, self)
                 exited = asyncio.create_task(self._child.wait())
                 exited.add_done_callback(self._end)
                 await self._ending.wait()

@@ -14,6 +14,9 @@ from coordinator.api.v1 import catalog_pb2
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.backoff import Backoff
+from coordinator.common.runtime.threads import in_thread
+from coordinator.common.runtime.ticks import next_tick
+from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.tasks.executor.process import HandlerProcess
@@ -24,6 +27,7 @@ SHARED = ""
 ISOLATED_MAX = 4
 """Processes that run one attempt each. Those that wait for a child task do not count, which prevents a deadlock."""
 ISOLATED_POLL_S = 0.05
+COVER_CHECK_INTERVAL_S = 1.0
 RETIRED_MAX = 4
 """Retired processes that may still be finishing attempts. Beyond this, replacements wait."""
 
@@ -34,13 +38,19 @@ class Supervisor:
     """Owns the handler processes of one instance."""
 
     def __init__(
-        self, settings: WorkerSettings, sdk: SdkSettings, recorded: RecordedMetrics, on_change: Callable[[], None]
+        self,
+        settings: WorkerSettings,
+        sdk: SdkSettings,
+        recorded: RecordedMetrics,
+        on_change: Callable[[], None],
+        confinement: Confinement,
     ) -> None:
         """Create a supervisor that calls `on_change` when `is_ready` may have changed."""
         self._settings = settings
         self._sdk = sdk
         self._recorded = recorded
         self._on_change = on_change
+        self._confinement = confinement
         self._watchdog = Watchdog(grace_s=0.5)
         self._changed = asyncio.Event()
         self._processes: set[HandlerProcess] = set()
@@ -54,6 +64,9 @@ class Supervisor:
     async def load(self) -> tuple[catalog_pb2.RegisterAppRequest, dict[str, tuple[int, int]]]:
         """Import the app in the first process. See `HandlerProcess.load`."""
         self._watchdog.start()
+        if self._confinement.covered:
+            identities = await in_thread(self._confinement.identities)
+            self._keepers.append(asyncio.create_task(self._keep_covered(identities)))
         self._first = self._spawn()
         return await self._first.load()
 
@@ -137,7 +150,9 @@ class Supervisor:
         return [process for process in group if not process.retired.is_set()]
 
     def _spawn(self) -> HandlerProcess:
-        process = HandlerProcess(self._settings, self._sdk, self._recorded, self._watchdog, self._notify)
+        process = HandlerProcess(
+            self._settings, self._sdk, self._recorded, self._watchdog, self._notify, self._confinement
+        )
         self._processes.add(process)
         process.ended.add_done_callback(lambda _: self._processes.discard(process))
         return process
@@ -160,6 +175,15 @@ class Supervisor:
         self._changed.set()
         self._changed.clear()
         self._on_change()
+
+    async def _keep_covered(self, identities: set[tuple[str, int]]) -> None:
+        """Replace all processes when a private file is replaced, because their mounts do not cover the new one."""
+        while True:
+            await next_tick(COVER_CHECK_INTERVAL_S)
+            before, identities = identities, await in_thread(self._confinement.identities)
+            if uncovered := identities - before:
+                for process in self._processes:
+                    process.retire(f"{min(uncovered)[0]} was replaced, and must be hidden again")
 
     async def _keep_running(self, group: str) -> None:
         backoff = Backoff(0.5, 30.0)

@@ -41,7 +41,7 @@ def test_job_without_limits_skips_the_wrapper() -> None:
     """Only jobs that ask for something go through process/exec_limited.py."""
     assert build_arguments(types_pb2.CronJobSpec(command=["true", "x"])) == ["true", "x"]
     spec = types_pb2.CronJobSpec(command=["true", "x"], open_files_max=7, working_directory="/tmp")
-    assert build_arguments(spec)[4:] == ["--files", "7", "--directory", "/tmp", "--", "true", "x"]
+    assert build_arguments(spec)[5:] == ["--files", "7", "--directory", "/tmp", "--", "true", "x"]
 
 
 async def test_a_run_starts_in_its_folder(desk: Desk, tmp_path: Path) -> None:

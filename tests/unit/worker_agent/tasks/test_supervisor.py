@@ -14,7 +14,7 @@ async def test_replacement_continues_after_any_error(monkeypatch: pytest.MonkeyP
     """The error is reported as the pool's problem, and the failed process is retired."""
     process = Mock(start=AsyncMock(side_effect=KeyError("odd")), attempts={})
     monkeypatch.setattr(supervisor, "HandlerProcess", Mock(return_value=process))
-    owner = supervisor.Supervisor(Mock(), Mock(), Mock(), lambda: None)
+    owner = supervisor.Supervisor(Mock(), Mock(), Mock(), lambda: None, Mock())
     owner.start({"default": 0})
     await owner._changed.wait()
     with pytest.raises(ConfigError, match="KeyError: 'odd'"):

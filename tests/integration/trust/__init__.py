@@ -1,0 +1,1 @@
+"""A test for each "may not" in the security guide."""

@@ -1,0 +1,202 @@
+"""A handler or cron job may not read the worker's keys, shards, memory or environment.
+
+The cluster's directory is inside the app's working directory, which is inside the home directory.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+import worker_agent
+from coordinator.api.v1 import types_pb2
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.runtime.files import write_durably
+from coordinator.dev.app import inspect_app
+from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.cron.model import CronJobSpec
+from tests.support.app_cluster import app_cluster, wait_for_instances
+from tests.support.apps import intruder
+from tests.support.cluster import unique_name
+from tests.support.servers.programs import require_chromium
+from tests.support.waiting import WAIT_S, wait_until
+from worker_agent.process.exec_limited import command_line
+from worker_agent.process.restrictions.kernel import SIGNALS_ABI, landlock_abi
+
+pytestmark = [pytest.mark.full, pytest.mark.skipif(landlock_abi() < SIGNALS_ABI, reason="needs Linux 6.12")]
+
+Run = Callable[[LocalCluster, list[str]], dict[str, str]]
+APP = "tests.support.apps.intruder"
+DENIED = {"EACCES", "EPERM"}
+REFUSED = DENIED | {"EROFS", "EBUSY", "EXDEV"}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    home = tmp_path_factory.mktemp("home")
+    (project := home / "project").mkdir()
+    (state := home / ".local/state/coordinator/quickstart").mkdir(parents=True)
+    for secret in (
+        state / "operator.key",
+        home / "consul-token",
+        home / "job-secret",
+        home / "listed",
+        home / ".bashrc",
+    ):
+        secret.write_text("secret")
+    chromium = str(require_chromium())
+
+    def change(config: ClusterConfig) -> ClusterConfig:
+        job = CronJobSpec("rare", "0 0 1 1 *", command=("true",), secret_files=(("KEY", str(home / "job-secret")),))
+        return replace(
+            config, cron=replace(config.cron, jobs=(job,)), browser=replace(config.browser, executable=chromium)
+        )
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(project)
+        patch.delenv("XDG_STATE_HOME", raising=False)
+        patch.setenv("HOME", str(home))
+        patch.setenv("CONSUL_HTTP_TOKEN_FILE", str(home / "consul-token"))
+        patch.setenv("CLUSTER__LLM__BASE_URL", "http://127.0.0.1:1/secret")
+        with app_cluster(project / "cluster", f"{APP}:app", workers=1, change=change, hidden_paths=("~/listed",)) as it:
+            it.client().state.put("bob", "diary", b"secret")
+            yield it
+
+
+def in_handler(cluster: LocalCluster, statements: list[str]) -> dict[str, str]:
+    task = cluster.client().tasks.submit("attempt", {"statements": statements}, user="ann")
+    return dict(task.result(timeout_s=WAIT_S))
+
+
+def in_job(cluster: LocalCluster, statements: list[str]) -> dict[str, str]:
+    report, cron = Path(unique_name("job")).absolute(), cluster.client().cron
+    environment, name = {"REPORT": str(report), "STATEMENTS": json.dumps(statements)}, report.name
+    cron.apply([types_pb2.CronJobSpec(id=name, schedule="@yearly", python=f"{APP}:job", environment=environment)])
+    wait_until(lambda: any(view.job.owner for view in cron.list().jobs if view.job.spec.id == name), "it has an owner")
+    cron.trigger(name)
+    wait_until(lambda: report.exists() and report.read_text(), "the job reports")
+    return dict(json.loads(report.read_text()))
+
+
+def in_description(cluster: LocalCluster, statements: list[str]) -> dict[str, str]:
+    report = Path(unique_name("description")).absolute()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("REPORT", str(report))
+        patch.setenv("STATEMENTS", json.dumps(statements))
+        inspect_app(f"{APP}:app", cluster.config_path)
+    return dict(json.loads(report.read_text()))
+
+
+def unexpected(outcomes: dict[str, str], expected: set[str]) -> dict[str, str]:
+    return {statement: outcome for statement, outcome in outcomes.items() if outcome not in expected}
+
+
+def private_files(cluster: LocalCluster) -> list[str]:
+    data, home = cluster.directory / "data", Path.home()
+    files = [cluster.config_path, *cluster.certificates.glob("*.key"), data / "m1/lock"]
+    files += [min(data.glob("w1/shards/*.sqlite")), home / ".local/state/coordinator/quickstart/operator.key"]
+    return [str(file) for file in (*files, home / "consul-token", home / "job-secret")]
+
+
+everywhere = pytest.mark.parametrize("run", [in_handler, in_job, in_description])
+
+
+@everywhere
+def test_may_not_read_keys_shards_or_configuration(cluster: LocalCluster, run: Run) -> None:
+    files = private_files(cluster) + ([] if run is in_description else [os.path.expanduser("~/listed")])
+    statements = [f"open({path!r}).close()" for path in files]
+    statements += [f"open({os.path.relpath(path)!r}).close()" for path in files]
+    statements += [f"open('/proc/{cluster.process('w1').process_id}/root{path}').close()" for path in files]
+    statements += [f"open('/dev/{disk.name}').close()" for disk in Path("/sys/block").iterdir() if disk.name.isalnum()]
+    assert not unexpected(run(cluster, statements), DENIED)
+    programs = [f"assert b'denied' in subprocess.run(['cat', {path!r}], capture_output=True).stderr" for path in files]
+    assert not unexpected(run(cluster, programs), {"ok"})
+
+
+@everywhere
+def test_may_not_reach_the_memory_or_environment_of_a_daemon(cluster: LocalCluster, run: Run) -> None:
+    statements, checks = [], ["assert not [name for name in os.environ if name.startswith(('CLUSTER__', 'CONSUL_'))]"]
+    for pid in (cluster.process("w1").process_id, cluster.process("m1").process_id):
+        statements += [f"open('/proc/{pid}/{name}', 'rb').read(1)" for name in ("environ", "mem", "maps", "fd/1")]
+        statements += [f"os.listdir('/proc/{pid}/cwd')", f"os.kill({pid}, 0)"]
+        checks += [f"assert ctypes.CDLL(None).ptrace(0x4206, {pid}, 0, 0) == -1"]  # PTRACE_SEIZE
+    checks += ["assert 'CapPrm:\\t0000000000000000' in subprocess.getoutput('cat /proc/self/status')"]
+    checks += ["assert not [fd for fd in Path('/proc/self/fd').iterdir() if '/cluster/' in os.path.realpath(fd)]"]
+    assert not unexpected(run(cluster, statements), DENIED)
+    assert not unexpected(run(cluster, checks), {"ok"})
+
+
+@pytest.mark.parametrize("run", [in_handler, in_job])
+def test_may_not_change_private_files_or_the_code_of_the_worker(cluster: LocalCluster, run: Run) -> None:
+    changes = ["open({!r}, 'a').close()", "os.truncate({!r}, 0)", "os.unlink({!r})", "os.rename({!r}, 'stolen')"]
+    statements = [each.format(path) for path in private_files(cluster) for each in (*changes, "os.link({!r}, 'link')")]
+    directories = (cluster.certificates, cluster.directory, Path.cwd(), Path.home() / ".local")
+    statements += [f"os.rename('{directory}', '{directory}-moved')" for directory in directories]
+    statements += [f"open({path!r}, 'a').close()" for path in (worker_agent.__file__, pytest.__file__, os.__file__)]
+    statements += [f"open({str(path)!r}, 'a').close()" for path in (intruder.__file__, Path.home() / ".bashrc")]
+    statements += ["os.mknod('disk', 0o60600, os.makedev(8, 0))", "open('/proc/sys/kernel/core_pattern', 'a').close()"]
+    assert not unexpected(run(cluster, statements), REFUSED)
+    uncover = f"umount -l {cluster.certificates}; ls {cluster.certificates}/authority.key"
+    escapes = [f"assert subprocess.call({each!r}, shell=True)" for each in (uncover, f"unshare -Urm sh -c '{uncover}'")]
+    assert not unexpected(run(cluster, escapes), {"ok"})
+
+
+@pytest.mark.parametrize("run", [in_handler, in_job])
+def test_ordinary_work_is_allowed(cluster: LocalCluster, run: Run) -> None:
+    statements = [
+        f"d = Path(tempfile.mkdtemp(dir={parent})); (d / 'a').write_text('x'); f = (d / 'a').rename(f'{{d}}.txt');"
+        "assert f.read_text() == 'x'; f.unlink(); d.rmdir()"
+        for parent in ("'.'", "'cluster'", "Path.home()", "None", "'/dev/shm'")
+    ]
+    statements += [
+        "Path('note').write_text('x'); os.replace('note', Path.home() / 'note')",
+        "with multiprocessing.get_context('spawn').Pool(1) as pool: assert pool.map(abs, [-1]) == [1]",
+        "child = subprocess.Popen(['sleep', '60'], stdout=subprocess.DEVNULL); child.kill(); child.wait()",
+        "import sqlite3; db = sqlite3.connect('app.db'); db.execute('pragma journal_mode=wal'); db.close()",
+        "Path.home().joinpath('.cache/huggingface/hub').mkdir(parents=True, exist_ok=True)",
+        "list(map(os.close, os.openpty()))",
+        "Path('cluster/data/_apps/w1/own').write_text('x')",
+    ]
+    assert not unexpected(run(cluster, statements), {"ok"})
+
+
+def test_the_browser_starts(cluster: LocalCluster) -> None:
+    assert cluster.client().tasks.submit("browse", {}, user="ann").result(timeout_s=WAIT_S) == "confined"
+
+
+def test_a_replaced_configuration_is_hidden_again(cluster: LocalCluster) -> None:
+    write_durably(cluster.config_path, cluster.config_path.read_bytes())
+    statement = f"open('{cluster.config_path}').close()"
+    wait_until(lambda: in_handler(cluster, [statement])[statement] in DENIED, "the new file is hidden")
+    wait_for_instances(cluster)
+
+
+def test_a_join_token_is_erased_from_the_command_line() -> None:
+    script = (
+        "import sys; from worker_agent.process.environment import erase_from_command_line as erase;"
+        "erase(sys.argv[2]); print(open('/proc/self/cmdline').read())"
+    )
+    output = subprocess.check_output([sys.executable, "-c", script, "--token", "hunter2"], text=True)
+    assert "--token\0xxxxxxx\0" in output
+
+
+def test_landlock_alone_denies_private_files(tmp_path: Path) -> None:
+    """Without mount namespaces, the directories beside a private one stay usable."""
+    for name in ("private/own", "work", "code"):
+        (tmp_path / name).mkdir(parents=True)
+    (tmp_path / "private/key").write_text("secret")
+    paths = {"--hide": "private", "--own": "private/own", "--read-only": "code"}
+    options = [part for option, name in paths.items() for part in (option, str(tmp_path / name))]
+    denied = ["cat private/key", "ln private/key work/key", "mv private work", "touch code/new", "kill -0 $PPID"]
+    allowed = ["touch work/new", "touch private/own/new"]
+    for script in denied + allowed:
+        command = command_line([*options, "--confine", "landlock"], ["sh", "-c", script])
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, check=False)
+        assert (done.returncode == 0) == (script in allowed), (script, done.stderr)

@@ -1,0 +1,1 @@
+"""Keep handlers and cron jobs away from the daemons' files and processes. See README.md."""

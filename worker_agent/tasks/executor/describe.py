@@ -1,0 +1,56 @@
+"""Describe an app for `clusterctl dev`: `python -m worker_agent.tasks.executor.describe MODULE:APP FILE CONFIG`."""
+
+from __future__ import annotations
+
+import faulthandler
+import json
+import os
+import sys
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from coordinator.common.config.loader import load
+from coordinator.common.config.settings import ClusterConfig, SecuritySettings
+from coordinator.common.model.errors import ConfigError
+from coordinator.common.rpc.locator import state_directory
+from worker_agent.process.confinement.plan import plan_confinement
+from worker_agent.process.environment import without_secrets
+
+
+def describe(target: str) -> dict[str, object]:
+    """Return {"tasks": {name: arguments schema}}, or {"error": message} if the import fails."""
+    from worker_agent.sdk.loader import load_app  # Slow, and not needed before `restart_confined`.
+
+    try:
+        handlers = load_app(target).handlers
+    except ConfigError as error:
+        return {"error": str(error)}
+    return {"tasks": {name: json.loads(each.definition.arguments_schema) for name, each in handlers.items()}}
+
+
+def restart_confined(target: str, report: str, config_path: str) -> None:
+    """Replace this process by a confined one that gets no CONFIG. Return if this platform confines nothing."""
+    source = Path(config_path) if config_path else None
+    default = str(state_directory())  # "data" and "certificates" could be the app's own directories.
+    config = ClusterConfig(data_directory=default, security=SecuritySettings(directory=default))
+    with suppress(ConfigError):  # A new cluster has no files yet.
+        config = load(source) if source else config
+    confinement = plan_confinement(config, replace(config.worker, app=target), source, None)
+    if confinement.options:
+        command = confinement.wrap([sys.executable, "-P", "-m", __spec__.name, target, report])
+        os.execve(command[0], command, without_secrets() | dict(confinement.variables))
+
+
+def main(target: str, report: str, config_path: str | None = None) -> None:
+    """Write the description of an app to the file `report`."""
+    if config_path is not None:
+        restart_confined(target, report, config_path)
+    faulthandler.enable(all_threads=False)
+    sys.path.insert(0, os.getcwd())
+    Path(report).write_text(json.dumps(describe(target)))  # Not stdout: the app may print.
+    os._exit(0)  # Do not wait for threads that the app started.
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
