@@ -37,7 +37,7 @@ class Finding:
 def evaluate(survey: Survey) -> list[Finding]:
     """Run every check."""
     findings = []
-    for check in (_cluster, _reachability, _clocks, _certificates, _disks, _versions, _brokers, _consul):
+    for check in (_cluster, _reachability, _clocks, _certificates, _confinement, _disks, _versions, _brokers, _consul):
         found = [Finding(check.__name__.lstrip("_"), *each) for each in dict.fromkeys(check(survey))]
         findings += [each for each in found if each.result != "ok"] or found
     return findings
@@ -118,6 +118,16 @@ def _certificates(survey: Survey) -> Results:
         elif days < RENEWAL_WINDOW.days:
             yield "warning", f"the certificate of {name} expires in {days} days; see `clusterctl certs --help`"
     yield "ok", f"the first expires in {min(days_left.values())} days"
+
+
+def _confinement(survey: Survey) -> Results:
+    # The gaps arrive with the disk usage, and `_disks` names the workers that have reported neither.
+    workers = [each for each in survey.daemons if each.role is Role.WORKER and each.disk_percent is not None]
+    for gap in dict.fromkeys(gap for each in workers for gap in each.confinement_gaps):
+        names = format_names([each.id for each in workers if gap in each.confinement_gaps])
+        yield "warning", f"on {names}, {gap}; see worker_agent/process/confinement/README.md"
+    if workers:
+        yield "ok", "handlers and cron jobs cannot reach the workers' files or processes"
 
 
 def _disks(survey: Survey) -> Results:

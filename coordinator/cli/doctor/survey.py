@@ -55,6 +55,7 @@ class Daemon:
     """Why it cannot renew or load its certificate."""
     disk_percent: float | None = None
     unwritable_shards: int = 0
+    confinement_gaps: tuple[str, ...] = ()
     has_session: bool | None = None
     clock: ClockSample | None = None
     consul_state: str = ""
@@ -151,6 +152,7 @@ def _ask_masters(client: ClusterClient, survey: Survey) -> None:
             certificate_expires_ms=view.metrics.certificate_expires_unix_ms,
             disk_percent=view.metrics.disk_percent or None,
             unwritable_shards=view.metrics.unwritable_shards,
+            confinement_gaps=tuple(view.metrics.confinement_gaps),
             has_session=None if survey.error else view.connected and not view.node.suspect_since_unix_ms,
         )
         for view in nodes

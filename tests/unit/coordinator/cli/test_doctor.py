@@ -50,6 +50,7 @@ def problem(survey: Survey) -> str:
         ({"certificate_expires_ms": 1}, "certificates failed"),
         ({"certificate_expires_ms": 4 * DAY_MS}, "certificates warning: the certificate of worker w1 expires in 3"),
         ({"certificate_problem": "cannot renew"}, "certificates warning: worker w1: cannot renew"),
+        ({"confinement_gaps": ("no Landlock",)}, "confinement warning: on w1, no Landlock; see worker_agent/"),
         ({"disk_percent": 90}, "disks warning"),
         ({"disk_percent": 99}, "disks failed"),
         ({"unwritable_shards": 1}, "disks failed"),
