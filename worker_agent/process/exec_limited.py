@@ -5,8 +5,8 @@
         [--confine mounts|landlock] [--hide PATH]... [--read-only PATH]... [--own PATH] -- PROGRAM [ARGUMENT...]
 
 Handler processes and jobs start through this script if they use one of these options. It imports no third-party
-package and adds about 20 ms. On failure it prints one line that starts with `error_prefix()` and exits with status
-127, like a shell.
+package and adds about 20 ms, or 40 ms with confinement. On failure it prints one line that starts with
+`error_prefix()` and exits with status 127, like a shell.
 
 Order rules:
 - Secret files are read here, so that a hung mount blocks the run and not the agent. They are read before the user
