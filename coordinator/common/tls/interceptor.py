@@ -102,16 +102,17 @@ class AuthorizationInterceptor(aio.ServerInterceptor):
         return call
 
     def _generator(self, method: str, has_request_stream: bool, behaviour: RpcFunction) -> RpcFunction:
-        async def call(request: Any, context: Context) -> AsyncIterator[Any]:
+        # This writes the responses itself. A cancellation that arrived at a `yield` would be raised inside gRPC, which
+        # would then send no status, and the caller would wait for ever.
+        async def call(request: Any, context: Context) -> None:
             peer = peer_of(context)
             with _audited(method, peer, request, context):
                 await self._authorize(method, peer)
                 with self._tracked(peer) as stream:
-                    # A cancellation does not reach a generator that waits at `yield` for a caller that does not read.
                     request = stream.filter(request) if has_request_stream else request
                     async with aclosing(behaviour(request, context)) as responses:
                         async for response in responses:
-                            yield response
+                            await context.write(response)
 
         return call
 

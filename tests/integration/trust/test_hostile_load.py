@@ -110,7 +110,7 @@ def test_idle_connections_do_not_use_up_descriptors(cluster: LocalCluster, targe
         stack.callback(worker.rlimit, psutil.RLIMIT_NOFILE, limits)
         for address in (targets.gateway, targets.worker_http) * 300:
             stack.enter_context(connect(address))
-        request = post("/v1/tasks/count?wait_s=30", b"{}", f"Authorization: Bearer {targets.token}")
+        request = post("/v1/tasks/count?user=ann&wait_s=30", b"{}", f"Authorization: Bearer {targets.token}")
         assert status(targets.gateway, request) == 200
         assert worker.num_fds() < 200
     log = cluster.directory.rglob

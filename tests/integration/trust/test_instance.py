@@ -204,7 +204,8 @@ def test_an_instance_reaches_only_the_users_whose_tasks_it_holds(cluster: LocalC
         client.tasks.submit("turn", user="eve")
         grant = next(each for frame in frames for each in frame.assignments).grant
         client.nodes.undrain("a1")
-    for worker_id in cluster.worker_ids:
+        shard = [each for each in client.shards.list().shards if each.lo <= key_hash("eve")][-1]
+    for worker_id in shard.in_sync:  # The backup forwards.
         worker = address_of(cluster, worker_id)
         own, foreign = (state_pb2.ReadRequest(user=user, keys=["k"], grant=grant) for user in ("eve", "bob"))
         assert error_of(worker, thief, "StateService/Read", own) == ""
