@@ -35,7 +35,7 @@ class Column:
     """Whether to align cells to the right, as for numbers."""
 
 
-def table(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int = WIDTH) -> Block:
+def table(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int = WIDTH) -> str:
     """Render a header and rows within `width` terminal cells."""
     columns = [replace(column, title=escape(column.title)) for column in columns]
     rows = [[safe(cell) for cell in row] for row in rows]
@@ -45,7 +45,7 @@ def table(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int =
     return _render(columns, [[column.title for column in columns], *rows], widths)
 
 
-def facts(pairs: Sequence[tuple[str, str]], width: int = WIDTH) -> Block:
+def facts(pairs: Sequence[tuple[str, str]], width: int = WIDTH) -> str:
     """Render name-value pairs, one per line, with the values aligned and wrapped."""
     pairs = [(escape(name), safe(value)) for name, value in pairs]
     name_width = max((cell_len(name) for name, _ in pairs), default=0)
@@ -59,7 +59,7 @@ def facts(pairs: Sequence[tuple[str, str]], width: int = WIDTH) -> Block:
     )
 
 
-def paragraph(text: str, first: str = "", width: int = WIDTH) -> Block:
+def paragraph(text: str, first: str = "", width: int = WIDTH) -> str:
     """Wrap text between words, with `first` as a prefix and a matching hanging indent."""
     text, first = safe(text), escape(first)
     indent = " " * len(first)
@@ -94,7 +94,7 @@ def _widths(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int
     return natural
 
 
-def _render(columns: Sequence[Column], rows: Sequence[Sequence[str]], widths: Sequence[int]) -> Block:
+def _render(columns: Sequence[Column], rows: Sequence[Sequence[str]], widths: Sequence[int]) -> str:
     lines = []
     for row in rows:
         cells = list(zip(columns, row, widths, strict=True))
@@ -117,7 +117,7 @@ def _pad(column: Column, cell: str, width: int) -> str:
     return padding + cell if column.right else cell + padding
 
 
-def _blocks(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int) -> Block:
+def _blocks(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int) -> str:
     titles = [column.title for column in columns]
     return join_sections(*(facts(list(zip(titles, row, strict=True)), width) for row in rows)) or Block(
         GAP.join(titles)

@@ -33,7 +33,8 @@ async def test_a_stream_that_ends_during_a_write_gets_a_status() -> None:
     try:
         with mock.patch.multiple(interceptor, peer_of=mock.DEFAULT, check=mock.DEFAULT, check_served=mock.DEFAULT):
             async with aio.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
-                call: Any = channel.unary_stream("/Test/Flood")(b"")
+                method: Any = channel.unary_stream("/Test/Flood")
+                call = method(b"")
                 await call.read()
                 credentials.find_problem.return_value = "revoked"
                 guard.end_refused_streams()
