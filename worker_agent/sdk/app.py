@@ -65,7 +65,8 @@ class App:
         """Register a function that handles up to `size` tasks per call, waiting up to `wait_s` to collect them.
 
         Each parameter is a list with one item per task. Return a list of the same length; an exception in it fails
-        only that task.
+        only that task. If the function raises, it is called again with fewer items, until the exception belongs to one
+        task. A function that takes `ctx` runs those tasks again one by one, as it does every retry.
         """
         _check_range("size", size, 1, 10_000)
         _check_range("wait_s", wait_s, 0.0, DAY_S)

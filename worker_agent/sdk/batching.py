@@ -30,21 +30,24 @@ class _Batch:
 class Batcher:
     """Calls a function whose parameters and result are lists with one item per task."""
 
-    def __init__(self, function: Callable[..., Any], size: int, wait_s: float) -> None:
+    def __init__(self, function: Callable[..., Any], size: int, wait_s: float, takes_context: bool) -> None:
+        self._takes_context = takes_context
         self._function = function
         self._size = size
         self._wait_s = wait_s
         self._open: _Batch | None = None
 
-    async def run(self, arguments: dict[str, Any]) -> Any:
+    async def run(self, arguments: dict[str, Any], is_retry: bool) -> Any:
         """Add a task to the open batch and return its result. Cancelling all tasks of a batch cancels the call."""
-        if (batch := self._open) is None:
-            batch = self._open = _Batch()
+        is_alone = is_retry and self._takes_context
+        if is_alone or (batch := self._open) is None:
+            batch = _Batch()
+            self._open = self._open if is_alone else batch
             context = copy_context()
             context.run(current_logs.set, ())  # The call does not belong to the task that happens to come first.
             batch.call = asyncio.create_task(self._call(batch), context=context)
         batch.items.append(item := _Item(arguments, current_logs.get()))
-        if len(batch.items) == self._size:
+        if is_alone or len(batch.items) == self._size:
             self._close(batch)
         try:
             result = (await asyncio.shield(batch.call))[item]
@@ -55,8 +58,6 @@ class Batcher:
                 batch.call.cancel()
                 await asyncio.wait([batch.call])
             raise
-        except Throttled as error:
-            result = error
         if isinstance(result, Throttled):
             result.remember()
         if isinstance(result, Exception | Throttled):
@@ -72,9 +73,30 @@ class Batcher:
         timer = asyncio.get_running_loop().call_later(self._wait_s, self._close, batch)
         await batch.ready.wait()
         timer.cancel()
-        items = list(batch.items)
-        current_logs.set(tuple(log for item in items for log in item.logs))
         current_throttles.set(())  # Inherited from the first task, but a throttle may be meant for another one.
+        return await self._call_or_split(batch, list(batch.items))
+
+    async def _call_or_split(self, batch: _Batch, items: list[_Item]) -> dict[_Item, Any]:
+        """Call the function, and on an exception each half again, until the exception belongs to one task.
+
+        It may be caused by one item, and quote it, so it must not reach the others.
+        """
+        if not (items := [item for item in items if item in batch.items]):
+            return {}
+        try:
+            return await self._invoke(items)
+        except Throttled as error:
+            return dict.fromkeys(items, error)
+        except Exception as error:
+            if len(items) == 1:
+                return {items[0]: error}
+        if self._takes_context:  # Only a new attempt forgets what the failed call did with `ctx`.
+            return {item: Throttled(0.01, "its batch failed, so it runs again alone") for item in items}
+        middle = len(items) // 2
+        return await self._call_or_split(batch, items[:middle]) | await self._call_or_split(batch, items[middle:])
+
+    async def _invoke(self, items: list[_Item]) -> dict[_Item, Any]:
+        current_logs.set(tuple(log for item in items for log in item.logs))
         columns = {name: [item.arguments[name] for item in items] for name in items[0].arguments}
         results = await invoke(self._function, **columns)
         if not isinstance(results, list | tuple) or len(results) != len(items):

@@ -59,7 +59,7 @@ class Handler:
         hints = get_type_hints(function, include_extras=True)
         if batch_size:
             hints = {name: self._item_type(name, hint) for name, hint in hints.items()}
-        self._context_parameter = ""
+        self.context_parameter = ""
         self.parameters: list[str] = []
         """Names of the task's arguments."""
         self.required: list[str] = []
@@ -69,7 +69,7 @@ class Handler:
             if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
                 raise TypeError(f"task {definition.name!r} cannot take {parameter}; use named parameters")
             if name == "ctx" or hints.get(name) in (Context, BlockingContext):
-                self._context_parameter = name
+                self.context_parameter = name
                 continue
             if isinstance(parameter.default, FieldInfo):
                 raise TypeError(f"task {definition.name!r}: declare {name} as Annotated[TYPE, Field(...)]")
@@ -110,8 +110,8 @@ class Handler:
     def bind(self, context: Context, arguments: dict[str, Any]) -> dict[str, Any]:
         """Add the context to decoded arguments, if the function takes it."""
         bound = dict(arguments)
-        if self._context_parameter:
-            bound[self._context_parameter] = context if self._is_async else BlockingContext(context)
+        if self.context_parameter:
+            bound[self.context_parameter] = context if self._is_async else BlockingContext(context)
         return bound
 
     def _item_type(self, name: str, hint: Any) -> Any:

@@ -38,7 +38,7 @@ class Runner:
         self._app = app
         self._resources = Resources(settings)
         self._batchers = {
-            name: Batcher(handler.function, handler.batch_size, handler.batch_wait_s)
+            name: Batcher(handler.function, handler.batch_size, handler.batch_wait_s, bool(handler.context_parameter))
             for name, handler in app.handlers.items()
             if handler.batch_size
         }
@@ -72,7 +72,7 @@ class Runner:
             )
             try:
                 if handler.batch_size:
-                    result = await self._batchers[invocation.name].run(arguments)
+                    result = await self._batchers[invocation.name].run(arguments, invocation.attempt > 1)
                 else:
                     result = await invoke(handler.function, **arguments)
             except (Exception, Throttled, BaseExceptionGroup) as error:

@@ -311,7 +311,7 @@ class Dispatcher:
         online = {queue: found for queue, url in urls.items() if not isinstance(found := opened[url], str)}
         brokered = [queue for queue in online if brokers.has_backlog(urls[queue], queue)]
         rng = random.Random()
-        self.records = await Records.load(online)
+        self.records = await Records.load(online, self._config.tasks.history_bytes_max)
         self.machine = DispatchMachine(
             self._config.tasks,
             model.split_partition(self.partition)[0],
@@ -480,7 +480,7 @@ class Dispatcher:
         dead = [each for each, letter in self.machine.table.dead.items() if letter.finished_ms <= dead_ms][:PAGE_ROWS]
         if dead:
             self._post(_Event(partial(self.machine.resolve_dead, dead, drop=True), dead))
-        return await self.records.trim(result_ms, settings.history_bytes_max) or bool(dead)
+        return await self.records.trim(result_ms) or bool(dead)
 
     async def _forward(self, task: Task) -> None:
         """Submit a pipeline item to its next stage until the machine has recorded an outcome."""

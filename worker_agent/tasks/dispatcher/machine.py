@@ -52,6 +52,8 @@ DELIVERY_WAIT_MS = 500
 BACKGROUND_BURST_S = 0.1
 ROOM_FACTOR = 9
 """A user may hold this many times the room that is left in a queue or buffer. One user alone can thus fill 90 %."""
+SHARED_S = 600.0
+"""A pool counts as shared for this long after another user's submission."""
 _ERROR_OUTCOMES = {*lifecycle.RETRIED_OUTCOMES, task_pb2.ATTEMPT_OUTCOME_REJECTED}
 
 Report = dispatch_pb2.AttemptRef | dispatch_pb2.AttemptResult
@@ -118,6 +120,8 @@ class DispatchMachine:
         """The user of each item that was refused for that user only, by stage and task id."""
         self._background_interval_s = partitions / self.pool.background_per_s
         self._background_at_s = -math.inf
+        self._submitters = [("", -math.inf)] * 2
+        """The last two users who submitted, and when."""
         self._now_s, self._now_ms, self._claims = 0.0, 0, 0
 
     def recover(self, task: Task) -> None:
@@ -153,6 +157,7 @@ class DispatchMachine:
             raise BackendUnavailable(f"queue {entry.queue} is unavailable: {self.problems[entry.queue]}")
         self._check_room(entry)
         table.add(entry, self._now_ms)
+        self._submitters = [self._submitters[self._submitters[1][0] != entry.user], (entry.user, self._now_s)]
         self._totals[entry.priority].submitted_total += 1
         self._observe("request_rate", entry, 1)
         return True
@@ -375,7 +380,7 @@ class DispatchMachine:
             else:
                 totals.failed_total += 1
             if instance.is_connected:
-                self._balancer.record(instance.id, duration_ms, succeeded, self._now_s)
+                self._balancer.record(instance.id, duration_ms, succeeded, self._now_s, entry.user)
         lifecycle.end_attempt(entry.task, result, self._now_ms, self._settings, self._rng)
         self.table.update(entry, self._now_ms)
         self._apply_throttle(entry, result)
@@ -469,6 +474,8 @@ class DispatchMachine:
                 self._wake(self._now_s)
                 break
             lane = min(lanes, key=Lane.rank)
+            if len(lane.users) > 1 and self._has_full_share(lane.head.user, self._now_s):
+                ready.pass_turn(lane)
             entry = lane.head
             if self.table.park(entry):
                 self._claims += 1
@@ -524,7 +531,22 @@ class DispatchMachine:
             running = sum(task.priority != P0 for each in usable for task in each.running.values())
             if running >= max(1, sum(each.status.slots for each in usable) - self.pool.reserved_slots):
                 return "the remaining slots are reserved for P0"
-        return ""
+        return "the remaining slots are kept for other users" if self._has_full_share(entry.user, now_s) else ""
+
+    def _has_full_share(self, user: str, now_s: float) -> bool:
+        """Return whether a user would take one of the last tenth of the slots, and has as many as all the rest.
+
+        Tasks are not preempted, so one user's long tasks could otherwise shut everyone else out.
+        """
+        running = self.table.user_sizes["", user]
+        if running < ROOM_FACTOR or not user:
+            return False
+        if not any(name != user and now_s < at_s + SHARED_S for name, at_s in self._submitters):
+            return False
+        usable = [each for each in self.instances.values() if not self._excluded_reason(each, now_s)]
+        slots = sum(each.status.slots - each.status.extra_slots for each in usable)
+        free = sum(max(0, each.status.slots - len(each.running)) for each in usable)
+        return 0 < free <= (kept := slots // (ROOM_FACTOR + 1)) and running >= slots - kept
 
     def _pick(self, entry: Entry, free: Mapping[str, Instance]) -> Instance | None:
         attempts = entry.task.attempts

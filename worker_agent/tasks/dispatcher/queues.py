@@ -203,6 +203,10 @@ class ReadyQueues:
         lane.entries.move_to_end(entry, last=False)
         _move(user, (-1, -next(self._ticks)))
 
+    def pass_turn(self, lane: Lane) -> None:
+        """Put a lane's first user behind the others."""
+        _move(lane.first_user, (2 * self._claims + 1, next(self._ticks)))
+
     def record_claim(self, lane: Lane, now_ms: int, user_weight: Callable[[str], float]) -> None:
         """Charge a lane's first user, and age the lanes that were passed over. Call before `remove`."""
         self._claims += 1

@@ -9,6 +9,9 @@
     age/INDEX/TIME/ID    "BYTES ID..." for each row of these three indexes, for deletion; TIME counts up
     history_bytes        the sum of those BYTES, written by the commits that change it
 
+The tasks of a user who fills much of the history are *surplus*, and go first when it is over its budget. Their age rows
+are under age/surplus-INDEX, and `surplus_bytes` is their part of the sum.
+
 The rows of one task always change atomically. A turn is one commit per store unless it is very large.
 """
 
@@ -18,7 +21,10 @@ import asyncio
 import math
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from itertools import product
 from typing import NamedTuple
+
+from cachetools import LRUCache
 
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.options import DAY_S
@@ -29,10 +35,16 @@ from worker_agent.tasks.dispatcher.table import DeadLetter, Turn
 
 OPEN, DONE, DEAD = "open/", "done/", "dead/"
 INDEXES = FINISHED_INDEX, FORWARDED_INDEX, EXPIRED_INDEX = "finished/", "forwarded/", "expired/"
-AGE, HISTORY_BYTES = "age/", "history_bytes"
+AGE, SURPLUS = "age/", "surplus-"
+TOTALS = HISTORY_BYTES, SURPLUS_BYTES = "history_bytes", "surplus_bytes"
 PAGE_ROWS = 100
 TRIMMED_SHARE = 0.9
 """A history that is over its budget shrinks towards this share of it, so that one commit deletes many tasks."""
+USER_SHARE = 1 / 8
+"""A user's tasks are surplus once its recent ones have this share of the budget."""
+SURPLUS_SHARE = 1 / 4
+"""Surplus tasks keep this share, so that their callers have time to fetch the results."""
+USERS_MAX = 10_000
 
 Rows = dict[str, bytes | None]
 
@@ -44,24 +56,29 @@ class _Group(NamedTuple):
     prefix: str
     size_bytes: int
     ids: list[str]
+    is_surplus: bool
 
     @classmethod
     def of(cls, index: str, time_ms: int, tasks: Sequence[Task]) -> _Group:
         # Each id is also in its row's key and in two index rows.
         size_bytes = sum(task.ByteSize() + 3 * len(task.id) for task in tasks)
-        return cls(time_ms, index, size_bytes, [task.id for task in tasks])
+        return cls(time_ms, index, size_bytes, [task.id for task in tasks], tasks[0].is_surplus)
 
     @classmethod
     def parse(cls, index: str, key: str, value: bytes) -> _Group:
         size_bytes, *ids = value.decode().split()
-        return cls(int(key.split("/")[2]), index, int(size_bytes), ids)
+        return cls(int(key.split("/")[2]), index, int(size_bytes), ids, key.startswith(AGE + SURPLUS))
 
     def rows(self) -> Rows:
         ids = " ".join(self.ids).encode()
         return {
             f"{self.prefix}{10**14 - self.time_ms:015d}/{self.ids[0]}": ids,
-            f"{AGE}{self.prefix}{self.time_ms:015d}/{self.ids[0]}": b"%d %s" % (self.size_bytes, ids),
+            f"{AGE}{SURPLUS * self.is_surplus}{self.prefix}{self.time_ms:015d}/{self.ids[0]}": b"%d %s"
+            % (self.size_bytes, ids),
         }
+
+    def sizes(self) -> dict[str, int]:
+        return {HISTORY_BYTES: self.size_bytes, SURPLUS_BYTES: self.size_bytes * self.is_surplus}
 
     def deletions(self) -> Rows:
         return dict.fromkeys([*self.rows(), *(DONE + task_id for task_id in self.ids)])
@@ -70,62 +87,89 @@ class _Group(NamedTuple):
 class Records:
     """Reads and writes task records. Methods raise the errors of the stores."""
 
-    def __init__(self, stores: Mapping[str, RecordStore], history_bytes: dict[RecordStore, int]) -> None:
+    def __init__(
+        self, stores: Mapping[str, RecordStore], totals: dict[RecordStore, Counter[str]], bytes_max: int
+    ) -> None:
         self._by_queue = stores
-        self._history_bytes = history_bytes
-        self.stores = list(history_bytes)
+        self._totals = totals
+        self._bytes_max = bytes_max
+        self._recent_bytes = LRUCache[str, int](USERS_MAX)
+        """By user. Halved whenever another budget's worth of tasks has finished."""
+        self._until_halving_bytes = bytes_max
+        self.stores = list(totals)
 
     @classmethod
-    async def load(cls, stores: Mapping[str, RecordStore]) -> Records:
-        """Take the open store of each queue that is online. Queues may share a store."""
-        distinct = dict.fromkeys(stores.values())
-        return cls(stores, {store: int((await store.read([HISTORY_BYTES]))[0] or 0) for store in distinct})
+    async def load(cls, stores: Mapping[str, RecordStore], bytes_max: int) -> Records:
+        """Take the open store of each queue that is online, and the history's budget. Queues may share a store."""
+        totals = {}
+        for store in dict.fromkeys(stores.values()):
+            values = (int(value or 0) for value in await store.read(TOTALS))
+            totals[store] = Counter(dict(zip(TOTALS, values, strict=True)))
+        return cls(stores, totals, bytes_max)
 
     @property
     def history_bytes(self) -> int:
         """The size of the finished records, except for dead letters."""
-        return sum(self._history_bytes.values())
+        return sum(totals[HISTORY_BYTES] for totals in self._totals.values())
 
     async def commit(self, turn: Turn, now_ms: int) -> None:
         """Make a turn's changes durable."""
         changes: defaultdict[RecordStore, dict[str, Rows]] = defaultdict(dict)
         indexes: dict[str, str] = {}
-        growth_bytes: Counter[str] = Counter()
+        growth: defaultdict[str, Counter[str]] = defaultdict(Counter)
         for task_id, letter in turn.removed_dead.items():
             changes[self._store(letter.priority)][task_id] = {DONE + task_id: None, DEAD + task_id: None}
         for task_id, task in turn.removed_expired.items():
             group = _Group.of(EXPIRED_INDEX, task.finished_unix_ms, [task])
             changes[self._store(task.priority)][task_id] = group.deletions()
-            growth_bytes[task_id] -= group.size_bytes
+            growth[task_id].subtract(group.sizes())
         for task_id, task in turn.changed.items():
             rows = changes[self._store(task.priority)].setdefault(task_id, {})
             if task.state not in FINAL_STATES:
                 rows[OPEN + task_id] = task.SerializeToString()
                 continue
+            task.is_surplus = self._charge_user(task)
             rows[OPEN + task_id], rows[DONE + task_id] = None, task.SerializeToString()
             if task.state == FAILED:
                 rows[DEAD + task_id] = b"%d %d" % (task.finished_unix_ms, task.priority)
             elif task.state == EXPIRED:
                 group = _Group.of(EXPIRED_INDEX, task.finished_unix_ms, [task])
                 rows |= group.rows()
-                growth_bytes[task_id] += group.size_bytes
+                growth[task_id].update(group.sizes())
             else:
                 indexes[task_id] = FORWARDED_INDEX if task.state == FORWARDED else FINISHED_INDEX
         for store, by_task in changes.items():
             for batch in batches(by_task.items(), lambda item: sum(map(len, filter(None, item[1].values())))):
                 rows = {key: value for _, task_rows in batch for key, value in task_rows.items()}
-                added_bytes = sum(growth_bytes.get(task_id, 0) for task_id, _ in batch)
-                for index in (FINISHED_INDEX, FORWARDED_INDEX):
-                    if tasks := [turn.changed[task_id] for task_id, _ in batch if indexes.get(task_id) == index]:
-                        group = _Group.of(index, now_ms, tasks)
-                        rows |= group.rows()
-                        added_bytes += group.size_bytes
-                await self._write(store, rows, added_bytes)
+                added = Counter[str]()
+                grouped: defaultdict[tuple[str, bool], list[Task]] = defaultdict(list)
+                for task_id, _ in batch:
+                    if task_id in growth:
+                        added.update(growth[task_id])
+                    if task_id in indexes:
+                        grouped[indexes[task_id], turn.changed[task_id].is_surplus].append(turn.changed[task_id])
+                for (index, _), tasks in grouped.items():
+                    group = _Group.of(index, now_ms, tasks)
+                    rows |= group.rows()
+                    added.update(group.sizes())
+                await self._write(store, rows, added)
 
-    async def _write(self, store: RecordStore, rows: Rows, added_bytes: int) -> None:
-        if added_bytes:
-            total = self._history_bytes[store] = self._history_bytes[store] + added_bytes
-            rows[HISTORY_BYTES] = b"%d" % total if total else None
+    def _charge_user(self, task: Task) -> bool:
+        """Count a finished task, and return whether it is surplus."""
+        recent, size_bytes = self._recent_bytes, task.ByteSize()
+        before_bytes = recent.get(task.user, 0)
+        recent[task.user] = before_bytes + size_bytes
+        self._until_halving_bytes -= size_bytes
+        if self._until_halving_bytes <= 0:
+            self._until_halving_bytes = self._bytes_max
+            recent.update({user: used_bytes // 2 for user, used_bytes in recent.items()})
+        return before_bytes > USER_SHARE * self._bytes_max
+
+    async def _write(self, store: RecordStore, rows: Rows, added: Mapping[str, int]) -> None:
+        for name, added_bytes in added.items():
+            if added_bytes:
+                self._totals[store][name] += added_bytes
+                rows[name] = b"%d" % total if (total := self._totals[store][name]) else None
         await store.commit(rows)
 
     def _store(self, priority: Priority) -> RecordStore:
@@ -172,18 +216,23 @@ class Records:
                 await asyncio.sleep(0)
         return [task_id for _, task_id in sorted(found, key=lambda item: item[0])[:limit]]
 
-    async def trim(self, before_ms: int, bytes_max: int) -> bool:
+    async def trim(self, before_ms: int) -> bool:
         """Delete one batch of finished tasks, oldest first, and return whether more may be due.
 
-        A task goes if it finished by `before_ms`, or while the history is larger than `bytes_max`. Dead letters stay.
+        A task goes if it finished by `before_ms`, or while the history is over its budget. Dead letters stay.
         """
+        bytes_max = self._bytes_max
         excess_bytes = self.history_bytes - TRIMMED_SHARE * bytes_max if self.history_bytes > bytes_max else 0
+        spare_bytes = sum(totals[SURPLUS_BYTES] for totals in self._totals.values()) - SURPLUS_SHARE * bytes_max
+        kinds = [SURPLUS, ""]
+        if excess_bytes and spare_bytes > 0:
+            kinds, excess_bytes = [SURPLUS], min(excess_bytes, spare_bytes)
         oldest: list[tuple[_Group, RecordStore]] = []
         for store in self.stores:
-            for index in INDEXES:
+            for kind, index in product(kinds, INDEXES):
                 limit_ms = math.inf if excess_bytes else before_ms - (DAY_S * 1000 if index == FORWARDED_INDEX else 0)
-                if await _oldest(store, index, limit_ms, 1):  # Usually nothing is due.
-                    oldest += [(group, store) for group in await _oldest(store, index, limit_ms, PAGE_ROWS)]
+                if await _oldest(store, kind, index, limit_ms, 1):  # Usually nothing is due.
+                    oldest += [(group, store) for group in await _oldest(store, kind, index, limit_ms, PAGE_ROWS)]
         chosen: defaultdict[RecordStore, list[_Group]] = defaultdict(list)
         is_over_budget, tasks = excess_bytes > 0, 0
         # Beyond one page, an index may have older rows than those that were read from the others.
@@ -194,12 +243,12 @@ class Records:
             tasks, excess_bytes = tasks + len(group.ids), excess_bytes - group.size_bytes
         for store, groups in chosen.items():
             rows: Rows = {key: None for group in groups for key in group.deletions()}
-            await self._write(store, rows, -sum(group.size_bytes for group in groups))
+            await self._write(store, rows, {name: -sum(group.sizes()[name] for group in groups) for name in TOTALS})
         return len(oldest) >= PAGE_ROWS or tasks >= BATCH_TASKS_MAX
 
 
-async def _oldest(store: RecordStore, index: str, before_ms: float, limit: int) -> list[_Group]:
-    groups = (_Group.parse(index, key, value) for key, value in await store.scan(AGE + index, "", limit))
+async def _oldest(store: RecordStore, kind: str, index: str, before_ms: float, limit: int) -> list[_Group]:
+    groups = (_Group.parse(index, key, value) for key, value in await store.scan(AGE + kind + index, "", limit))
     return [group for group in groups if group.time_ms <= before_ms]
 
 

@@ -73,7 +73,7 @@ class TaskTable:
         self.stage_counts: Counter[tuple[str, Phase | None]] = Counter()
         self.queue_sizes: Counter[str] = Counter()
         self.user_sizes: Counter[tuple[str, str]] = Counter()
-        """By queue and user, the unfinished tasks; by stage and user, the waiting ones."""
+        """By queue and user, the unfinished tasks; by stage and user, the waiting ones; by "" and user, the running."""
         self.published_at_ms: dict[Priority, int] = {}
         self.turn = Turn()
         self._brokered_queues = brokered_queues
@@ -270,6 +270,7 @@ class TaskTable:
             self.stage_counts[entry.stage, phase] += 1
             self._count_user(entry.stage, entry.user, (phase in WAITING_PHASES) - (entry.phase in WAITING_PHASES))
         self._count_user(entry.queue, entry.user, (phase is not None) - (entry.phase is not None))
+        self._count_user("", entry.user, (phase is Phase.RUNNING) - (entry.phase is Phase.RUNNING))
         entry.phase = phase
         if phase is Phase.READY:
             self.ready.add(entry)

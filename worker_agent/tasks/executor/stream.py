@@ -187,7 +187,8 @@ class DispatcherStream:
                     allocated = sum(attempt.quotas.is_allocated for attempt in self.held.values())
                     frame.status.slots = min(frame.status.slots, allocated + spare)
                 # A parent gives up its slot while it waits, or parents could fill the pool and deadlock.
-                frame.status.slots += sum(bool(attempt.awaited_children) for attempt in self.held.values())
+                frame.status.extra_slots = sum(bool(attempt.awaited_children) for attempt in self.held.values())
+                frame.status.slots += frame.status.extra_slots
             self.waits.report(frame)
             frame.pool_pause_s, self._pool_pause_s = self._pool_pause_s, 0
             size = 0

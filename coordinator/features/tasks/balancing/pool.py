@@ -16,6 +16,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from random import Random
 
+from cachetools import LRUCache
+
 from coordinator.api.v1 import dispatch_pb2
 from coordinator.features.tasks.balancing.algorithms import (
     ALGORITHMS,
@@ -42,6 +44,7 @@ EJECTION_FAILURES = 5
 EJECTION_S = 30.0
 """Multiplied by the number of ejections since the instance's last success."""
 EJECTION_S_MAX = 300.0
+FAILING_USERS_MAX = 1_000
 WARMTH_MIN = 0.1
 
 
@@ -64,6 +67,8 @@ class PoolBalancer:
         self._rng = rng
         self._settings = settings or PoolSettings()
         self._instances: dict[str, _Instance] = {}
+        self._failing_users = LRUCache[str, tuple[str, float]](FAILING_USERS_MAX)
+        """Where each user's attempts have failed, or "" for several instances, and until when that counts."""
         self._picks = 0
         self._results = 0
         self._mean_ms = 0.0
@@ -84,10 +89,10 @@ class PoolBalancer:
         self._instances.pop(instance_id, None)
         self._refresh_at_s = -math.inf
 
-    def record(self, instance_id: str, duration_ms: float, succeeded: bool, now_s: float) -> None:
+    def record(self, instance_id: str, duration_ms: float, succeeded: bool, now_s: float, user: str = "") -> None:
         """Record a finished attempt. A failure never lowers the instance's response time."""
         instance = self._instances.get(instance_id)
-        if instance is None:
+        if instance is None or (user and not succeeded and self._fails_elsewhere(user, instance_id, now_s)):
             return
         if succeeded:
             instance.failures = instance.ejections = 0
@@ -158,6 +163,13 @@ class PoolBalancer:
         ]
 
     # Ejection and panic mode
+
+    def _fails_elsewhere(self, user: str, instance_id: str, now_s: float) -> bool:
+        """Note a user's failure. Return whether that user's tasks also fail on other instances."""
+        place, until_s = self._failing_users.get(user, ("", -math.inf))
+        is_spread = now_s < until_s and place != instance_id
+        self._failing_users[user] = "" if is_spread else instance_id, now_s + EJECTION_S_MAX
+        return is_spread
 
     def _record_failure(self, instance: _Instance, now_s: float) -> None:
         self._refresh(now_s)

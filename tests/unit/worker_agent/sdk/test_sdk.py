@@ -14,7 +14,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 from coordinator.common.model.errors import ConfigError, InvalidArguments, InvalidRequest, PayloadTooLarge
-from worker_agent import App, BlockingContext, Context, PermanentError, sdk
+from worker_agent import App, BlockingContext, Context, PermanentError, Throttled, sdk
 from worker_agent.sdk.loader import load_app
 from worker_agent.sdk.testing import AppTester
 
@@ -126,6 +126,37 @@ async def test_batches_close_by_size_and_by_wait() -> None:
     results = [r if isinstance(r, str) else type(r) for r in await asyncio.gather(*runs, return_exceptions=True)]
     assert results == [PermanentError, InvalidArguments, "u2", asyncio.CancelledError, "u4"]
     assert batches == [[0, 2, 3], [4]]
+
+
+async def test_an_exception_in_a_batch_reaches_only_the_task_that_causes_it() -> None:
+    """Its message may quote that task's arguments."""
+    app = App()
+
+    @app.batch(size=4)
+    def parse(text: list[str]) -> list[int]:
+        return [int(each) for each in text]
+
+    tester = AppTester(app)
+    runs = (tester.run("parse", {"text": text}, user=text) for text in ("1", "secret", "3", "4"))
+    first, error, *others = await asyncio.gather(*runs, return_exceptions=True)
+    assert (first, type(error), others) == (1, ValueError, [3, 4])
+
+
+async def test_a_failed_batch_changes_no_state_twice() -> None:
+    """Its tasks run again alone, in new attempts."""
+    app = App()
+
+    @app.batch(size=2)
+    async def count(ctx: list[Context], text: list[str]) -> list[int]:
+        for each in ctx:
+            await each.state.put("n", await each.state.get("n", 0) + 1)
+        return [int(each) for each in text]
+
+    tester = AppTester(app)
+    for expected in ([Throttled, Throttled], [int, ValueError]):
+        runs = (tester.run("count", {"text": text}, user=text, task_id=text) for text in "1x")
+        assert list(map(type, await asyncio.gather(*runs, return_exceptions=True))) == expected
+    assert (tester.state["1"], tester.state["x"]) == ({"n": 1}, {})
 
 
 async def test_hooks_run_in_order_and_checks_are_reported_by_name() -> None:

@@ -173,6 +173,33 @@ def test_a_new_user_gets_the_next_slot(pool: MachineDriver) -> None:
     assert pool.finish() == task
 
 
+def test_one_user_leaves_a_slot_of_a_shared_pool(pool: MachineDriver) -> None:
+    """Its long tasks cannot shut the others out. The slot is used once they have been away for a while."""
+    pool.attach(slots=10)
+    pool.submit(user="bob")
+    pool.finish()
+    ids = [pool.submit(user="ann") for _ in range(12)]
+    assert len(pool.assigned) == 9
+    assert "kept for other users" in pool.reason(ids[9])
+    for task in [pool.submit(user="bob") for _ in range(3)]:
+        pool.assigned.insert(0, pool.assigned.pop())
+        assert pool.finish() == task
+    for _ in range(61):
+        pool.wait(10)
+        pool.send("w1", ExecutorFrame(heartbeat_s=1))
+    assert [each.task_id for each in pool.assigned] == ids[:10]
+
+
+def test_one_users_failures_eject_no_instance(pool: MachineDriver) -> None:
+    """They happen on every instance, so they say nothing about any."""
+    for name in ("w1", "w2"):
+        pool.attach(name)
+    for _ in range(20):
+        pool.submit(priority="P3", user="eve", attempts_max=1)
+        pool.finish("TIMED_OUT")
+    assert not any(each.excluded_reason for each in pool.machine.stats(pool.clock.monotonic(), 0).instances)
+
+
 def test_new_users_do_not_starve_a_backlog(pool: MachineDriver) -> None:
     """Each of them passes only the user who has just had a turn."""
     for _ in range(10):

@@ -78,3 +78,19 @@ async def test_the_oldest_results_go_first_when_the_budget_is_full() -> None:
         assert kept.pop(ids[0]).state == FAILED
         assert set(kept) == set(ids[-4:])
         assert 40_000 < records.history_bytes <= 50_000
+
+
+async def test_a_user_who_fills_the_history_loses_its_own_tasks() -> None:
+    """Another user's older result stays, and so do the heavy user's latest."""
+    clock = ManualClock()
+    async with LocalPool(TaskSettings(history_bytes_max=100_000), clock) as pool:
+        executor, ids = pool.executor(), []
+        for user in ["ann"] + ["eve"] * 50:
+            ids.append((await pool.submit(submission(user=user))).id)
+            executor.finish(await executor.take(), result="1" * 5_000)
+            await pool.wait(ids[-1])
+            clock.advance(0.01)
+        await run_turns(pool)
+        records = (await pool.dispatcher()).records
+        assert {ids[0], *ids[-4:]} <= set(await records.find(ids))
+        assert records.history_bytes <= 100_000
