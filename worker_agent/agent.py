@@ -64,6 +64,7 @@ from worker_agent.session.machine import WorkerSession
 from worker_agent.shards.context import replica_settings
 from worker_agent.shards.host import Shards
 from worker_agent.state.service import StateService
+from worker_agent.state.upkeep import Upkeep
 from worker_agent.tasks.dispatcher.callers import Callers
 from worker_agent.tasks.dispatcher.host import Dispatchers
 from worker_agent.tasks.dispatcher.intake import Intake
@@ -223,7 +224,7 @@ class WorkerAgent:
         self._dispatchers.start()
         stack.push_async_callback(self._dispatchers.close)
         stack.push_async_callback(self._state.close)
-        stack.push_async_callback(_start_tasks(self._collector.run()))
+        stack.push_async_callback(_start_tasks(self._collector.run(), self._upkeep.run()))
         readiness = Readiness(self._cluster, self._status)
         stack.push_async_callback(_start_tasks(readiness.run()))
         registry = make_registry(self._status)
@@ -333,6 +334,7 @@ class WorkerAgent:
         self._keys = KeyCache(masters, self._directory, lambda: self._session.cluster_id)
         grants = Grants(self._keys.current, self._cluster_clock, self._config.tasks.lease_s)
         self._state = StateService(self._shards, state, node.id, credentials, partial(check_access, grants))
+        self._upkeep = Upkeep(lambda: self._shards.shards, self._state.core, state)
         self._launcher = self._make_launcher()
         launches = LaunchService(self._launcher, self._settings.id)
         journals = Journals(self._cluster.state.send, self._cluster_clock)
@@ -369,7 +371,11 @@ class WorkerAgent:
         )
         recorded = self._executor.recorded if self._executor else RecordedMetrics(self._clock.monotonic())
         self._reporter = MetricsReporter(
-            self._clock, recorded, self._dispatchers.samples, lambda: self._certificate_expires_ms
+            self._clock,
+            recorded,
+            self._dispatchers.samples,
+            lambda: self._certificate_expires_ms,
+            lambda: self._upkeep.users_near_limit,
         )
         self._driver = SessionDriver(
             session=self._session,
@@ -449,7 +455,7 @@ class WorkerAgent:
         """Report shard statistics to the leader periodically."""
         while True:
             await next_tick(self._slowdown * STATS_INTERVAL_S)
-            self._driver.report_stats(await self._shards.stats())
+            self._driver.report_stats(self._upkeep.add_to(await self._shards.stats()))
 
     @property
     def _certificate_expires_ms(self) -> WallMs:

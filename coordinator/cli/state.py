@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import json
 import sys
 from contextlib import closing
 from itertools import islice
@@ -18,9 +19,11 @@ from coordinator.common.console.structure import Plain, hex_fields
 from coordinator.common.console.table import GAP, WIDTH, Column, facts, table
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.model.escaping import escape
+from coordinator.common.model.logs import LOG_MARKER
 from coordinator.common.rpc.state.types import Entry, Scan, UserDescription
 
 COLUMNS = (Column("KEY"), Column("VERSION", right=True), Column("BYTES", right=True), Column("VALUE", wrap=True))
+LOG_COLUMNS = (Column("POSITION", right=True), Column("BYTES", right=True), Column("VALUE", wrap=True))
 PAGE_ITEMS_MAX = 1_000
 SHOWN_CHARACTERS = 200
 """The display limit for a single value."""
@@ -39,11 +42,14 @@ stale = click.option("--stale", is_flag=True, help="Read from any replica and re
 def entry_structure(entry: Entry) -> dict[str, Plain]:
     """Convert an entry for JSON or YAML. The value is in `value` if it is UTF-8, otherwise in `value_base64`."""
     found: dict[str, Plain] = {"key": entry.key, "version": entry.version}
+    return found | ({"is_log": True} if entry.is_log else _value_structure(entry.value))
+
+
+def _value_structure(value: bytes) -> dict[str, Plain]:
     try:
-        found["value"] = entry.value.decode("utf-8")
+        return {"value": value.decode("utf-8")}
     except UnicodeDecodeError:
-        found["value_base64"] = base64.b64encode(entry.value).decode("ascii")
-    return found
+        return {"value_base64": base64.b64encode(value).decode("ascii")}
 
 
 def age_text(age_s: float) -> str:
@@ -53,6 +59,8 @@ def age_text(age_s: float) -> str:
 
 def value_text(value: bytes, width: int = SHOWN_CHARACTERS) -> str:
     """Format a value on one line, truncated to `width`."""
+    if value == LOG_MARKER:
+        return "(log)"
     try:
         text = value.decode("utf-8")
     except UnicodeDecodeError:
@@ -67,7 +75,9 @@ def entries_table(entries: list[Entry]) -> str:
     """Format entries as a table. A single value may wrap; several are truncated to one line each."""
     if not entries:
         return "no keys"
-    rows = [[escape(entry.key), str(entry.version), str(len(entry.value))] for entry in entries]
+    rows = [
+        [escape(entry.key), str(entry.version), "-" if entry.is_log else str(len(entry.value))] for entry in entries
+    ]
     width = SHOWN_CHARACTERS
     if len(entries) > 1:
         used = sum(max(len(column.title), *(len(row[n]) for row in rows)) for n, column in enumerate(COLUMNS[:-1]))
@@ -92,13 +102,14 @@ def description_text(user: str, about: UserDescription) -> str:
 def state() -> None:
     """Read and write user state.
 
-    Each user has a small ordered key-value map.
+    Each user has an ordered map. A key holds a value, or a log that grows, such as a conversation.
 
     \b
     Examples:
       clusterctl state put ann name Ann
       clusterctl state get ann name
       clusterctl state scan ann
+      clusterctl state log ann history
     """
 
 
@@ -163,7 +174,7 @@ def put_key(
 @expected_version
 @pass_session
 def delete_key(session: Session, user: str, key: str, expected_version: int | None) -> None:
-    """Delete a key of USER. A missing key is not an error.
+    """Delete a value or a whole log of USER. A missing key is not an error.
 
     \b
     Examples:
@@ -173,6 +184,78 @@ def delete_key(session: Session, user: str, key: str, expected_version: int | No
     written = session.client(ClusterClient).state.delete(user, key, expected_version=expected_version)
     response: dict[str, Plain] = {"key": key, "version": written.version}
     session.show(response, lambda: f"deleted key {key!r} of {user} (version {written.version})")
+
+
+@state.command("log", short_help="Show entries of a log of USER.")
+@click.argument("user")
+@click.argument("key")
+@click.option("--from", "start", type=click.IntRange(min=0), metavar="POSITION", help="Begin here instead.")
+@click.option("--limit", "-n", type=click.IntRange(min=1), default=20, show_default=True, help="Number of entries.")
+@pass_session
+def show_log(session: Session, user: str, key: str, start: int | None, limit: int) -> None:
+    """Show the last entries of a log of USER, and its length.
+
+    \b
+    Examples:
+      clusterctl state log ann history
+      clusterctl state log ann history --from 0 --limit 1000 -o json | jq -r '.entries[].value'
+    """
+    client = session.client(ClusterClient).state
+    positions = client.positions(user, key)
+    page = client.page(user, key, max(0, positions.stop - limit) if start is None else start, limit)
+    entries = list(enumerate(page.values, page.start))
+    response: dict[str, Plain] = {
+        "key": key,
+        "length": len(positions),
+        "entries": [{"position": position, **_value_structure(value)} for position, value in entries],
+    }
+    rows = [[str(position), str(len(value)), value_text(value)] for position, value in entries]
+    summary = f"{len(entries):,} of {len(positions):,} entries"
+    session.show(response, lambda: join_lines(table(LOG_COLUMNS, rows), summary) if rows else summary)
+
+
+@state.command("append", short_help="Add entries to a log of USER.")
+@click.argument("user")
+@click.argument("key")
+@click.argument("values", nargs=-1, required=True)
+@pass_session
+def append_entries(session: Session, user: str, key: str, values: tuple[str, ...]) -> None:
+    """Add VALUES to the end of a log of USER, atomically. Each must be JSON, which is what handlers read.
+
+    \b
+    Example:
+      clusterctl state append ann history '"hello"' '{"role": "user", "content": "hi"}'
+    """
+    for value in values:
+        try:
+            json.loads(value.encode())
+        except ValueError:
+            raise click.UsageError(f"{value!r:.60} is not JSON; put text in double quotes") from None
+    written = session.client(ClusterClient).state.append(user, key, *(value.encode() for value in values))
+    response: dict[str, Plain] = {"key": key, "version": written.version}
+    session.show(response, lambda: f"appended to log {key!r} of {user} (version {written.version})")
+
+
+@state.command("trim", short_help="Remove the oldest entries of a log of USER.")
+@click.argument("user")
+@click.argument("key")
+@click.option("--keep", type=click.IntRange(min=0), help="Keep this many of the newest entries.")
+@click.option("--before", type=click.IntRange(min=0), metavar="POSITION", help="Keep the entries from here on.")
+@pass_session
+def trim_log(session: Session, user: str, key: str, keep: int | None, before: int | None) -> None:
+    """Remove the oldest entries of a log of USER. This also works for a user who is full.
+
+    \b
+    Examples:
+      clusterctl state trim ann history --keep 1000
+      clusterctl state trim ann history --before 52000
+    """
+    if (keep is None) == (before is None):
+        raise click.UsageError("specify exactly one of --keep or --before")
+    client = session.client(ClusterClient).state
+    written, length = client.trim(user, key, keep=keep, before=before), client.length(user, key)
+    response: dict[str, Plain] = {"key": key, "version": written.version, "length": length}
+    session.show(response, lambda: f"log {key!r} of {user} now has {length:,} entries")
 
 
 @state.command("delete-user")
@@ -222,7 +305,7 @@ def scan_keys(session: Session, user: str, prefix: str, from_key: str, limit: in
     \b
     Examples:
       clusterctl state scan ann
-      clusterctl state scan ann --prefix history/ --limit 20
+      clusterctl state scan ann --prefix notes/ --limit 20
       clusterctl state scan ann -o json | jq -r '.entries[].key'
     """
     entries: list[Entry] = []

@@ -45,8 +45,10 @@ from coordinator.common.model.errors import (
     VersionConflict,
     WorkerUnreachable,
 )
+from coordinator.common.model.logs import LogPage
 from coordinator.common.rpc.masters import LINEARIZABLE, STALE, Consistency
 from coordinator.common.rpc.state.types import (
+    Append,
     Delete,
     Entries,
     Entry,
@@ -54,6 +56,7 @@ from coordinator.common.rpc.state.types import (
     Put,
     Read,
     Scan,
+    Trim,
     UserDescription,
     Write,
     Written,
@@ -65,6 +68,7 @@ from coordinator.features.tasks.history import LogLine, Retraction, Step
 __all__ = [
     "LINEARIZABLE",
     "STALE",
+    "Append",
     "AsyncClusterClient",
     "AsyncStateClient",
     "BackendUnavailable",
@@ -83,6 +87,7 @@ __all__ = [
     "InvalidArguments",
     "InvalidRequest",
     "LogLine",
+    "LogPage",
     "NoLeader",
     "NotLeader",
     "NotPrimary",
@@ -108,6 +113,7 @@ __all__ = [
     "TaskNotFound",
     "TimedOut",
     "TooFewReplicas",
+    "Trim",
     "Unauthenticated",
     "UnknownTask",
     "Unreachable",

@@ -16,6 +16,7 @@ from typing import Any
 
 from coordinator.api.v1 import state_pb2, types_pb2
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, TimedOut
+from coordinator.common.model.logs import LogPage, check_count
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
 from coordinator.common.rpc.errors import translate_rpc_errors
@@ -23,6 +24,7 @@ from coordinator.common.rpc.masters import new_request_id
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.state.batch import Batch
 from coordinator.common.rpc.state.types import (
+    Append,
     Delete,
     Entries,
     Entry,
@@ -32,6 +34,7 @@ from coordinator.common.rpc.state.types import (
     Request,
     Result,
     Scan,
+    Trim,
     UserDescription,
     Write,
     Written,
@@ -49,7 +52,7 @@ from coordinator.common.rpc.workers import WorkerLink
 
 
 class AsyncStateClient(Namespace):
-    """`cluster.state`: an ordered key-value map for each user."""
+    """`cluster.state`: an ordered map for each user. A key holds either a value or a log of values."""
 
     def __init__(self, connection: Connection) -> None:
         super().__init__(connection)
@@ -59,7 +62,7 @@ class AsyncStateClient(Namespace):
     # Reading
 
     async def get(self, user: str, key: str, *, stale: bool = False, timeout_s: float | None = None) -> Entry | None:
-        """Return a key's entry, or None if it does not exist.
+        """Return a key's entry, or None if it does not exist. Raises InvalidRequest if it holds a log.
 
         >>> entry = await state.get("ann", "name")
         >>> entry.value, entry.version
@@ -165,7 +168,7 @@ class AsyncStateClient(Namespace):
         request_id: str = "",
         timeout_s: float | None = None,
     ) -> Written:
-        """Delete a key. A missing key is not an error unless `expected_version` is positive.
+        """Delete a value or a log. A missing key is not an error unless `expected_version` is positive.
 
         >>> (await state.delete("ann", "nickname")).version
         2
@@ -197,6 +200,79 @@ class AsyncStateClient(Namespace):
     async def send(self, request: state_pb2.ReadRequest | state_pb2.WriteRequest | state_pb2.ScanRequest) -> Any:
         """Send a protobuf request with the usual routing and retries, and return the protobuf response."""
         return await self._calls.call(request, self.timeout_s)
+
+    # Logs. A missing key is an empty log, and a key that holds a value raises InvalidRequest.
+
+    async def append(
+        self, user: str, key: str, *values: bytes, request_id: str = "", timeout_s: float | None = None
+    ) -> Written:
+        """Add up to 10,000 entries to the end of a log, atomically. Handlers can only read entries that are JSON."""
+        return await self.write(user, [Append(key, values)], request_id=request_id, timeout_s=timeout_s)
+
+    async def trim(
+        self,
+        user: str,
+        key: str,
+        *,
+        keep: int | None = None,
+        before: int | None = None,
+        request_id: str = "",
+        timeout_s: float | None = None,
+    ) -> Written:
+        """Remove the oldest entries of a log: all but the last `keep`, or those before the position `before`."""
+        return await self.write(user, [Trim(key, keep, before)], request_id=request_id, timeout_s=timeout_s)
+
+    async def tail(self, user: str, key: str, n: int, *, timeout_s: float | None = None) -> list[bytes]:
+        """Return the last `n` entries of a log, oldest first."""
+        n = check_count("n", n)
+        return (await self._read_range(user, key, state_pb2.LogRange(last=n, limit=n), timeout_s)).values
+
+    async def page(
+        self, user: str, key: str, start: int = 0, limit: int = 100, *, timeout_s: float | None = None
+    ) -> LogPage[bytes]:
+        """Return up to `limit` entries of a log from position `start` on, or from the oldest if that was trimmed."""
+        wanted = state_pb2.LogRange(start=check_count("start", start), limit=check_count("limit", limit, 1))
+        return await self._read_range(user, key, wanted, timeout_s)
+
+    async def pages(
+        self, user: str, key: str, start: int = 0, limit: int = 100, *, timeout_s: float | None = None
+    ) -> AsyncGenerator[LogPage[bytes], None]:
+        """Yield a log in pages of `limit` entries, from position `start` until it has no more."""
+        while (page := await self.page(user, key, start, limit, timeout_s=timeout_s)).values:
+            start = page.end
+            yield page
+
+    async def positions(self, user: str, key: str, *, timeout_s: float | None = None) -> range:
+        """Return the positions of a log's entries."""
+        page = await self._read_log(user, key, state_pb2.LogRange(), timeout_s)
+        return range(page.first, page.end)
+
+    async def length(self, user: str, key: str, *, timeout_s: float | None = None) -> int:
+        """Return the number of entries in a log."""
+        return len(await self.positions(user, key, timeout_s=timeout_s))
+
+    async def _read_range(
+        self, user: str, key: str, wanted: state_pb2.LogRange, timeout_s: float | None
+    ) -> LogPage[bytes]:
+        """Read `wanted.limit` entries, in several requests if they are large. The result never has a gap."""
+        first = await self._read_log(user, key, wanted, timeout_s)
+        page = LogPage(list(first.values), first.start)
+        while len(page.values) < wanted.limit and page.end < first.end:
+            rest = state_pb2.LogRange(start=page.end, end=first.end, limit=wanted.limit - len(page.values))
+            more = await self._read_log(user, key, rest, timeout_s)
+            if more.id != first.id or more.start != page.end:  # It was deleted or trimmed meanwhile.
+                first = await self._read_log(user, key, wanted, timeout_s)
+                page = LogPage(list(first.values), first.start)
+            else:
+                page.values.extend(more.values)
+        return page
+
+    async def _read_log(
+        self, user: str, key: str, wanted: state_pb2.LogRange, timeout_s: float | None
+    ) -> state_pb2.LogPage:
+        request = read_message(user, [key], stale=False, log=wanted)
+        response: state_pb2.ReadResponse = await self._calls.call(request, self._timeout_s(timeout_s))
+        return response.log
 
     # Many users
 
@@ -296,6 +372,13 @@ class StateClient(BlockingNamespace[AsyncStateClient]):
     put = blocking(AsyncStateClient.put)
     delete = blocking(AsyncStateClient.delete)
     write = blocking(AsyncStateClient.write)
+    append = blocking(AsyncStateClient.append)
+    trim = blocking(AsyncStateClient.trim)
+    tail = blocking(AsyncStateClient.tail)
+    page = blocking(AsyncStateClient.page)
+    pages = blocking_iterator(AsyncStateClient.pages)
+    positions = blocking(AsyncStateClient.positions)
+    length = blocking(AsyncStateClient.length)
     send = blocking(AsyncStateClient.send)
     execute = blocking(AsyncStateClient.execute)
     delete_user = blocking(AsyncStateClient.delete_user)

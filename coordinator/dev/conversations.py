@@ -48,8 +48,8 @@ def converse_during(client: ClusterClient, fault: Callable[[], None]) -> int:
             done.set()
     for conversation, (user, transcript) in zip(conversations, transcripts.items(), strict=True):
         conversation.result()
-        entry = client.state.get(user, "history")
-        verify_history(user, json.loads(entry.value) if entry else [], transcript)
+        history = [json.loads(value) for page in client.state.pages(user, "history") for value in page.values]
+        verify_history(user, history, transcript)
     return sum(map(len, transcripts.values())) // 2
 
 

@@ -36,5 +36,6 @@ CASES = [
     Case("shards_unavailable", "cluster", "shards_unavailable", 0, 1, 1, "critical", PAGE),
     Case("cron_runs_missed", "cluster", "cron_missed", 0, 1, 0, "warning", WARN),
     Case("cron_jobs_stalled", "cluster", "cron_stalled", 0, 1, 5, "warning", WARN),
+    Case("users_near_limit", "cluster", "users_near_limit", 0, 1, 5, "warning", WARN),
     Case("certificate_expiring", "cluster", "certificate_days_left", 30, 29, 0, "warning", WARN),
 ]

@@ -7,19 +7,20 @@ from worker_agent import App, Context
 app = App()
 
 
-def ask_model(history: list[str], message: str) -> str:
-    """Reply from the conversation so far, which alternates between messages and replies."""
-    reply = f"Message {len(history) // 2 + 1}: you said {message!r}."
+def ask_model(history: list[str], number: int, message: str) -> str:
+    """Reply from the recent conversation, which alternates between messages and replies."""
+    reply = f"Message {number}: you said {message!r}."
     return f"{reply} Before that, you said {history[-2]!r}." if history else reply
 
 
 @app.task(pool="gpt", priority="P2", serial=True)
 async def chat(ctx: Context, message: str) -> str:
     """Answer a message and add both to the user's history."""
-    history = await ctx.state.get("history", [])
-    reply = await ctx.step("ask", ask_model, history, message)
+    history = await ctx.state.tail("history", 50)
+    number = await ctx.state.length("history") // 2 + 1
+    reply = await ctx.step("ask", ask_model, history, number, message)
     await ctx.emit(reply)
-    await ctx.state.put("history", [*history, message, reply])
+    await ctx.state.append("history", message, reply)
     return reply
 
 

@@ -13,6 +13,7 @@ from worker_agent import App, Context
 from worker_agent.sdk.llm import trim_history
 
 INSTRUCTIONS = {"role": "system", "content": "You are a helpful assistant. Answer briefly."}
+HISTORY_MESSAGES_MAX = 101
 HISTORY_TOKENS_MAX = 2_000
 
 app = App()
@@ -21,10 +22,10 @@ app = App()
 @app.task(pool="gpt", priority="P2", serial=True)
 async def chat(ctx: Context, message: str) -> str:
     """Answer a message, and add both to the user's conversation."""
-    history = await ctx.state.get("conversation", [])
-    history = trim_history([*history, {"role": "user", "content": message}], HISTORY_TOKENS_MAX)
+    await ctx.state.append("conversation", {"role": "user", "content": message})
+    history = trim_history(await ctx.state.tail("conversation", HISTORY_MESSAGES_MAX), HISTORY_TOKENS_MAX)
     reply = await ctx.llm.chat([INSTRUCTIONS, *history], stream=True)
-    await ctx.state.put("conversation", [*history, reply.message])
+    await ctx.state.append("conversation", reply.message)
     return reply.text
 
 

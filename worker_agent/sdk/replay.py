@@ -245,7 +245,7 @@ class Replay:
 
         try:
             await self._append([])
-            await self._required(self._runtime.call(StartStep()))
+            await self._required(self._runtime.call(StartStep(self.changes.frees_space)))
             with self._enter(step):
                 try:
                     value = await function()

@@ -56,6 +56,19 @@ class Submission:
 
 
 @dataclass
+class LogChange:
+    """Uncommitted appends to a log and trims of it. See LogChange in state.proto."""
+
+    values: list[str] = field(default_factory=list)
+    trim_before: int = 0
+    keep: int | None = None
+
+    def first_after(self, first: int, end: int) -> int:
+        """Return the position of the oldest entry after this change, given the log's positions before it."""
+        return max(first, min(self.trim_before, end), 0 if self.keep is None else end + len(self.values) - self.keep)
+
+
+@dataclass
 class Changes:
     """What a handler has changed and not yet committed. All of it commits in one atomic write."""
 
@@ -63,6 +76,12 @@ class Changes:
     """State values as JSON; None deletes the key."""
     size_bytes: int = 0
     """The total, which must fit one write."""
+    logs: dict[str, LogChange] = field(default_factory=dict)
+    """A key that is also in `writes` is deleted first."""
+    deleted: dict[str, None] = field(default_factory=dict)
+    """The keys of `writes` that were deleted at some point, and so may change between a value and a log."""
+    frees_space: bool = False
+    """Whether it deletes or trims anything."""
 
 
 @dataclass(frozen=True)
@@ -70,6 +89,26 @@ class ReadState(Request[str | None]):
     """Return the committed value of one of the user's keys."""
 
     key: str
+
+
+@dataclass(frozen=True)
+class ReadLog(Request[str]):
+    """Return a page of a committed log as JSON: [first, end, start, entries]. See LogRange and LogPage in state.proto.
+
+    `first` and `end` stay as they were at the first read. If `start` is later than requested, entries were trimmed.
+    """
+
+    key: str
+    start: int
+    last: int | None
+    limit: int
+
+
+@dataclass(frozen=True)
+class ReadKeys(Request[str]):
+    """Return the user's committed keys with a prefix, as a JSON array."""
+
+    prefix: str
 
 
 @dataclass(frozen=True)
@@ -122,6 +161,9 @@ class Append(Request[None]):
 class StartStep(Request[None]):
     """Ask whether a step's function may run. Raises TaskCancelled if the attempt has lost its lease or its fence."""
 
+    frees_space: bool = False
+    """As in `Changes`. Without it, a task that cannot commit because its user is full ends here."""
+
 
 @dataclass(frozen=True)
 class ReserveTokens(Request[tuple[str, float, str]]):
@@ -154,6 +196,8 @@ class Result(Request[Any]):
 
 RuntimeRequest: TypeAlias = (
     ReadState
+    | ReadLog
+    | ReadKeys
     | CacheVersion
     | CacheInvalidate
     | ReadJournal

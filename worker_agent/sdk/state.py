@@ -3,15 +3,26 @@
 from __future__ import annotations
 
 import json
+from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from typing import Any
 
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
+from coordinator.common.model.logs import (
+    POSITION_MAX,
+    WRITE_ENTRIES_MAX,
+    WRITE_LOGS_MAX,
+    LogPage,
+    check_count,
+    check_trim,
+    holds_log,
+    holds_value,
+)
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay import Replay
-from worker_agent.sdk.runtime import ReadState, Runtime
+from worker_agent.sdk.runtime import LogChange, ReadKeys, ReadLog, ReadState, Runtime
 
 WRITE_KEYS_MAX = 900
 WRITE_BYTES_MAX = 6 << 20
@@ -19,7 +30,12 @@ WRITE_BYTES_MAX = 6 << 20
 
 
 class State:
-    """The user's replicated state, as JSON values. Changes commit together, exactly once, if the task succeeds."""
+    """The user's replicated state. Changes commit together, exactly once, if the task succeeds.
+
+    A key holds either a JSON value (`get`, `put`) or a log of them (`append`, `tail`, `page`, `length`, `trim`). Using
+    one as the other raises InvalidRequest, or fails the commit if the task has not read the key. `delete` removes both.
+    Reads include this task's own changes.
+    """
 
     def __init__(self, user: str, runtime: Runtime, replay: Replay, value_bytes_max: int) -> None:
         self._replay = replay
@@ -30,6 +46,8 @@ class State:
     async def get(self, key: str, default: Any = None) -> Any:
         """Return a copy of a value, including this task's own changes, or `default` if the key does not exist."""
         self._check(key)
+        if key in self._replay.changes.logs:
+            raise holds_log(key)
         if key in (writes := self._replay.changes.writes):
             text = writes[key]
         else:
@@ -44,22 +62,146 @@ class State:
         self._write(key, encode(value, f"the value of state key {key!r}", self._value_bytes_max))
 
     async def delete(self, key: str) -> None:
-        """Delete a key. A missing key is not an error."""
+        """Delete a value or a whole log. A missing key is not an error."""
         self._write(key, None)
 
-    def _write(self, key: str, text: str | None) -> None:
+    async def keys(self, prefix: str = "") -> list[str]:
+        """Return the keys of the values and logs that start with `prefix`, in order."""
+        self._check("-" if prefix == "" else prefix)
+        keys = set(json.loads(await self._ask(ReadKeys(prefix))))
+        changes = self._replay.changes
+        keys -= changes.writes.keys()
+        keys.update(key for key, text in changes.writes.items() if text is not None)
+        keys.update(key for key, change in changes.logs.items() if change.values)
+        return sorted(key for key in keys if key.startswith(prefix))
+
+    async def append(self, key: str, *values: Any) -> None:
+        """Add entries to the end of a log, which is created if necessary. Appends never conflict with other writers."""
+        texts = [encode(value, f"an entry of log {key!r}", self._value_bytes_max) for value in values]
+        self._check_log_change(key)
+        changes = self._replay.changes
+        size = changes.size_bytes + sum(len(text.encode()) for text in texts)
+        entries = len(texts) + sum(len(change.values) for change in changes.logs.values())
+        if size > WRITE_BYTES_MAX or entries > WRITE_ENTRIES_MAX:
+            raise PayloadTooLarge(
+                f"with log {key!r}, the task appends more than {WRITE_ENTRIES_MAX} entries or changes more than "
+                f"{WRITE_BYTES_MAX} bytes; divide the work among several tasks"
+            )
+        if texts:
+            change = changes.logs.setdefault(key, LogChange())
+            change.values += texts
+            change.keep = None if change.keep is None else change.keep + len(texts)
+            changes.size_bytes = size
+
+    async def tail(self, key: str, n: int) -> list[Any]:
+        """Return the last `n` entries of a log, oldest first. A missing key is an empty log."""
+        return (await self._read_log(key, None, check_count("n", n)))[0].values
+
+    async def page(self, key: str, start: int = 0, limit: int = 100) -> LogPage[Any]:
+        """Return up to `limit` entries of a log from position `start` on, or from the oldest if that was trimmed."""
+        return (await self._read_log(key, check_count("start", start), check_count("limit", limit, 1)))[0]
+
+    async def pages(self, key: str, start: int = 0, limit: int = 100) -> AsyncIterator[LogPage[Any]]:
+        """Yield a log in pages of `limit` entries, from position `start` to where it ends now."""
+        end = (await self._read_log(key, None, 0))[0].end
+        while (page := await self.page(key, start, limit)).values and page.start < end:
+            yield LogPage(page.values[: end - page.start], page.start)
+            start = page.end
+
+    async def length(self, key: str) -> int:
+        """Return the number of entries in a log."""
+        return (await self._read_log(key, None, 0))[1]
+
+    async def trim(self, key: str, *, keep: int | None = None, before: int | None = None) -> None:
+        """Remove the oldest entries of a log: all but the last `keep`, or those before the position `before`.
+
+        `keep` also counts what other writers append until the commit. To remove only what you have read, pass a page's
+        `end` as `before`. It cannot reach this task's own appends, whose positions are not final.
+        """
+        keep, before = check_trim(keep, before)
+        if before and before > (end := (await self._fetch(ReadLog(key, 0, 0, 0)))[1]):
+            raise InvalidRequest(
+                f"cannot trim log {key!r} before position {before}: its committed entries end at {end}"
+            )
+        self._check_log_change(key)
+        changes = self._replay.changes
+        change = changes.logs.setdefault(key, LogChange())
+        change.trim_before, changes.frees_space = max(change.trim_before, before), True
+        if keep is not None:
+            change.keep = keep if change.keep is None else min(change.keep, keep)
+
+    async def _read_log(self, key: str, start: int | None, count: int) -> tuple[LogPage[Any], int]:
+        """Return `count` entries from `start` on, or else the last ones, and the length of the log."""
+        self._check(key)
+        change = self._replay.changes.logs.get(key, LogChange())
+        change = LogChange(
+            list(change.values), change.trim_before, change.keep
+        )  # Other branches may go on changing it.
+        if start is None:
+            last = max(0, min(count, POSITION_MAX if change.keep is None else change.keep) - len(change.values))
+            request = ReadLog(key, 0, last, last)
+        else:
+            request = ReadLog(key, max(start, change.trim_before), None, count)
+        first, end, position, texts = await self._fetch(request)
+        first, own_end = change.first_after(first, end), end + len(change.values)
+        start = min(own_end, max(first, own_end - count if start is None else start))
+        position, texts = max(position, start), texts[max(0, start - position) :]
+        while len(texts) < count and (following := position + len(texts)) < end:
+            *_, found_at, more = await self._fetch(ReadLog(key, following, None, count - len(texts)))
+            if found_at > following:  # Another writer has trimmed the log. Never return a page with a gap.
+                position, texts = found_at, []
+            texts += more
+        texts += change.values[max(0, position - end) :][: count - len(texts)]
+        try:
+            return LogPage(list(map(json.loads, texts)), position), own_end - first
+        except ValueError as error:
+            raise InvalidRequest(f"log {key!r} has an entry that is not JSON ({error}); trim or delete it") from None
+
+    async def _fetch(self, request: ReadLog) -> tuple[int, int, int, list[str]]:
+        self._check(request.key)
+        if request.key not in (writes := self._replay.changes.writes):
+            first, end, start, texts = json.loads(await self._ask(request))
+            return first, end, start, texts
+        if writes[request.key] is not None:
+            raise holds_value(request.key)
+        return 0, 0, 0, []
+
+    async def _ask(self, request: ReadLog | ReadKeys) -> str:
+        question = SYSTEM_PREFIX + json.dumps([type(request).__name__, *vars(request).values()])
+        return await self._replay.read(question, partial(self._runtime.call, request)) or ""
+
+    def _check_log_change(self, key: str) -> None:
+        self._check_change(key)
+        changes = self._replay.changes
+        if changes.writes.get(key) is not None:
+            raise holds_value(key)
+        if key not in changes.logs and len(changes.logs) >= min(WRITE_LOGS_MAX, WRITE_KEYS_MAX - len(changes.writes)):
+            raise PayloadTooLarge(
+                f"with log {key!r}, the task changes more than {WRITE_LOGS_MAX} logs or {WRITE_KEYS_MAX} keys; "
+                "divide the work among several tasks"
+            )
+
+    def _check_change(self, key: str) -> None:
         self._check(key)
         if step := self._replay.step_name:
             raise InvalidRequest(f"step {step!r} changes ctx.state, but a retry would skip it; write after the step")
+
+    def _write(self, key: str, text: str | None) -> None:
+        self._check_change(key)
         changes = self._replay.changes
+        if text is not None and key in changes.logs:
+            raise holds_log(key)
         writes = changes.writes
         size = changes.size_bytes + _size(key, text) - (_size(key, writes[key]) if key in writes else 0)
-        if size > WRITE_BYTES_MAX or len(writes) + (key not in writes) > WRITE_KEYS_MAX:
+        if size > WRITE_BYTES_MAX or len(writes) + (key not in writes) + len(changes.logs) > WRITE_KEYS_MAX:
             raise PayloadTooLarge(
                 f"with state key {key!r}, the task changes more than {WRITE_KEYS_MAX} keys or {WRITE_BYTES_MAX} bytes; "
                 "divide the work among several tasks"
             )
         writes[key], changes.size_bytes = text, size
+        if text is None:
+            changes.deleted[key], changes.frees_space = None, True
+            changes.size_bytes -= sum(len(each.encode()) for each in changes.logs.pop(key, LogChange()).values)
 
     def _check(self, key: str) -> None:
         if not self._user:
@@ -79,3 +221,19 @@ class BlockingState(BlockingView[State]):
     get = blocking(State.get)
     put = blocking(State.put)
     delete = blocking(State.delete)
+    keys = blocking(State.keys)
+    append = blocking(State.append)
+    tail = blocking(State.tail)
+    page = blocking(State.page)
+    length = blocking(State.length)
+    trim = blocking(State.trim)
+
+    def pages(self, key: str, start: int = 0, limit: int = 100) -> Iterator[LogPage[Any]]:
+        """See `State.pages`."""
+        pages = self._target.pages(key, start, limit)
+
+        async def next_page() -> LogPage[Any] | None:
+            return await anext(pages, None)
+
+        while (page := self._wait(next_page())) is not None:
+            yield page

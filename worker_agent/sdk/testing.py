@@ -19,11 +19,13 @@ from typing import Any, Self, assert_never, cast
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed, TaskNotFound, UnknownTask
 from coordinator.common.model.scope import Scope
+from worker_agent.sdk import memory_state
 from worker_agent.sdk.app import App
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.errors import NonDeterministic, Throttled
 from worker_agent.sdk.failures import restore_failure
 from worker_agent.sdk.identity import digest
+from worker_agent.sdk.memory_state import Log as Log
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
@@ -36,6 +38,8 @@ from worker_agent.sdk.runtime import (
     JournalEntry,
     R,
     ReadJournal,
+    ReadKeys,
+    ReadLog,
     ReadState,
     Request,
     ReserveTokens,
@@ -81,7 +85,7 @@ class AppTester:
         self._output: dict[tuple[str, int], Any] = {}
         self._child_runs: dict[str, asyncio.Task[Any]] = {}
         self.state: defaultdict[str, dict[str, Any]] = defaultdict(dict)
-        """Committed values by user and key. Tests may change them."""
+        """Committed values by user and key; a log is a `Log`. Tests may change them."""
         self.cache_versions: dict[str, int] = {}
         """The versions of cache keys. Testers that share this dictionary act as instances of one cluster."""
         self.cache_tuning = CacheTuning()
@@ -132,11 +136,8 @@ class AppTester:
         if self._replays and (task.steps or runtime.children) and not self._app.handlers[name].batch_size:
             await _Rehearsal(self, runtime.invocation, task, dict(runtime.reads)).compare(runtime, unused)
         self.unused_steps = unused
-        for key, written in changes.writes.items():
-            if written is None:
-                self.state[user].pop(key, None)
-            else:
-                self.state[user][key] = json.loads(written)
+        if changes.writes or changes.logs:
+            memory_state.commit(self.state[user], changes)
         return json.loads(result)
 
     async def result(self, task_id: str) -> Any:
@@ -163,7 +164,7 @@ class _MemoryRuntime:
     tester: AppTester
     invocation: Invocation
     task: _Task
-    reads: dict[str, str | None] = field(default_factory=dict)
+    reads: dict[str, Any] = field(default_factory=dict)
     estimates: dict[str, float] = field(default_factory=dict)
     children: set[str] = field(default_factory=set)
     unrecorded_steps: int = 0
@@ -205,8 +206,11 @@ class _MemoryRuntime:
         tester, user = self.tester, self.invocation.user
         match request:
             case ReadState(key):
-                text = json.dumps(tester.state[user][key]) if key in tester.state[user] else None
-                return request.respond(self.reads.setdefault(key, text))
+                return request.respond(self.reads.setdefault(key, memory_state.read_value(tester.state[user], key)))
+            case ReadLog():
+                return request.respond(memory_state.read_log(tester.state[user], request, self.reads))
+            case ReadKeys(prefix):
+                return request.respond(memory_state.read_keys(tester.state[user], prefix, self.reads))
             case CacheVersion(key):
                 return request.respond((tester.cache_versions.get(key, 0), tester.cache_tuning))
             case CacheInvalidate(key):

@@ -41,6 +41,7 @@ from worker_agent.state import bulk
 from worker_agent.state import writes as user_state
 from worker_agent.state.admission import Admission
 from worker_agent.state.interface import Elsewhere, HostedShard, ShardHost
+from worker_agent.state.limits import OverLimit, Refusals
 from worker_agent.state.routing import Reroute, Router, Scope, combine_retry_errors
 from worker_agent.state.write_times import WriteTimes
 from worker_agent.state.writes import Accept, AlreadyApplied, AlreadyPending, Overlay, PendingWrite, Refuse, WaitFor
@@ -70,6 +71,9 @@ class StateCore:
         """Latency of the writes submitted on this worker."""
         self.over_journal_budget: Collection[str] = ()
         """The users who may not start another task journal. The journal collector sets this."""
+        self.marked_users: set[str] = set()
+        """The users who may be near a limit or have log rows to sweep. `Upkeep` takes them from here."""
+        self._refusals = Refusals()
 
     # Routed requests
 
@@ -88,7 +92,7 @@ class StateCore:
             return response
 
         async def run_locally(shard: HostedShard) -> state_pb2.ReadResponse:
-            return await self._linearizable_read(shard, lambda reader: user_state.read(request, reader), scope)
+            return await self._linearizable_read(shard, lambda reader: self._read(request, reader), scope)
 
         return await self._router.route(key_hash(request.user), scope, run_locally, request)
 
@@ -197,7 +201,7 @@ class StateCore:
     def try_read(self, request: state_pb2.ReadRequest) -> state_pb2.ReadResponse | None:
         """Read without waiting, or return None if the caller must use `read`."""
         user_state.check_read(request)
-        return self._try_query(request, lambda reader: user_state.read(request, reader))
+        return self._try_query(request, lambda reader: self._read(request, reader))
 
     def try_scan(self, request: state_pb2.ScanRequest) -> state_pb2.ScanResponse | None:
         """Scan without waiting, or return None if the caller must use `scan`."""
@@ -237,6 +241,12 @@ class StateCore:
             raise
 
     # Local reads
+
+    def _read(self, request: state_pb2.ReadRequest, reader: Reader) -> state_pb2.ReadResponse:
+        response = user_state.read(request, reader)
+        if refused := self._refusals.of(asyncio.get_running_loop().time(), request.user):
+            response.refused_tasks.extend(refused)
+        return response
 
     def _stale_read(self, user: str, query: Callable[[Reader], Response]) -> Response | None:
         """Read this replica's applied rows and report their age. Returns None if it cannot serve stale reads."""
@@ -351,6 +361,9 @@ class StateCore:
                 return state_pb2.WriteResponse(version=version, is_repeated=True)
             case Refuse(error):
                 if is_confirmed or shard.may_read():
+                    if isinstance(error, OverLimit) and request.task_name:
+                        now_s = asyncio.get_running_loop().time()
+                        self._refusals.add(now_s, request.user, request.task_name, is_full=error.is_full)
                     raise error
                 return None
             case AlreadyPending() | WaitFor():
@@ -411,6 +424,10 @@ class StateCore:
             self.write_times.end(loop.time(), number)
             self._overlay.drop(write)
             del self._submitted[write]
+            if write.needs_upkeep:
+                self.marked_users.add(write.user)
+            if write.frees_space:
+                self._refusals.clear(write.user)
             _retrieve_exception(future)
 
         submitted.add_done_callback(on_done)

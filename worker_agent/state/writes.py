@@ -14,18 +14,24 @@ rejection reveals applied rows, so the caller must treat it as a read and check 
 
 A write that shrinks a user is allowed even above a limit, so that users can clean up after a limit is lowered. Task
 journals do not count towards the limits.
+
+A write that changes a log depends on the applied rows, like a conditional one, and waits in the same way (logs.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from coordinator.api.v1 import replication_pb2, state_pb2
+from coordinator.api.v1.state_log_pb2 import LogTotals
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import KEY_BYTES_MAX, check_key
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused, VersionConflict
 from coordinator.common.model.keys import CACHE_PREFIX, JOURNAL_PREFIX, SYSTEM_PREFIX
+from coordinator.common.model.logs import LOG_MARKER, POSITION_MAX, WRITE_ENTRIES_MAX, WRITE_LOGS_MAX, holds_log
+from worker_agent.state import logs
+from worker_agent.state.limits import FULL_ROOM_BYTES, NEAR_SHARE, OverLimit, state_size, used_share
 from worker_agent.storage.interface import Reader, StateItem, UserSize
 
 MUTATIONS_MAX = 1_000
@@ -52,7 +58,11 @@ class PendingWrite:
     keys: frozenset[str]
     keys_put: int
     bytes_put: int
-    """Total size of the keys and values that it puts."""
+    """Total size of the keys and values that it puts, and of the log entries that it adds."""
+    needs_upkeep: bool = False
+    """Whether the user may be near a limit, or has log rows to sweep."""
+    frees_space: bool = False
+    """Whether it may leave the user with more room."""
 
 
 class Overlay:
@@ -126,38 +136,102 @@ def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, 
         for write in pending:
             if write.request_id == request.request_id:
                 return AlreadyPending(write)
-    if request.delete_user:
+    if request.delete_user or request.sweeps_logs:
         # Pending writes may add keys that the applied rows do not show yet.
-        return WaitFor(tuple(pending)) if pending else _delete_user(request, reader)
+        return WaitFor(tuple(pending)) if pending else _clean_up(request, reader)
     conditional = [mutation for mutation in request.mutations if mutation.HasField("expected_version")]
     if conditional:
-        touching = tuple(write for write in pending if any(mutation.key in write.keys for mutation in conditional))
-        if touching:
+        if touching := _touching(pending, conditional):
             return WaitFor(touching)
         if conflict := _conflict(user, conditional, reader):
             return Refuse(conflict)
-    write = _pending_write(request)
-    size = reader.size(user)
-    keys_bound = size.keys + write.keys_put + sum(other.keys_put for other in pending)
-    bytes_bound = size.bytes + write.bytes_put + sum(other.bytes_put for other in pending)
-    may_exceed = keys_bound > settings.user_keys_max or bytes_bound > settings.user_bytes_max
-    if may_exceed and write.keys_put and not user.startswith(CACHE_PREFIX):  # Cache versions have a bound of their own.
-        if counted := tuple(other for other in pending if min(other.keys, default="") < JOURNAL_PREFIX):
-            return WaitFor(counted)
-        if excess := _limit_error(request, reader, settings):
+    visible = [mutation for mutation in request.mutations if mutation.key < SYSTEM_PREFIX]
+    totals = logs.read_totals(reader, user) if visible else None
+    log_writes = [write for write in pending if logs.TOTALS in write.keys]
+    changes_logs = any(mutation.HasField("log") for mutation in visible)
+    if touching := _touching(pending if changes_logs else log_writes, visible):
+        return WaitFor(touching)
+    if not changes_logs and (totals is None or not logs.has_log(reader, user, [each.key for each in visible])):
+        return _admit(request, request.mutations, None, totals, reader, pending, settings)
+    if log_writes:
+        return WaitFor(tuple(log_writes))
+    log_write = logs.LogWrite(reader, user, totals)
+    try:
+        plain = [each if each.key >= SYSTEM_PREFIX else log_write.apply(each) for each in request.mutations]
+    except InvalidRequest as error:
+        return Refuse(error)
+    log_write.finish()
+    return _admit(request, [each for each in plain if each is not None], log_write, totals, reader, pending, settings)
+
+
+def _touching(pending: Sequence[PendingWrite], mutations: Sequence[state_pb2.Mutation]) -> tuple[PendingWrite, ...]:
+    return tuple(write for write in pending if any(mutation.key in write.keys for mutation in mutations))
+
+
+def _admit(
+    request: state_pb2.WriteRequest,
+    mutations: Sequence[state_pb2.Mutation],
+    log_write: logs.LogWrite | None,
+    totals: LogTotals | None,
+    reader: Reader,
+    pending: Sequence[PendingWrite],
+    settings: StateSettings,
+) -> Accept | WaitFor | Refuse:
+    """Check the user's limits for a write that has been reduced to puts, deletes and log rows."""
+    user, log_bytes = request.user, log_write.added_bytes if log_write else 0
+    counted = [mutation for mutation in mutations if mutation.key < JOURNAL_PREFIX]
+    puts = [mutation for mutation in counted if mutation.HasField("put")]
+    bytes_put = sum(item_bytes(mutation.key, mutation.put) for mutation in puts) + max(0, log_bytes)
+    size, log_rows = reader.size(user), logs.stored_size(totals)
+    bound = UserSize(
+        size.keys - log_rows.keys + len(puts) + sum(other.keys_put for other in pending),
+        size.bytes - log_rows.bytes + (totals.live_bytes if totals else 0) + bytes_put
+        + sum(other.bytes_put for other in pending),
+    )  # fmt: skip
+    share = used_share(bound, settings) if counted or log_write else 0
+    frees_space = log_bytes < 0 or bool(counted)
+    if share > 1 and bytes_put and not user.startswith(CACHE_PREFIX):  # Cache versions have a bound of their own.
+        if earlier := tuple(other for other in pending if min(other.keys, default="") < JOURNAL_PREFIX):
+            return WaitFor(earlier)
+        if excess := _limit_error(user, counted, log_bytes, reader, settings):
             return Refuse(excess)
-    return Accept(_effects(request).SerializeToString(), write)
+    rows = {mutation.key: mutation.put if mutation.HasField("put") else None for mutation in mutations}
+    keys = [mutation.key for mutation in request.mutations]
+    write = PendingWrite(
+        user, request.request_id, frozenset(keys), len(puts), bytes_put, share >= NEAR_SHARE, frees_space
+    )
+    return _accept(write, rows, log_write)
 
 
-def _delete_user(request: state_pb2.WriteRequest, reader: Reader) -> Accept | Refuse:
-    # Journals stay, because they are what keeps a finished task from running again.
-    keys = [key for key in reader.keys(request.user, DELETE_USER_KEYS_MAX + 1) if key < JOURNAL_PREFIX]
-    if len(keys) > DELETE_USER_KEYS_MAX:
-        message = f"cannot delete a user with more than {DELETE_USER_KEYS_MAX} keys atomically; delete some keys first"
-        return Refuse(Refused(RefusalReason.PRECONDITION, message))
-    effects = [replication_pb2.Effect(key=key) for key in keys]
-    record = replication_pb2.Effects(user=request.user, effects=effects, request_id=request.request_id)
-    write = PendingWrite(request.user, request.request_id, frozenset(keys), keys_put=0, bytes_put=0)
+def _clean_up(request: state_pb2.WriteRequest, reader: Reader) -> Accept | Refuse:
+    """Delete a user, or only sweep the user's logs."""
+    user, keys = request.user, []
+    totals = logs.read_totals(reader, user)
+    log_write = None if totals is None else logs.LogWrite(reader, user, totals)
+    if request.delete_user:
+        # Journals stay, because they are what keeps a finished task from running again.
+        keys = [key for key in reader.keys(user, DELETE_USER_KEYS_MAX + 1) if key < JOURNAL_PREFIX]
+        if len(keys) > DELETE_USER_KEYS_MAX:
+            message = (
+                f"cannot delete a user with more than {DELETE_USER_KEYS_MAX} keys atomically; delete some keys first"
+            )
+            return Refuse(Refused(RefusalReason.PRECONDITION, message))
+        if log_write:
+            log_write.delete_all(len(keys))
+    if log_write:
+        log_write.finish()
+    write = PendingWrite(user, request.request_id, frozenset(keys), 0, 0, bool(keys), bool(keys))
+    return _accept(write, dict.fromkeys(keys), log_write)
+
+
+def _accept(write: PendingWrite, rows: dict[str, bytes | None], log_write: logs.LogWrite | None) -> Accept:
+    if log_write:
+        rows |= log_write.rows
+        write = replace(
+            write, keys=write.keys.union(log_write.rows), needs_upkeep=write.needs_upkeep or log_write.has_trash
+        )
+    effects = [replication_pb2.Effect(key=key, value=value) for key, value in rows.items()]
+    record = replication_pb2.Effects(user=write.user, effects=effects, request_id=write.request_id)
     return Accept(record.SerializeToString(), write)
 
 
@@ -183,61 +257,31 @@ def _items(user: str, keys: Sequence[str], reader: Reader) -> Iterator[StateItem
             yield item
 
 
-def _limit_error(request: state_pb2.WriteRequest, reader: Reader, settings: StateSettings) -> Refused | None:
+def _limit_error(
+    user: str, mutations: Sequence[state_pb2.Mutation], log_bytes: int, reader: Reader, settings: StateSettings
+) -> OverLimit | None:
     """Return an error if the write would exceed a per-user limit, counting applied rows only."""
-    before = state_size(reader, request.user)
-    mutations = [mutation for mutation in request.mutations if mutation.key < JOURNAL_PREFIX]
-    keys_after, bytes_after = before.keys, before.bytes
-    for item in _items(request.user, [mutation.key for mutation in mutations], reader):
+    before = state_size(reader, user)
+    keys_max, bytes_max = max(settings.user_keys_max, before.keys), max(settings.user_bytes_max, before.bytes)
+    puts = [mutation for mutation in mutations if mutation.HasField("put")]
+    keys_after = before.keys + len(puts)
+    bytes_after = before.bytes + log_bytes + sum(item_bytes(mutation.key, mutation.put) for mutation in puts)
+    replaced = _items(user, [mutation.key for mutation in mutations], reader)
+    # Stop early, so that a full user can delete more large values than one read may load.
+    while (keys_after > keys_max or bytes_after > bytes_max) and (item := next(replaced, None)):
         keys_after -= 1
         bytes_after -= item_bytes(item.key, item.value)
-    for mutation in mutations:
-        if mutation.HasField("put"):
-            keys_after += 1
-            bytes_after += item_bytes(mutation.key, mutation.put)
-    if keys_after > max(settings.user_keys_max, before.keys):
-        return Refused(
-            RefusalReason.PRECONDITION,
-            f"the user would have {keys_after} keys, above the limit of {settings.user_keys_max}; delete some first",
-        )
-    if bytes_after > max(settings.user_bytes_max, before.bytes):
-        return Refused(
-            RefusalReason.PRECONDITION,
-            f"the user would have {bytes_after} bytes, above the limit of {settings.user_bytes_max}; delete some first",
-        )
+    if keys_after > keys_max:
+        return OverLimit(keys_after, "keys", settings.user_keys_max, is_full=before.keys == keys_max)
+    if bytes_after > bytes_max:
+        is_full = bytes_max - before.bytes < min(FULL_ROOM_BYTES, (1 - NEAR_SHARE) * bytes_max)
+        return OverLimit(bytes_after, "bytes", settings.user_bytes_max, is_full=is_full)
     return None
-
-
-def state_size(reader: Reader, user: str) -> UserSize:
-    """Return a user's size without task journals."""
-    return reader.size_before(user, JOURNAL_PREFIX) if reader.keys(user, 1, JOURNAL_PREFIX) else reader.size(user)
 
 
 def item_bytes(key: str, value: bytes) -> int:
     """Return the bytes that an item counts towards its user's limit."""
     return len(key.encode("utf-8")) + len(value)
-
-
-def _pending_write(request: state_pb2.WriteRequest) -> PendingWrite:
-    puts = [mutation for mutation in request.mutations if mutation.HasField("put") and mutation.key < JOURNAL_PREFIX]
-    return PendingWrite(
-        user=request.user,
-        request_id=request.request_id,
-        keys=frozenset(mutation.key for mutation in request.mutations),
-        keys_put=len(puts),
-        bytes_put=sum(item_bytes(mutation.key, mutation.put) for mutation in puts),
-    )
-
-
-def _effects(request: state_pb2.WriteRequest) -> replication_pb2.Effects:
-    return replication_pb2.Effects(
-        user=request.user,
-        effects=[
-            replication_pb2.Effect(key=mutation.key, value=mutation.put if mutation.HasField("put") else None)
-            for mutation in request.mutations
-        ],
-        request_id=request.request_id,
-    )
 
 
 # Request validation
@@ -254,17 +298,23 @@ def check_write(request: state_pb2.WriteRequest, settings: StateSettings) -> Non
     count = len(request.mutations)
     if request.delete_user and count:
         raise InvalidRequest("delete_user cannot be combined with mutations; send two writes")
-    if not request.delete_user and not 1 <= count <= MUTATIONS_MAX:
+    if request.sweeps_logs and (count or not request.include_hidden):
+        raise InvalidRequest("sweeps_logs is for workers only; leave it unset")
+    if len(request.task_name) > KEY_BYTES_MAX:
+        raise InvalidRequest(f"a task name must have at most {KEY_BYTES_MAX} characters")
+    if not request.delete_user and not request.sweeps_logs and not 1 <= count <= MUTATIONS_MAX:
         raise InvalidRequest(f"a write must have 1 to {MUTATIONS_MAX} mutations, got {count}")
-    total = 0
+    total = _check_log_changes(request, settings)
     seen: set[str] = set()
     for mutation in request.mutations:
         _check_name("key", mutation.key, request.include_hidden)
         if mutation.key in seen:
             raise InvalidRequest(f"key {mutation.key!r} appears twice in one write; write each key once")
         seen.add(mutation.key)
-        if mutation.WhichOneof("operation") is None or not (mutation.HasField("put") or mutation.delete):
+        if mutation.WhichOneof("operation") not in ("put", "log") and not mutation.delete:
             raise InvalidRequest(f"the mutation of key {mutation.key!r} sets neither put nor delete; set one")
+        if mutation.put == LOG_MARKER:
+            raise InvalidRequest(f"the value of key {mutation.key!r} is what marks a log; copy a log with append")
         if len(mutation.put) > settings.value_bytes_max and not mutation.key.startswith(JOURNAL_PREFIX):
             raise InvalidRequest(
                 f"the value of key {mutation.key!r} has {len(mutation.put)} bytes, above the limit of "
@@ -279,6 +329,30 @@ def check_write(request: state_pb2.WriteRequest, settings: StateSettings) -> Non
         raise InvalidRequest(f"a request id must have at most {REQUEST_ID_BYTES_MAX} bytes, got {size}")
 
 
+def _check_log_changes(request: state_pb2.WriteRequest, settings: StateSettings) -> int:
+    """Return the size of the entries that a write appends."""
+    if not (changes := [mutation for mutation in request.mutations if mutation.HasField("log")]):
+        return 0
+    entries = sum(len(mutation.log.values) for mutation in changes)
+    if len(changes) > WRITE_LOGS_MAX or entries > WRITE_ENTRIES_MAX:
+        raise InvalidRequest(
+            f"a write may append {WRITE_ENTRIES_MAX} entries and change {WRITE_LOGS_MAX} logs, got {entries} and "
+            f"{len(changes)}; split it into several writes"
+        )
+    check_user(request.user)
+    total = 0
+    for mutation in changes:
+        _check_name("key", mutation.key)
+        sizes = list(map(len, mutation.log.values))
+        if max(sizes, default=0) > settings.value_bytes_max:
+            raise InvalidRequest(
+                f"an entry of log {mutation.key!r} has {max(sizes)} bytes, above the limit of "
+                f"{settings.value_bytes_max}; split it into several entries"
+            )
+        total += sum(sizes)
+    return total
+
+
 def check_read(request: state_pb2.ReadRequest) -> None:
     """Raise InvalidRequest if the read is malformed or too large."""
     check_user(request.user, request.include_hidden)
@@ -286,6 +360,8 @@ def check_read(request: state_pb2.ReadRequest) -> None:
         raise InvalidRequest(f"a read must have 1 to {KEYS_READ_MAX} keys, got {len(request.keys)}")
     for key in request.keys:
         _check_name("key", key, request.include_hidden)
+    if request.HasField("log") and (len(request.keys) > 1 or request.log.start > POSITION_MAX):
+        raise InvalidRequest(f"a read of a log must have one key, and start at or before position {POSITION_MAX}")
 
 
 def check_scan(request: state_pb2.ScanRequest) -> None:
@@ -316,11 +392,16 @@ def read(request: state_pb2.ReadRequest, reader: Reader) -> state_pb2.ReadRespon
     """Read the existing keys from one snapshot. Raises InvalidRequest if the response would be too large."""
     keys = list(request.keys)
     with reader.transaction():
+        if request.HasField("log"):
+            return state_pb2.ReadResponse(log=logs.read_page(reader, request.user, keys[0], request.log))
         if len(keys) > LOAD_BATCH_ITEMS and reader.size(request.user).bytes > READ_BYTES_MAX:
             for _ in _items(request.user, keys, reader):
                 pass
         items = reader.get(request.user, keys)
     _check_response_size(sum(len(item.value) for item in items))
+    for item in items:
+        if item.value == LOG_MARKER:
+            raise holds_log(item.key)
     return state_pb2.ReadResponse(items=map(_item, items))
 
 
@@ -340,6 +421,11 @@ def scan(request: state_pb2.ScanRequest, reader: Reader) -> state_pb2.ScanRespon
 def _scan(request: state_pb2.ScanRequest, reader: Reader) -> state_pb2.ScanResponse:
     limit = request.limit or SCAN_ITEMS_DEFAULT
     start = max(request.from_key, request.prefix, key=lambda name: name.encode("utf-8"))
+    if request.keys_only:
+        keys = reader.keys(request.user, limit + 1, request.prefix, start)
+        keys = [key for key in keys if request.include_hidden or key < SYSTEM_PREFIX]
+        page = [state_pb2.Item(key=key) for key in keys[:limit]]
+        return state_pb2.ScanResponse(items=page, next_key=keys[limit] if len(keys) > limit else "")
     is_small = reader.size(request.user).bytes <= READ_BYTES_MAX
     found: list[StateItem] = []
     total = 0

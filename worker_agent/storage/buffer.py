@@ -239,10 +239,10 @@ class BufferedReader:
         items += [StateItem(*row) for row in live[:limit]]
         return sorted(items, key=lambda item: item.key)[:limit]
 
-    def keys(self, user: str, limit: int, prefix: str = "") -> list[str]:
+    def keys(self, user: str, limit: int, prefix: str = "", from_key: str = "") -> list[str]:
         rows = self._users[user].rows if user in self._users else {}
-        rows = {key: row for key, row in rows.items() if key.startswith(prefix)}
-        keys = [key for key in self._stored.keys(user, limit + len(rows), prefix) if key not in rows]
+        rows = {key: row for key, row in rows.items() if key >= from_key and key.startswith(prefix)}
+        keys = [key for key in self._stored.keys(user, limit + len(rows), prefix, from_key) if key not in rows]
         return sorted(keys + [key for key, (_, value) in rows.items() if value is not None])[:limit]
 
     def users(self, after: str, limit: int, from_hash: int = 0) -> list[str]:

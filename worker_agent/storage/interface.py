@@ -117,8 +117,8 @@ class Reader(Protocol):
         """Return up to `limit` users that have keys, in hash order: after the user `after`, else from `from_hash`."""
         ...
 
-    def keys(self, user: str, limit: int, prefix: str = "") -> list[str]:
-        """Return a user's first `limit` keys with the given prefix, without their values."""
+    def keys(self, user: str, limit: int, prefix: str = "", from_key: str = "") -> list[str]:
+        """Return a user's first `limit` keys with the given prefix from `from_key` on, without their values."""
         ...
 
     def scan(self, user: str, from_key: str, prefix: str, limit: int) -> list[StateItem]:

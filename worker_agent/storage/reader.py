@@ -66,10 +66,10 @@ class StoreReader:
             reader.applied()  # SQLite takes the snapshot at the first read.
             yield reader
 
-    def keys(self, user: str, limit: int, prefix: str = "") -> list[str]:
-        """Return a user's first `limit` keys with the given prefix, without their values."""
+    def keys(self, user: str, limit: int, prefix: str = "", from_key: str = "") -> list[str]:
+        """Return a user's first `limit` keys with the given prefix from `from_key` on, without their values."""
         name, start = user.encode(), prefix.encode()
-        where = (user_hash(name), name, start, start + b"\xff", limit)
+        where = (user_hash(name), name, max(start, from_key.encode()), start + b"\xff", limit)
         with translate_errors(self._path):
             return [key.decode() for (key,) in self._connection.execute(_KEYS, where)]
 

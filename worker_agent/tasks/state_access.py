@@ -39,7 +39,8 @@ def check_access(grants: Grants, request: Request, instance_id: str) -> None:
         case ScanRequest():
             is_allowed = user == grant.user
         case WriteRequest():
-            is_allowed = not request.delete_user and all(_may_write(grant, user, each) for each in request.mutations)
+            is_whole_user = request.delete_user or request.sweeps_logs
+            is_allowed = not is_whole_user and all(_may_write(grant, user, each) for each in request.mutations)
     if not is_allowed:
         raise Forbidden(
             f"the grant for task {grant.task_id} does not cover this request for user {user[:64]!r}; "

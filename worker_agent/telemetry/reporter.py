@@ -34,11 +34,13 @@ class MetricsReporter:
         recorded: RecordedMetrics,
         partitions: Callable[[], Iterable[PartitionSamples]],
         certificate_expires_ms: Callable[[], int],
+        users_near_limit: Callable[[], int],
     ) -> None:
         self._clock = clock
         self._recorded = recorded
         self._partitions = partitions
         self._certificate_expires_ms = certificate_expires_ms
+        self._users_near_limit = users_near_limit
         self.resources: dict[str, float] = {}
         """The latest system metrics."""
         self._has_news = False
@@ -63,6 +65,7 @@ class MetricsReporter:
                 values["network_latency"] = self.resources["network_latency"]
             if expires_ms := self._certificate_expires_ms():
                 values["certificate_days_left"] = (expires_ms - self._clock.wall_ms()) / 1000 / DAY_S
+            values["users_near_limit"] = self._users_near_limit()
             self._recorded.add([("", "gc_frequency", collections.take(), 1)])
             self.resources, self._round_trips_ms, self._has_news = values, [], True
             await asyncio.sleep(interval_s)

@@ -844,6 +844,9 @@ class ShardStats(_message.Message):
     COPIED_BYTES_FIELD_NUMBER: _builtins.int
     COPY_ROWS_FIELD_NUMBER: _builtins.int
     CORRUPTION_FIELD_NUMBER: _builtins.int
+    USERS_NEAR_LIMIT_FIELD_NUMBER: _builtins.int
+    FULLEST_USER_FIELD_NUMBER: _builtins.int
+    FULLEST_USER_PERCENT_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
     """The shard."""
     users: _builtins.int
@@ -864,6 +867,12 @@ class ShardStats(_message.Message):
     """Description of known corruption; empty for none. Set only for a last replica, which keeps serving its intact data.
     Any other corrupt replica reports LOST.
     """
+    users_near_limit: _builtins.int
+    """Users at 80% or more of a state limit."""
+    fullest_user: _builtins.str
+    """The one who is nearest."""
+    fullest_user_percent: _builtins.int
+    """How much of the limit that user has used."""
     def __init__(
         self,
         *,
@@ -876,10 +885,13 @@ class ShardStats(_message.Message):
         copied_bytes: _builtins.int = ...,
         copy_rows: _builtins.int = ...,
         corruption: _builtins.str = ...,
+        users_near_limit: _builtins.int = ...,
+        fullest_user: _builtins.str = ...,
+        fullest_user_percent: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "copied_bytes", b"copied_bytes", "copied_rows", b"copied_rows", "copy_rows", b"copy_rows", "corruption", b"corruption", "last_sequence", b"last_sequence", "median_hash", b"median_hash", "shard_id", b"shard_id", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "copied_bytes", b"copied_bytes", "copied_rows", b"copied_rows", "copy_rows", b"copy_rows", "corruption", b"corruption", "fullest_user", b"fullest_user", "fullest_user_percent", b"fullest_user_percent", "last_sequence", b"last_sequence", "median_hash", b"median_hash", "shard_id", b"shard_id", "users", b"users", "users_near_limit", b"users_near_limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

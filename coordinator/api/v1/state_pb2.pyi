@@ -27,6 +27,8 @@ class Mutation(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     PUT_FIELD_NUMBER: _builtins.int
     DELETE_FIELD_NUMBER: _builtins.int
+    LOG_FIELD_NUMBER: _builtins.int
+    REPLACES_FIELD_NUMBER: _builtins.int
     EXPECTED_VERSION_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 512 bytes of UTF-8."""
@@ -34,23 +36,31 @@ class Mutation(_message.Message):
     """Store this value."""
     delete: _builtins.bool
     """True to delete the key. A missing key is not an error."""
+    replaces: _builtins.bool
+    """Delete whatever the key holds first, so that a log can replace a value or the reverse."""
     expected_version: _builtins.int
     """If set, the key must have this version; 0 means that it must not exist."""
+    @_builtins.property
+    def log(self) -> Global___LogChange:
+        """Append to or trim the log under this key. Refused if the key holds a value, as is a put if it holds a log."""
+
     def __init__(
         self,
         *,
         key: _builtins.str = ...,
         put: _builtins.bytes = ...,
         delete: _builtins.bool = ...,
+        log: Global___LogChange | None = ...,
+        replaces: _builtins.bool = ...,
         expected_version: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "delete", b"delete", "expected_version", b"expected_version", "operation", b"operation", "put", b"put"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "delete", b"delete", "expected_version", b"expected_version", "log", b"log", "operation", b"operation", "put", b"put"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "delete", b"delete", "expected_version", b"expected_version", "key", b"key", "operation", b"operation", "put", b"put"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version", "delete", b"delete", "expected_version", b"expected_version", "key", b"key", "log", b"log", "operation", b"operation", "put", b"put", "replaces", b"replaces"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_version: _TypeAlias = _typing.Literal["expected_version"]  # noqa: Y015
     _WhichOneofArgType__expected_version: _TypeAlias = _typing.Literal["_expected_version", b"_expected_version"]  # noqa: Y015
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["put", "delete"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["put", "delete", "log"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__expected_version) -> _WhichOneofReturnType__expected_version | None: ...
@@ -58,6 +68,121 @@ class Mutation(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
 Global___Mutation: _TypeAlias = Mutation  # noqa: Y015
+
+@_typing.final
+class LogChange(_message.Message):
+    """Appends to a log and trims it. The first append creates it. An entry's position never changes, and starts at 0."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VALUES_FIELD_NUMBER: _builtins.int
+    TRIM_BEFORE_FIELD_NUMBER: _builtins.int
+    KEEP_FIELD_NUMBER: _builtins.int
+    trim_before: _builtins.int
+    """Before appending, remove the entries before this position."""
+    keep: _builtins.int
+    """After appending, remove all but this many of the newest entries."""
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The entries to append; 10,000 at most in one write."""
+
+    def __init__(
+        self,
+        *,
+        values: _abc.Iterable[_builtins.bytes] | None = ...,
+        trim_before: _builtins.int = ...,
+        keep: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_keep", b"_keep", "keep", b"keep"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_keep", b"_keep", "keep", b"keep", "trim_before", b"trim_before", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__keep: _TypeAlias = _typing.Literal["keep"]  # noqa: Y015
+    _WhichOneofArgType__keep: _TypeAlias = _typing.Literal["_keep", b"_keep"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__keep) -> _WhichOneofReturnType__keep | None: ...
+
+Global___LogChange: _TypeAlias = LogChange  # noqa: Y015
+
+@_typing.final
+class LogRange(_message.Message):
+    """Selects entries of a log."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    start: _builtins.int
+    """The first position. Trimmed entries are skipped."""
+    last: _builtins.int
+    """If set, start this many entries before the end instead."""
+    end: _builtins.int
+    """If set, treat the log as ending before this position."""
+    limit: _builtins.int
+    """Maximum number of entries. A page also ends at 1,000 entries, or once it has 1 MiB."""
+    def __init__(
+        self,
+        *,
+        start: _builtins.int = ...,
+        last: _builtins.int | None = ...,
+        end: _builtins.int | None = ...,
+        limit: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_end", b"_end", "_last", b"_last", "end", b"end", "last", b"last"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_end", b"_end", "_last", b"_last", "end", b"end", "last", b"last", "limit", b"limit", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__end: _TypeAlias = _typing.Literal["end"]  # noqa: Y015
+    _WhichOneofArgType__end: _TypeAlias = _typing.Literal["_end", b"_end"]  # noqa: Y015
+    _WhichOneofReturnType__last: _TypeAlias = _typing.Literal["last"]  # noqa: Y015
+    _WhichOneofArgType__last: _TypeAlias = _typing.Literal["_last", b"_last"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__end) -> _WhichOneofReturnType__end | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last) -> _WhichOneofReturnType__last | None: ...
+
+Global___LogRange: _TypeAlias = LogRange  # noqa: Y015
+
+@_typing.final
+class LogPage(_message.Message):
+    """Consecutive entries of a log. A missing key gives an empty message."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    """Differs from that of earlier logs under the same key."""
+    first: _builtins.int
+    """Position of the log's oldest entry."""
+    end: _builtins.int
+    """Position after its newest entry."""
+    start: _builtins.int
+    """Position of the first of `values`."""
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The entries, oldest first."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        first: _builtins.int = ...,
+        end: _builtins.int = ...,
+        start: _builtins.int = ...,
+        values: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "first", b"first", "id", b"id", "start", b"start", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogPage: _TypeAlias = LogPage  # noqa: Y015
 
 @_typing.final
 class WriteRequest(_message.Message):
@@ -71,6 +196,8 @@ class WriteRequest(_message.Message):
     IS_FORWARDED_FIELD_NUMBER: _builtins.int
     DELETE_USER_FIELD_NUMBER: _builtins.int
     STARTS_JOURNAL_FIELD_NUMBER: _builtins.int
+    SWEEPS_LOGS_FIELD_NUMBER: _builtins.int
+    TASK_NAME_FIELD_NUMBER: _builtins.int
     INCLUDE_HIDDEN_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
     user: _builtins.str
@@ -83,6 +210,10 @@ class WriteRequest(_message.Message):
     """Deletes all keys of the user atomically, except for task journals. `mutations` must be empty."""
     starts_journal: _builtins.bool
     """The write starts a task journal. It is refused while the user's journals exceed the shard's budget."""
+    sweeps_logs: _builtins.bool
+    """Only deletes some rows of trimmed log entries. `mutations` must be empty. Not for applications."""
+    task_name: _builtins.str
+    """The name of the task that commits, if any. See ReadResponse.refused_tasks."""
     include_hidden: _builtins.bool
     """Allows the user's hidden keys, which hold task journals. Not for applications."""
     grant: _builtins.bytes
@@ -100,12 +231,14 @@ class WriteRequest(_message.Message):
         is_forwarded: _builtins.bool = ...,
         delete_user: _builtins.bool = ...,
         starts_journal: _builtins.bool = ...,
+        sweeps_logs: _builtins.bool = ...,
+        task_name: _builtins.str = ...,
         include_hidden: _builtins.bool = ...,
         grant: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_user", b"delete_user", "grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "mutations", b"mutations", "request_id", b"request_id", "starts_journal", b"starts_journal", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_user", b"delete_user", "grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "mutations", b"mutations", "request_id", b"request_id", "starts_journal", b"starts_journal", "sweeps_logs", b"sweeps_logs", "task_name", b"task_name", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -180,6 +313,7 @@ class ReadRequest(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
+    LOG_FIELD_NUMBER: _builtins.int
     IS_FORWARDED_FIELD_NUMBER: _builtins.int
     INCLUDE_HIDDEN_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
@@ -197,19 +331,24 @@ class ReadRequest(_message.Message):
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys; 1,000 at most."""
 
+    @_builtins.property
+    def log(self) -> Global___LogRange:
+        """If set, reads a page of the log under the only key. Without it, a key that holds a log is refused."""
+
     def __init__(
         self,
         *,
         user: _builtins.str = ...,
         keys: _abc.Iterable[_builtins.str] | None = ...,
         stale: _builtins.bool = ...,
+        log: Global___LogRange | None = ...,
         is_forwarded: _builtins.bool = ...,
         include_hidden: _builtins.bool = ...,
         grant: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["log", b"log"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "keys", b"keys", "stale", b"stale", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "keys", b"keys", "log", b"log", "stale", b"stale", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -223,6 +362,8 @@ class ReadResponse(_message.Message):
 
     ITEMS_FIELD_NUMBER: _builtins.int
     AGE_S_FIELD_NUMBER: _builtins.int
+    LOG_FIELD_NUMBER: _builtins.int
+    REFUSED_TASKS_FIELD_NUMBER: _builtins.int
     ANSWERED_BY_FIELD_NUMBER: _builtins.int
     age_s: _builtins.float
     """For a stale read: seconds since the replica last knew that it had all committed writes. Otherwise 0."""
@@ -232,16 +373,26 @@ class ReadResponse(_message.Message):
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___Item]:
         """The keys that exist, in the order of the request."""
 
+    @_builtins.property
+    def log(self) -> Global___LogPage:
+        """The page, if one was requested."""
+
+    @_builtins.property
+    def refused_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the tasks that recently could not commit because the user is full, unless space was freed since."""
+
     def __init__(
         self,
         *,
         items: _abc.Iterable[Global___Item] | None = ...,
         age_s: _builtins.float = ...,
+        log: Global___LogPage | None = ...,
+        refused_tasks: _abc.Iterable[_builtins.str] | None = ...,
         answered_by: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["log", b"log"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "answered_by", b"answered_by", "items", b"items"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "answered_by", b"answered_by", "items", b"items", "log", b"log", "refused_tasks", b"refused_tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -258,6 +409,7 @@ class ScanRequest(_message.Message):
     PREFIX_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
+    KEYS_ONLY_FIELD_NUMBER: _builtins.int
     IS_FORWARDED_FIELD_NUMBER: _builtins.int
     INCLUDE_HIDDEN_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
@@ -271,6 +423,8 @@ class ScanRequest(_message.Message):
     """Maximum number of items, up to 1,000; 0 means 100."""
     stale: _builtins.bool
     """As in ReadRequest."""
+    keys_only: _builtins.bool
+    """Leaves out values and versions."""
     is_forwarded: _builtins.bool
     """As in WriteRequest."""
     include_hidden: _builtins.bool
@@ -285,13 +439,14 @@ class ScanRequest(_message.Message):
         prefix: _builtins.str = ...,
         limit: _builtins.int = ...,
         stale: _builtins.bool = ...,
+        keys_only: _builtins.bool = ...,
         is_forwarded: _builtins.bool = ...,
         include_hidden: _builtins.bool = ...,
         grant: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_key", b"from_key", "grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "limit", b"limit", "prefix", b"prefix", "stale", b"stale", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_key", b"from_key", "grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "keys_only", b"keys_only", "limit", b"limit", "prefix", b"prefix", "stale", b"stale", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

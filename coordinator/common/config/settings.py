@@ -265,9 +265,9 @@ class StateSettings:
     """In-sync replicas required to accept and acknowledge a write. With 2, every acknowledged write survives the
     permanent loss of a worker. With 1, writes continue when a single copy is left."""
     user_keys_max: Annotated[int, Range(1, 10_000_000)] = 10_000
-    """Keys per user."""
-    user_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 67_108_864
-    """Total size of one user's keys and values."""
+    """Keys per user. A log is one key, however long it is."""
+    user_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 2_147_483_648
+    """Total size of one user's keys, values and log entries. The default fits two million entries of 1,000 bytes."""
     value_bytes_max: Annotated[int, Range(1, 1 << 22), Compare("at most", "user_bytes_max")] = 1_048_576
     """Largest value. It shares a 16 MiB message with the rest of its batch."""
     request_id_ttl_s: Annotated[float, Range(1, 30 * DAY_S)] = 3600.0

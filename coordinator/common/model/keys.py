@@ -20,8 +20,10 @@ hidden key, which only requests with `include_hidden` can reach. Both are replic
 CACHE_PREFIX = f"{SYSTEM_PREFIX}cache/"
 """The system keys that hold cache versions. As an exception, reads and writes with `include_hidden` can reach them."""
 JOURNAL_PREFIX = f"{SYSTEM_PREFIX}journal/"
-"""The hidden keys of task journals, which sort last and do not count towards a user's size. It also starts the system
+"""The hidden keys of task journals, which do not count towards a user's size. It also starts the system
 keys that hold the journals of tasks without a user, which `include_hidden` can reach like those of the cache."""
+LOG_PREFIX = f"{SYSTEM_PREFIX}log/"
+"""The hidden keys that store a user's logs. They sort after the journals, and are counted separately."""
 HASH_SPACE = 1 << 64
 """Number of key hashes; the `hi` of the last shard."""
 

@@ -181,7 +181,7 @@ class LeaderControl:
     def problems(self) -> tuple[str, ...]:
         """Return the controllers' warnings for `clusterctl status`."""
         found = (problem for subscription in self._subscriptions for problem in subscription.problems())
-        return (*self._membership.damping.problems(self._now), *found)
+        return (*self._membership.damping.problems(self._now), *found, *self._stats.problems(self._state))
 
     def shard_stats(self, shard: Shard) -> session_pb2.ShardStats | None:
         """Return a shard's statistics, or None if its primary has not reported any."""

@@ -72,6 +72,7 @@ METRICS: dict[str, Metric] = {
         ("packet_loss", "%", "mean", "TCP segments retransmitted on Linux; packets dropped on other systems."),
         ("bandwidth_utilization", "%", "mean", "Traffic of the busiest interface, relative to its link speed."),
         ("certificate_days_left", "days", "min", "Time until the first certificate of a worker or master expires."),
+        ("users_near_limit", "", "sum", "Users who have used 80% or more of a limit on their state."),
     ),
     **_define(
         "handler",

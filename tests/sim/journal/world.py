@@ -41,6 +41,7 @@ from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, FAILED, SUCCEEDED
 from worker_agent.tasks.executor.attempt import Attempt, Services
+from worker_agent.tasks.executor.full_users import FullUsers
 from worker_agent.tasks.executor.stream import DispatcherStream
 from worker_agent.tasks.journal.collector import NO_RECORD, Collector
 from worker_agent.tasks.journal.layout import HEAD, OPEN, ROWS, STEPS
@@ -414,6 +415,7 @@ class World(logging.Handler):
                 settings=self._config.tasks,
                 quotas=cast(Any, SimpleNamespace(allocate=allocate, spare_slots=None)),
                 pause_pool=lambda *_: None,
+                full_users=FullUsers(),
             )
             DispatcherStream(first.hello, lambda: first.status, services, self._clock, self._config.tasks.lease_s)
 

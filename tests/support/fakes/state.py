@@ -50,8 +50,8 @@ class Rows:
     def transaction(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def keys(self, user: str, limit: int, prefix: str = "") -> list[str]:
-        return [item.key for item in self.scan(user, "", prefix, limit)]
+    def keys(self, user: str, limit: int, prefix: str = "", from_key: str = "") -> list[str]:
+        return [item.key for item in self.scan(user, from_key, prefix, limit)]
 
     def size_before(self, user: str, end_key: str) -> UserSize:
         items = [item for item in self.scan(user, "", "", 1 << 30) if item.key < end_key]

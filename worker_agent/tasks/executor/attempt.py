@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
-from typing import Any, NamedTuple, Protocol, TypeAlias, assert_never, cast
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar, assert_never, cast
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptRef, AttemptResult, TaskAssignment
@@ -34,6 +34,8 @@ from worker_agent.sdk.runtime import (
     Invocation,
     JournalEntry,
     ReadJournal,
+    ReadKeys,
+    ReadLog,
     ReadState,
     ReserveTokens,
     Response,
@@ -46,13 +48,16 @@ from worker_agent.sdk.runtime import (
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.cycles import Waits
+from worker_agent.tasks.executor.full_users import FullUsers
 from worker_agent.tasks.executor.supervisor import Supervisor
-from worker_agent.tasks.journal.layout import OUTPUTS, STEPS
+from worker_agent.tasks.executor.user_state import add_logs, read_keys, read_log
+from worker_agent.tasks.journal.layout import OUTPUTS, STEPS, Address
 from worker_agent.tasks.journal.lines import LineLimiter
-from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.journal.store import Journals, Send
 from worker_agent.tasks.journal.writer import AlreadyEnded, Fenced, JournalWriter
 
 Outcome: TypeAlias = task_pb2.AttemptOutcome.ValueType
+Q = TypeVar("Q")
 Report = AttemptRef | AttemptResult
 
 RELEASE_DELAY_S = 1.0
@@ -85,6 +90,7 @@ class Services(NamedTuple):
     quotas: InstanceQuotas
     pause_pool: Callable[[Stream, float], None]
     """Passes a pool's throttle from one partition to the others."""
+    full_users: FullUsers
 
 
 class Attempt:
@@ -124,7 +130,11 @@ class Attempt:
 
     def _send(self, request: ReadRequest | ScanRequest | WriteRequest) -> Awaitable[Any]:
         request.grant = self.grant
-        return self._services.journals.send(request)
+        if isinstance(request, WriteRequest):
+            request.task_name = self._assignment.name
+        return self._services.full_users.observe(
+            request.user, self._assignment.name, self._services.journals.send(request)
+        )
 
     def _stop_with(self, result: AttemptResult) -> None:
         if self._stopped is None:
@@ -213,7 +223,7 @@ class Attempt:
                 if value is None
                 else Mutation(key=key, put=value.encode(), expected_version=version)
             )
-        return mutations
+        return add_logs(mutations, changes)
 
     @property
     def _idempotency_key(self) -> str:
@@ -252,6 +262,10 @@ class Attempt:
         match request:
             case ReadState(key):
                 return request.respond(await self._read_state(key))
+            case ReadLog():
+                return request.respond(await self._ask(read_log, request))
+            case ReadKeys(prefix):
+                return request.respond(await self._ask(read_keys, prefix))
             case CacheVersion(key):
                 return request.respond((await cache.read(key, self.grant), cache.tuning))
             case CacheInvalidate(key):
@@ -261,7 +275,9 @@ class Attempt:
             case Append(entries):
                 await self._journal.append([task_pb2.JournalEntry(**vars(entry)) for entry in entries])
                 return request.respond(None)
-            case StartStep():
+            case StartStep(frees_space):
+                if not frees_space:
+                    await self._check_room()
                 self._check_lease()
                 return request.respond(None)
             case ReserveTokens(tokens):
@@ -284,6 +300,24 @@ class Attempt:
             self._reads.setdefault(key, item)  # Concurrent reads must all return the version that the commit checks.
         item = self._reads[key]
         return item.value.decode(errors="surrogateescape") if item.version else None
+
+    async def _ask(self, read: Callable[[Send, str, Q, dict[str, Item]], Awaitable[str]], question: Q) -> str:
+        answer = await read(self._send, self._assignment.user, question, self._reads)
+        await self._journal.open()  # As in `_read_state`.
+        return answer
+
+    async def _check_room(self) -> None:
+        """End a task that was just refused for this full user, before it pays for another step."""
+        user, name, full_users = self._assignment.user, self._assignment.name, self._services.full_users
+        if full_users.is_suspected(user, name):
+            await self._journals.head(Address.of(self._assignment.task_id, user))  # Any read confirms or clears it.
+            if full_users.is_suspected(user, name):
+                reason = (
+                    f"the state of user {user!r} is full, so task {name!r} stopped before its next step; delete some "
+                    "keys or trim a log, or raise the limit that `clusterctl state describe` shows"
+                )
+                self.stop(task_pb2.ATTEMPT_OUTCOME_REJECTED, reason)
+                raise TaskCancelled(reason)
 
     async def _read_journal(self, cursor: str) -> tuple[list[JournalEntry], str]:
         await self._journal.open()

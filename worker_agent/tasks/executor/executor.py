@@ -33,6 +33,7 @@ from worker_agent.tasks.executor.attempt import Services, Stream
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.commands import CheckDependencies, Ping
+from worker_agent.tasks.executor.full_users import FullUsers
 from worker_agent.tasks.executor.process import CANCEL_GRACE_S
 from worker_agent.tasks.executor.stream import DispatcherStream
 from worker_agent.tasks.executor.supervisor import Supervisor
@@ -80,6 +81,7 @@ class Executor:
             config.tasks,
             self._quotas,
             self._pause_pool,
+            FullUsers(),
         )
         self._registration = catalog_pb2.RegisterAppRequest()
         self._registered = catalog_pb2.RegisterAppRequest()

@@ -27,7 +27,8 @@ from coordinator.features.tasks.model import FINAL_STATES, REPLAYABLE_STATES
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.state.core import StateCore
 from worker_agent.state.interface import HostedShard
-from worker_agent.state.writes import MUTATIONS_MAX, state_size
+from worker_agent.state.limits import journal_bytes
+from worker_agent.state.writes import MUTATIONS_MAX
 from worker_agent.storage.interface import Reader, StateItem
 from worker_agent.tasks.journal.layout import DONE, HEAD, OPEN, ROWS
 from worker_agent.tasks.journal.store import Journals
@@ -214,7 +215,7 @@ def _reader(shard: HostedShard) -> Reader:
 
 
 def _journal_bytes(shard: HostedShard, owner: str) -> int:
-    return _reader(shard).size(owner).bytes - state_size(_reader(shard), owner).bytes
+    return journal_bytes(_reader(shard), owner)
 
 
 async def _heads(

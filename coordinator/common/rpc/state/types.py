@@ -9,6 +9,7 @@ from typing import ParamSpec, TypeVar
 
 from coordinator.api.v1 import cluster_pb2, state_pb2
 from coordinator.common.model.errors import CoordinatorError, IndefiniteError, InvalidRequest
+from coordinator.common.model.logs import LOG_MARKER, check_trim
 from coordinator.common.rpc.errors import error_of_detail, refusal_of
 
 # Requests
@@ -26,14 +27,31 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Delete a key. A missing key is not an error."""
+    """Delete a value or a whole log. A missing key is not an error."""
 
     key: str
     expected_version: int | None = None
     """As for Put."""
 
 
-Mutation = Put | Delete
+@dataclass(frozen=True, slots=True)
+class Append:
+    """Add entries to the end of a log, which is created if necessary."""
+
+    key: str
+    values: Sequence[bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class Trim:
+    """Remove the oldest entries of a log: all but the last `keep`, or those before the position `before`."""
+
+    key: str
+    keep: int | None = None
+    before: int | None = None
+
+
+Mutation = Put | Delete | Append | Trim
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +95,11 @@ class Entry:
     key: str
     value: bytes
     version: int
+
+    @property
+    def is_log(self) -> bool:
+        """Whether a scan found a log. `value` is then only a marker, and `version` is that of its creation."""
+        return self.value == LOG_MARKER
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +179,13 @@ def _mutation(mutation: Mutation) -> state_pb2.Mutation:
             return state_pb2.Mutation(key=key, put=value, expected_version=expected)
         case Delete(key, expected):
             return state_pb2.Mutation(key=key, delete=True, expected_version=expected)
+        case Append(key, values):
+            if not all(isinstance(value, bytes) for value in values):
+                raise InvalidRequest(f"the entries of log {key!r} must be bytes; encode them, as JSON for handlers")
+            return state_pb2.Mutation(key=key, log=state_pb2.LogChange(values=values))
+        case Trim(key, keep, before):
+            keep, before = check_trim(keep, before)
+            return state_pb2.Mutation(key=key, log=state_pb2.LogChange(keep=keep, trim_before=before))
 
 
 @validated
@@ -173,9 +203,11 @@ def operation_of(request: Request, request_id: str) -> state_pb2.Operation:
 
 
 @validated
-def read_message(user: str, keys: Iterable[str], *, stale: bool) -> state_pb2.ReadRequest:
+def read_message(
+    user: str, keys: Iterable[str], *, stale: bool, log: state_pb2.LogRange | None = None
+) -> state_pb2.ReadRequest:
     """Encode a read."""
-    return state_pb2.ReadRequest(user=user, keys=keys, stale=stale)
+    return state_pb2.ReadRequest(user=user, keys=keys, stale=stale, log=log)
 
 
 @validated

@@ -102,6 +102,23 @@ class StatsTracker:
         ]
         return tuple(sorted(found, key=lambda copy: copy.shard_id))
 
+    def problems(self, state: State) -> tuple[str, ...]:
+        """Return a warning if users are near a limit on their state."""
+        found = [
+            stats
+            for shard_id, (node_id, stats) in self._stats.items()
+            if stats.users_near_limit and (shard := state.shards.get(shard_id)) and shard.primary == node_id
+        ]
+        if not found:
+            return ()
+        fullest = max(found, key=lambda stats: stats.fullest_user_percent)
+        others = sum(stats.users_near_limit for stats in found) - 1
+        return (
+            f"user {fullest.fullest_user!r} has used {fullest.fullest_user_percent}% of a state limit"
+            f"{f' ({others:,} more at 80% or above)' if others else ''}: see `clusterctl state describe`, then trim "
+            "or delete keys, or raise [state] user_bytes_max or user_keys_max",
+        )
+
     def progress(self, state: State, move: Move) -> CopyProgress | None:
         """Return a move's copy progress, or None if it is not copying or has not reported."""
         shard = state.shards.get(move.shard_id)
