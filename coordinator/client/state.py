@@ -16,7 +16,7 @@ from typing import Any
 
 from coordinator.api.v1 import state_pb2, types_pb2
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, TimedOut
-from coordinator.common.model.logs import LogPage, check_count
+from coordinator.common.model.logs import LogPage, check_count, holds_value
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
 from coordinator.common.rpc.errors import translate_rpc_errors
@@ -272,6 +272,8 @@ class AsyncStateClient(Namespace):
     ) -> state_pb2.LogPage:
         request = read_message(user, [key], stale=False, log=wanted)
         response: state_pb2.ReadResponse = await self._calls.call(request, self._timeout_s(timeout_s))
+        if response.items:
+            raise holds_value(key)
         return response.log
 
     # Many users

@@ -13,7 +13,7 @@ from worker_agent.sdk.runtime import Changes, ReadLog
 
 
 class Log(list[Any]):
-    """A log in `AppTester.state`, which equals the list of its entries. Store one to start a test with a history."""
+    """A log in `AppTester.state`, which equals the list of its entries."""
 
     def __init__(self, entries: Iterable[Any] = (), first: int = 0) -> None:
         super().__init__(entries)
@@ -28,10 +28,14 @@ def read_value(state: dict[str, Any], key: str) -> str | None:
     return json.dumps(state[key]) if key in state else None
 
 
-def read_log(state: dict[str, Any], request: ReadLog, reads: dict[str, Any]) -> str:
+def read_log(state: dict[str, Any], request: ReadLog, reads: dict[str, Any]) -> str | None:
     """Answer a `ReadLog` from the log as the attempt first saw it, which is kept in `reads`."""
     if (name := f"{SYSTEM_PREFIX}log/{request.key}") not in reads:
-        reads[name] = copy(_log(state, request.key))
+        if reads.get(request.key) is not None or not isinstance(found := state.get(request.key, Log()), Log):
+            if request.key not in reads:
+                reads[request.key] = read_value(state, request.key)
+            return None
+        reads[name] = copy(found)
     log = reads[name]
     end = log.first + len(log)
     start = min(end, max(log.first, request.start if request.last is None else end - request.last))
@@ -51,7 +55,8 @@ def commit(state: dict[str, Any], changes: Changes) -> None:
         if isinstance(state.get(key), Log):
             raise holds_log(key)
     for key in changes.logs.keys() - changes.deleted:
-        _log(state, key)
+        if not isinstance(state.get(key, Log()), Log):
+            raise holds_value(key)
     for key, text in changes.writes.items():
         if text is None:
             state.pop(key, None)
@@ -64,9 +69,3 @@ def commit(state: dict[str, Any], changes: Changes) -> None:
             log += map(json.loads, change.values)
             del log[: first - log.first]
             log.first = first
-
-
-def _log(state: dict[str, Any], key: str) -> Log:
-    if not isinstance(log := state.get(key, Log()), Log):
-        raise holds_value(key)
-    return log

@@ -92,10 +92,11 @@ class ReadState(Request[str | None]):
 
 
 @dataclass(frozen=True)
-class ReadLog(Request[str]):
+class ReadLog(Request[str | None]):
     """Return a page of a committed log as JSON: [first, end, start, entries]. See LogRange and LogPage in state.proto.
 
     `first` and `end` stay as they were at the first read. If `start` is later than requested, entries were trimmed.
+    None means that the key holds a value, which `ReadState` then returns.
     """
 
     key: str

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import partial
 from typing import Any
 
@@ -32,9 +32,9 @@ WRITE_BYTES_MAX = 6 << 20
 class State:
     """The user's replicated state. Changes commit together, exactly once, if the task succeeds.
 
-    A key holds either a JSON value (`get`, `put`) or a log of them (`append`, `tail`, `page`, `length`, `trim`). Using
-    one as the other raises InvalidRequest, or fails the commit if the task has not read the key. `delete` removes both.
-    Reads include this task's own changes.
+    A key holds either a JSON value (`get`, `put`) or a log of them (`append`, `tail`, `page`, `length`, `trim`), and
+    `delete` removes either. A list can be read as a log, and the first `append` or `trim` turns it into one. Any other
+    mix raises InvalidRequest; for a `put` on a committed log, the commit fails. Reads include this task's own changes.
     """
 
     def __init__(self, user: str, runtime: Runtime, replay: Replay, value_bytes_max: int) -> None:
@@ -77,21 +77,10 @@ class State:
 
     async def append(self, key: str, *values: Any) -> None:
         """Add entries to the end of a log, which is created if necessary. Appends never conflict with other writers."""
-        texts = [encode(value, f"an entry of log {key!r}", self._value_bytes_max) for value in values]
-        self._check_log_change(key)
-        changes = self._replay.changes
-        size = changes.size_bytes + sum(len(text.encode()) for text in texts)
-        entries = len(texts) + sum(len(change.values) for change in changes.logs.values())
-        if size > WRITE_BYTES_MAX or entries > WRITE_ENTRIES_MAX:
-            raise PayloadTooLarge(
-                f"with log {key!r}, the task appends more than {WRITE_ENTRIES_MAX} entries or changes more than "
-                f"{WRITE_BYTES_MAX} bytes; divide the work among several tasks"
-            )
-        if texts:
-            change = changes.logs.setdefault(key, LogChange())
-            change.values += texts
-            change.keep = None if change.keep is None else change.keep + len(texts)
-            changes.size_bytes = size
+        self._check_change(key)
+        if texts := self._encode_entries(key, values):
+            await self._convert_list(key)
+            self._add(key, texts)
 
     async def tail(self, key: str, n: int) -> list[Any]:
         """Return the last `n` entries of a log, oldest first. A missing key is an empty log."""
@@ -118,15 +107,20 @@ class State:
         `keep` also counts what other writers append until the commit. To remove only what you have read, pass a page's
         `end` as `before`. It cannot reach this task's own appends, whose positions are not final.
         """
+        self._check_change(key)
         keep, before = check_trim(keep, before)
-        if before and before > (end := (await self._fetch(ReadLog(key, 0, 0, 0)))[1]):
-            raise InvalidRequest(
-                f"cannot trim log {key!r} before position {before}: its committed entries end at {end}"
+        await self._convert_list(key)
+        if before:
+            is_new = key in self._replay.changes.writes  # It replaces the key, so all positions are known.
+            end = (
+                (await self._read_log(key, None, 0))[0].end if is_new else (await self._fetch(ReadLog(key, 0, 0, 0)))[1]
             )
-        self._check_log_change(key)
-        changes = self._replay.changes
-        change = changes.logs.setdefault(key, LogChange())
-        change.trim_before, changes.frees_space = max(change.trim_before, before), True
+            if before > end:
+                raise InvalidRequest(f"cannot trim log {key!r} before position {before}: the limit is {end}")
+            if is_new:
+                keep, before = end - before, 0
+        change = self._add(key, [])
+        change.trim_before, self._replay.changes.frees_space = max(change.trim_before, before), True
         if keep is not None:
             change.keep = keep if change.keep is None else min(change.keep, keep)
 
@@ -158,28 +152,66 @@ class State:
             raise InvalidRequest(f"log {key!r} has an entry that is not JSON ({error}); trim or delete it") from None
 
     async def _fetch(self, request: ReadLog) -> tuple[int, int, int, list[str]]:
-        self._check(request.key)
-        if request.key not in (writes := self._replay.changes.writes):
-            first, end, start, texts = json.loads(await self._ask(request))
+        """Return the answer to a `ReadLog`, without this task's appends and trims. A list counts as a log."""
+        if request.key not in self._replay.changes.writes and (answer := await self._ask(request)):
+            first, end, start, texts = json.loads(answer)
             return first, end, start, texts
-        if writes[request.key] is not None:
-            raise holds_value(request.key)
-        return 0, 0, 0, []
+        items = [] if request.key in self._replay.changes.logs else await self._get_list(request.key)
+        start = min(len(items), request.start if request.last is None else max(0, len(items) - request.last))
+        return 0, len(items), start, list(map(json.dumps, items[start : start + request.limit]))
 
     async def _ask(self, request: ReadLog | ReadKeys) -> str:
         question = SYSTEM_PREFIX + json.dumps([type(request).__name__, *vars(request).values()])
         return await self._replay.read(question, partial(self._runtime.call, request)) or ""
 
-    def _check_log_change(self, key: str) -> None:
-        self._check_change(key)
-        changes = self._replay.changes
-        if changes.writes.get(key) is not None:
+    async def _get_list(self, key: str) -> list[Any]:
+        if not isinstance(items := await self.get(key, []), list):
             raise holds_value(key)
-        if key not in changes.logs and len(changes.logs) >= min(WRITE_LOGS_MAX, WRITE_KEYS_MAX - len(changes.writes)):
-            raise PayloadTooLarge(
-                f"with log {key!r}, the task changes more than {WRITE_LOGS_MAX} logs or {WRITE_KEYS_MAX} keys; "
-                "divide the work among several tasks"
-            )
+        return items
+
+    async def _convert_list(self, key: str) -> None:
+        """Turn a list that was stored with `put` into a log, so that a history survives the change of its handler."""
+        changes = self._replay.changes
+        if key in changes.logs or changes.writes.get(key, "") is None:
+            return
+        if key not in changes.writes and await self._ask(ReadLog(key, 0, 0, 0)):
+            return
+        items = [] if key in self._replay.changes.logs else await self._get_list(key)
+        if key not in (changes := self._replay.changes).logs:  # Another branch may have been faster.
+            texts, frees_space = self._encode_entries(key, items), changes.frees_space
+            self._check_room(key, texts)
+            self._write(key, None)
+            self._add(key, texts)
+            changes.frees_space = frees_space
+
+    def _encode_entries(self, key: str, values: Iterable[Any]) -> list[str]:
+        return [encode(value, f"an entry of log {key!r}", self._value_bytes_max) for value in values]
+
+    def _add(self, key: str, texts: list[str]) -> LogChange:
+        changes = self._replay.changes
+        changes.size_bytes = self._check_room(key, texts)
+        change = changes.logs.setdefault(key, LogChange())
+        change.values += texts
+        change.keep = None if change.keep is None else change.keep + len(texts)
+        return change
+
+    def _check_room(self, key: str, texts: list[str]) -> int:
+        """Return the size of the changes with these entries. Raises PayloadTooLarge if they would not fit one write."""
+        changes = self._replay.changes
+        size = changes.size_bytes + sum(len(text.encode()) for text in texts)
+        entries = len(texts) + sum(len(change.values) for change in changes.logs.values())
+        logs = len(changes.logs) + (key not in changes.logs)
+        for amount, limit, unit in (
+            (size, WRITE_BYTES_MAX, "bytes"),
+            (entries, WRITE_ENTRIES_MAX, "log entries"),
+            (logs, WRITE_LOGS_MAX, "logs"),
+            (logs + len(changes.writes), WRITE_KEYS_MAX, "keys"),
+        ):
+            if amount > limit:
+                raise PayloadTooLarge(
+                    f"with log {key!r}, the task changes more than {limit} {unit}; divide the work among several tasks"
+                )
+        return size
 
     def _check_change(self, key: str) -> None:
         self._check(key)

@@ -25,7 +25,6 @@ from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.errors import NonDeterministic, Throttled
 from worker_agent.sdk.failures import restore_failure
 from worker_agent.sdk.identity import digest
-from worker_agent.sdk.memory_state import Log as Log
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
@@ -85,7 +84,7 @@ class AppTester:
         self._output: dict[tuple[str, int], Any] = {}
         self._child_runs: dict[str, asyncio.Task[Any]] = {}
         self.state: defaultdict[str, dict[str, Any]] = defaultdict(dict)
-        """Committed values by user and key; a log is a `Log`. Tests may change them."""
+        """Committed values by user and key; a log is a list. Tests may change them."""
         self.cache_versions: dict[str, int] = {}
         """The versions of cache keys. Testers that share this dictionary act as instances of one cluster."""
         self.cache_tuning = CacheTuning()
@@ -206,7 +205,9 @@ class _MemoryRuntime:
         tester, user = self.tester, self.invocation.user
         match request:
             case ReadState(key):
-                return request.respond(self.reads.setdefault(key, memory_state.read_value(tester.state[user], key)))
+                if key not in self.reads:
+                    self.reads[key] = memory_state.read_value(tester.state[user], key)
+                return request.respond(self.reads[key])
             case ReadLog():
                 return request.respond(memory_state.read_log(tester.state[user], request, self.reads))
             case ReadKeys(prefix):

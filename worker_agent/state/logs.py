@@ -54,12 +54,10 @@ def has_log(reader: Reader, user: str, keys: Sequence[str]) -> bool:
     return bool(reader.get(user, [_head_key(key) for key in keys]))
 
 
-def read_page(reader: Reader, user: str, key: str, wanted: LogRange) -> LogPage:
-    """Return a page of a log; a missing key is an empty log. Raises InvalidRequest if the key holds a value."""
+def read_page(reader: Reader, user: str, key: str, wanted: LogRange) -> LogPage | None:
+    """Return a page of a log, or None if the key holds no log."""
     if not (found := reader.get(user, [_head_key(key)])):
-        if reader.keys(user, 1, key) == [key]:
-            raise holds_value(key)
-        return LogPage()
+        return None
     head = LogHead.FromString(found[0].value)
     end = min(head.end, wanted.end) if wanted.HasField("end") else head.end
     start = max(head.first, end - wanted.last if wanted.HasField("last") else wanted.start)
@@ -110,7 +108,7 @@ class LogWrite:
         """
         key = mutation.key
         old = next(iter(self._reader.get(self._user, [_head_key(key)])), None)
-        head = old and LogHead.FromString(old.value)
+        head = LogHead.FromString(old.value) if old else None
         if head is not None and (mutation.delete or mutation.replaces):
             self._totals.live_bytes -= head.end_offset - head.first_offset
             self._trash[_suffix(_row_key(head.id, head.first + 1))] = _suffix(_log_prefix(head.id + 1))

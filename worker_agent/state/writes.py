@@ -392,8 +392,8 @@ def read(request: state_pb2.ReadRequest, reader: Reader) -> state_pb2.ReadRespon
     """Read the existing keys from one snapshot. Raises InvalidRequest if the response would be too large."""
     keys = list(request.keys)
     with reader.transaction():
-        if request.HasField("log"):
-            return state_pb2.ReadResponse(log=logs.read_page(reader, request.user, keys[0], request.log))
+        if request.HasField("log") and (page := logs.read_page(reader, request.user, keys[0], request.log)):
+            return state_pb2.ReadResponse(log=page)
         if len(keys) > LOAD_BATCH_ITEMS and reader.size(request.user).bytes > READ_BYTES_MAX:
             for _ in _items(request.user, keys, reader):
                 pass

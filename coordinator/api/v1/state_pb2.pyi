@@ -146,7 +146,7 @@ Global___LogRange: _TypeAlias = LogRange  # noqa: Y015
 
 @_typing.final
 class LogPage(_message.Message):
-    """Consecutive entries of a log. A missing key gives an empty message."""
+    """Consecutive entries of a log."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -333,7 +333,7 @@ class ReadRequest(_message.Message):
 
     @_builtins.property
     def log(self) -> Global___LogRange:
-        """If set, reads a page of the log under the only key. Without it, a key that holds a log is refused."""
+        """If the only key holds a log, reads this page instead of an item. Without it, a key that holds a log is refused."""
 
     def __init__(
         self,
@@ -375,7 +375,7 @@ class ReadResponse(_message.Message):
 
     @_builtins.property
     def log(self) -> Global___LogPage:
-        """The page, if one was requested."""
+        """The page, if one was requested and the key holds a log."""
 
     @_builtins.property
     def refused_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -53,7 +53,4 @@ def holds_log(key: str) -> InvalidRequest:
 
 def holds_value(key: str) -> InvalidRequest:
     """Return the error for a log operation on a value."""
-    return InvalidRequest(
-        f"state key {key!r} holds a value, not a log; use get and put, or convert it: get it, delete it, and append "
-        "its items"
-    )
+    return InvalidRequest(f"state key {key!r} holds a value, not a log; use get and put, or delete it first")

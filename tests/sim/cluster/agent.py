@@ -97,7 +97,7 @@ class Agent:
             clock=ClusterClock(worker),
             assignment_path=assignment_path,
             metrics=self._metrics,
-            reporter=MetricsReporter(worker, RecordedMetrics(worker.monotonic()), tuple, lambda: 0),
+            reporter=MetricsReporter(worker, RecordedMetrics(worker.monotonic()), tuple, lambda: 0, lambda: 0),
             digests=LeaderDigests(),
             credentials=None,
         )

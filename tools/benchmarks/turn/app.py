@@ -1,6 +1,6 @@
 """The app that our workers run in `tools/bench turn`."""
 
-from tools.benchmarks.turn.work import CLIENTS, call_tool
+from tools.benchmarks.turn.work import CLIENTS, TAIL_MESSAGES, call_tool
 from worker_agent import App, Context
 
 app = App()
@@ -15,6 +15,14 @@ async def turn(ctx: Context, steps: int) -> int:
         await ctx.step("tool", call_tool, index)
     await ctx.state.put("turns", turns + 1)
     return turns + 1
+
+
+@app.task(serial=True)
+async def chat(ctx: Context) -> int:
+    """Read the last messages, add one, and return how many there were."""
+    history = await ctx.state.tail("history", TAIL_MESSAGES)
+    await ctx.state.append("history", history[-1])
+    return await ctx.state.length("history") - 1
 
 
 @app.task

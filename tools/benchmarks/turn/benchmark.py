@@ -3,6 +3,7 @@
 - `turn_ms`, `turns_per_s`: short turns from one client and from many. The systems run side by side and alternate.
 - `step_ms`, `written_kib_per_step`: the same number of steps, divided into short or long turns. Each case has a new
   system to itself, and its bytes are counted until a clean stop, which flushes whatever the system has deferred.
+- `history_turn_ms`, `history_ratio`: our turn with a short and a long history; see history.py.
 - `failed`: a case that has no result. The reason goes to standard error.
 """
 
@@ -27,6 +28,7 @@ import aiohttp
 from coordinator.dev.local_cluster import WaitTimeout
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 from tools.benchmarks.tasks.systems import Testbed
+from tools.benchmarks.turn import history
 from tools.benchmarks.turn.systems import START_TIMEOUT_S, SYSTEMS, Turn, TurnError
 from tools.benchmarks.turn.work import CLIENTS
 from tools.dev.environment import InstallError
@@ -50,10 +52,12 @@ class Sizes:
     """Steps at each length; a multiple of all lengths."""
     timeout_s: float
     """The limit for one case."""
+    history_turns: int
+    """Turns at each length of history."""
 
 
-FULL = Sizes(rounds=3, round_s=2.0, lengths=(20, 2_000), steps_total=4_000, timeout_s=90)
-QUICK = Sizes(rounds=1, round_s=0.5, lengths=(20,), steps_total=100, timeout_s=20)
+FULL = Sizes(rounds=3, round_s=2.0, lengths=(20, 2_000), steps_total=4_000, timeout_s=90, history_turns=600)
+QUICK = Sizes(rounds=1, round_s=0.5, lengths=(20,), steps_total=100, timeout_s=20, history_turns=100)
 
 
 @dataclass(slots=True)
@@ -96,6 +100,9 @@ def run(emit: Emit, systems: Sequence[str] = tuple(SYSTEMS), sizes: Sizes = FULL
     for name, steps in itertools.product(installed, sizes.lengths):
         with reporting_failure(emit, name, {"steps": steps}):
             asyncio.run(long_turns(emit, name, steps, sizes))
+    if OURS in installed:
+        with reporting_failure(emit, OURS, {"turn": "history"}), scratch() as directory:
+            asyncio.run(history.measure(emit, directory, sizes.history_turns))
 
 
 def run_quick(emit: Emit, systems: Sequence[str] = tuple(SYSTEMS)) -> None:

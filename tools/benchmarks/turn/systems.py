@@ -16,6 +16,7 @@ from typing import Any
 
 import aiohttp
 
+from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import LocalCluster, wait_until
@@ -46,7 +47,7 @@ class TurnError(Exception):
     """A system did not start, or a turn failed."""
 
 
-async def start_ours(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
+def start_cluster(testbed: Testbed) -> ClusterClient:
     """Start one master, and workers that each have a gateway and a handler process."""
 
     def configure(config: ClusterConfig) -> ClusterConfig:
@@ -61,8 +62,14 @@ async def start_ours(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
     cluster.start()
     cluster.wait_ready()
     client = cluster.client()
-    headers = {"Authorization": f"Bearer {client.tokens.create('bench')}"}
     wait_until(lambda: {pool.slots for pool in client.pools.list()} == {NODES * CLIENTS}, START_TIMEOUT_S, "slots")
+    return client
+
+
+async def start_ours(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
+    """Start our cluster, and call it through its gateways."""
+    client = start_cluster(testbed)
+    headers = {"Authorization": f"Bearer {client.tokens.create('bench')}"}
     urls = [f"http://{each.gateway_address}/v1/tasks" for each in client.tasks.catalog().instances.values()]
     for url in urls:
         await _when_ready(http.get, url, headers=headers)

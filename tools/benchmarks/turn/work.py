@@ -4,6 +4,7 @@ import base64
 import os
 
 CLIENTS = 64
+TAIL_MESSAGES = 10
 RESULT_BYTES = 2_048
 
 

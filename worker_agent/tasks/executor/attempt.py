@@ -58,6 +58,7 @@ from worker_agent.tasks.journal.writer import AlreadyEnded, Fenced, JournalWrite
 
 Outcome: TypeAlias = task_pb2.AttemptOutcome.ValueType
 Q = TypeVar("Q")
+A = TypeVar("A")
 Report = AttemptRef | AttemptResult
 
 RELEASE_DELAY_S = 1.0
@@ -301,7 +302,7 @@ class Attempt:
         item = self._reads[key]
         return item.value.decode(errors="surrogateescape") if item.version else None
 
-    async def _ask(self, read: Callable[[Send, str, Q, dict[str, Item]], Awaitable[str]], question: Q) -> str:
+    async def _ask(self, read: Callable[[Send, str, Q, dict[str, Item]], Awaitable[A]], question: Q) -> A:
         answer = await read(self._send, self._assignment.user, question, self._reads)
         await self._journal.open()  # As in `_read_state`.
         return answer

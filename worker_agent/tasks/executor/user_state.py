@@ -13,7 +13,7 @@ from worker_agent.state.writes import SCAN_ITEMS_MAX
 from worker_agent.tasks.journal.store import Send
 
 
-async def read_log(send: Send, user: str, request: ReadLog, reads: dict[str, Item]) -> str:
+async def read_log(send: Send, user: str, request: ReadLog, reads: dict[str, Item]) -> str | None:
     """Answer a `ReadLog`. The first read of a log fixes its end in `reads`, so that later ones agree with it."""
     name = f"{SYSTEM_PREFIX}log/{request.key}"
     wanted = LogRange(start=request.start, last=request.last, limit=request.limit)
@@ -22,7 +22,13 @@ async def read_log(send: Send, user: str, request: ReadLog, reads: dict[str, Ite
         if request.last == 0:
             return json.dumps([seen.first, seen.end, seen.end, []])
         wanted.end = seen.end
-    page = (await send(ReadRequest(user=user, keys=[request.key], log=wanted))).log
+    elif request.key in reads and reads[request.key].version:
+        return None
+    response = await send(ReadRequest(user=user, keys=[request.key], log=wanted))
+    if response.items and name not in reads:
+        reads.setdefault(request.key, response.items[0])
+        return None
+    page = response.log
     bounds = LogPage(id=page.id, first=page.first, end=page.end).SerializeToString()
     seen = LogPage.FromString(reads.setdefault(name, Item(value=bounds)).value)
     if page.id != seen.id:  # It was deleted since, which is like a trim of everything.

@@ -138,7 +138,7 @@ def test_second_start_keeps_the_data(prepared: Path, tmp_path: Path) -> None:
     """A second start keeps the data and can run another app, from the current directory and without a loop task."""
     (tmp_path / "my_agent.py").write_text(
         "from worker_agent import App, Context\napp = App()\n@app.task()\n"
-        "async def recall(ctx: Context, index: int):\n    return (await ctx.state.get('history'))[index]\n"
+        "async def recall(ctx: Context, index: int):\n    return (await ctx.state.tail('history', 9))[index]\n"
     )
     first = Running(prepared, tmp_path / "first.log")
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 from dataclasses import replace
@@ -46,7 +47,7 @@ def production(config: ClusterConfig) -> ClusterConfig:
         config,
         placement=replace(config.placement, shards=12, replicas=3),
         state=replace(config.state, min_in_sync=2),
-        workers=tuple(replace(worker, app="worker_agent.examples.agent:app") for worker in config.workers),
+        workers=tuple(replace(worker, app="agent:app") for worker in config.workers),
     )
 
 
@@ -71,6 +72,8 @@ def test_no_request_fails_during_an_upgrade(
 
     monkeypatch.setattr(Daemon, "command", property(command))
     monkeypatch.chdir(tmp_path)
+    # The app stays the same while the cluster is upgraded.
+    shutil.copy(previous / "worker_agent" / "examples" / "agent.py", tmp_path)
     monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
     with Cluster(tmp_path, change=production) as cluster:
         monkeypatch.setenv("CLUSTER_CONFIG", str(cluster.config_path))

@@ -89,7 +89,7 @@ def test_recorded_rates_fall_to_zero_and_means_to_no_data() -> None:
 
 
 def test_samples_are_repeated_only_for_a_new_session() -> None:
-    reporter = MetricsReporter(ManualClock(), RecordedMetrics(0), list, lambda: 0)
+    reporter = MetricsReporter(ManualClock(), RecordedMetrics(0), list, lambda: 0, lambda: 0)
     for sequence in (1, 2, 1):
         reporter.on_heartbeat(heartbeat := Heartbeat(sequence=sequence))
         assert bool(heartbeat.samples) == (sequence == 1)

@@ -36,13 +36,17 @@ class Trip(BaseModel):
 
 def test_the_guides_examples_run(module: Path) -> None:
     """The guide's test passes, and its pipeline and pools work."""
-    agent, _client, test, extras = guide_examples()
-    module.write_text(agent + extras)
+    agent, _client, test, memory, extras = guide_examples()
+    module.write_text(agent + memory + extras)
     names: dict[str, Any] = {}
     exec(test, names)
     asyncio.run(names["test_chat"]())
     assert asyncio.run(AppTester(names["app"]).run("reply_length", {"message": "hi"}, user="ann")) == 12
     assert names["app"].pools() == {"gpt": (10, 0), "cpu": (64, 2)}
+    tester = AppTester(names["app"])
+    tester.state["ann"]["history"] = ["old"] * 5_001
+    assert asyncio.run(tester.run("compact", user="ann")) == ["history", "summaries"]
+    assert len(tester.state["ann"]["history"]) == 4_501
 
 
 async def test_arguments_follow_the_type_hints() -> None:

@@ -241,13 +241,13 @@ async def test_a_missing_extra_gives_the_install_command(tester: AppTester, monk
         await ask(tester)
 
 
-async def test_the_chat_example_keeps_a_bounded_history(provider: Provider) -> None:
+async def test_the_chat_example_sends_a_bounded_history(provider: Provider) -> None:
     async with connect(provider, chat.app) as tester:
         tester.state["ann"]["conversation"] = [{"role": "user", "content": "old " * 2_000}]
         for message in "ab":
             await tester.run("chat", {"message": message}, user="ann")
         assert [each["content"] for each in provider.requests[1]["messages"][1:]] == list("aAb")
-        assert [each["content"] for each in tester.state["ann"]["conversation"]] == list("aAbB")
+        assert [each["content"] for each in tester.state["ann"]["conversation"][1:]] == list("aAbB")
 
 
 async def test_the_email_example_does_not_answer_its_own_reply(

@@ -1,0 +1,31 @@
+"""Handlers that keep a history in a log."""
+
+import asyncio
+from pathlib import Path
+
+from worker_agent import App, BlockingContext, Context
+
+app = App()
+
+
+def note(path: str, line: str) -> None:
+    with Path(path).open("a") as file:
+        file.write(f"{line}\n")
+
+
+@app.task
+async def chat(ctx: Context, message: str, path: str, reads: bool = True) -> list[str]:
+    """Note each model call in a file, and append the message twice."""
+    history = await ctx.state.tail("history", 2) if reads else []
+    await ctx.step("model", note, path, f"{message[:9]} {ctx.attempt}")
+    await asyncio.sleep(0.02)
+    await ctx.state.append("history", message, message)
+    return history
+
+
+@app.task
+def forget(ctx: BlockingContext, keep: int) -> list[object]:
+    """Read the whole history, summarize it in a step, and trim it."""
+    count = ctx.step("summarize", sum, [len(page.values) for page in ctx.state.pages("history", limit=7)])
+    ctx.state.trim("history", keep=keep)
+    return [count, ctx.state.length("history"), ctx.state.keys()]
