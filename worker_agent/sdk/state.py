@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
+from coordinator.common.model.errors import CorruptData, InvalidRequest, PayloadTooLarge
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
 from coordinator.common.model.logs import (
     POSITION_MAX,
@@ -42,6 +44,8 @@ class State:
         self._user = user
         self._runtime = runtime
         self._value_bytes_max = value_bytes_max
+        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        """An operation on a log can take several requests. These keep concurrent calls in order."""
 
     async def get(self, key: str, default: Any = None) -> Any:
         """Return a copy of a value, including this task's own changes, or `default` if the key does not exist."""
@@ -59,11 +63,11 @@ class State:
 
     async def put(self, key: str, value: Any) -> None:
         """Set a value. If this task read the key and another writer changes it first, the task runs again."""
-        self._write(key, encode(value, f"the value of state key {key!r}", self._value_bytes_max))
+        await self._write_in_order(key, encode(value, f"the value of state key {key!r}", self._value_bytes_max))
 
     async def delete(self, key: str) -> None:
         """Delete a value or a whole log. A missing key is not an error."""
-        self._write(key, None)
+        await self._write_in_order(key, None)
 
     async def keys(self, prefix: str = "") -> list[str]:
         """Return the keys of the values and logs that start with `prefix`, in order."""
@@ -79,8 +83,9 @@ class State:
         """Add entries to the end of a log, which is created if necessary. Appends never conflict with other writers."""
         self._check_change(key)
         if texts := self._encode_entries(key, values):
-            await self._convert_list(key)
-            self._add(key, texts)
+            async with self._locks[key]:
+                await self._convert_list(key)
+                self._add(key, texts)
 
     async def tail(self, key: str, n: int) -> list[Any]:
         """Return the last `n` entries of a log, oldest first. A missing key is an empty log."""
@@ -109,28 +114,31 @@ class State:
         """
         self._check_change(key)
         keep, before = check_trim(keep, before)
-        await self._convert_list(key)
-        if before:
-            is_new = key in self._replay.changes.writes  # It replaces the key, so all positions are known.
-            end = (
-                (await self._read_log(key, None, 0))[0].end if is_new else (await self._fetch(ReadLog(key, 0, 0, 0)))[1]
-            )
-            if before > end:
-                raise InvalidRequest(f"cannot trim log {key!r} before position {before}: the limit is {end}")
-            if is_new:
-                keep, before = end - before, 0
-        change = self._add(key, [])
-        change.trim_before, self._replay.changes.frees_space = max(change.trim_before, before), True
-        if keep is not None:
-            change.keep = keep if change.keep is None else min(change.keep, keep)
+        async with self._locks[key]:
+            await self._convert_list(key)
+            if before:
+                _, end, _, _ = await self._fetch(ReadLog(key, 0, 0, 0))
+                if is_new := key in (changes := self._replay.changes).writes:  # No other writer can shift positions.
+                    end += len(changes.logs.get(key, LogChange()).values)
+                if before > end:
+                    raise InvalidRequest(
+                        f"cannot trim log {key!r} before position {before}, because its committed entries end at "
+                        f"{end}; pass a lower position, or keep"
+                    )
+                if is_new:
+                    keep, before = end - before, 0
+            change = self._add(key, [])
+            change.trim_before, self._replay.changes.frees_space = max(change.trim_before, before), True
+            if keep is not None:
+                change.keep = keep if change.keep is None else min(change.keep, keep)
 
     async def _read_log(self, key: str, start: int | None, count: int) -> tuple[LogPage[Any], int]:
         """Return `count` entries from `start` on, or else the last ones, and the length of the log."""
         self._check(key)
-        change = self._replay.changes.logs.get(key, LogChange())
-        change = LogChange(
-            list(change.values), change.trim_before, change.keep
-        )  # Other branches may go on changing it.
+        async with self._locks[key]:
+            return await self._read_with(self._replay.changes.logs.get(key, LogChange()), key, start, count)
+
+    async def _read_with(self, change: LogChange, key: str, start: int | None, count: int) -> tuple[LogPage[Any], int]:
         if start is None:
             last = max(0, min(count, POSITION_MAX if change.keep is None else change.keep) - len(change.values))
             request = ReadLog(key, 0, last, last)
@@ -144,6 +152,8 @@ class State:
             *_, found_at, more = await self._fetch(ReadLog(key, following, None, count - len(texts)))
             if found_at > following:  # Another writer has trimmed the log. Never return a page with a gap.
                 position, texts = found_at, []
+            elif not more:
+                raise CorruptData(f"log {key!r} lacks the entry at position {following}")
             texts += more
         texts += change.values[max(0, position - end) :][: count - len(texts)]
         try:
@@ -176,13 +186,12 @@ class State:
             return
         if key not in changes.writes and await self._ask(ReadLog(key, 0, 0, 0)):
             return
-        items = [] if key in self._replay.changes.logs else await self._get_list(key)
-        if key not in (changes := self._replay.changes).logs:  # Another branch may have been faster.
-            texts, frees_space = self._encode_entries(key, items), changes.frees_space
-            self._check_room(key, texts)
-            self._write(key, None)
-            self._add(key, texts)
-            changes.frees_space = frees_space
+        texts = self._encode_entries(key, await self._get_list(key))
+        frees_space = self._replay.changes.frees_space
+        self._check_room(key, texts)
+        self._write(key, None)
+        self._add(key, texts)
+        self._replay.changes.frees_space = frees_space
 
     def _encode_entries(self, key: str, values: Iterable[Any]) -> list[str]:
         return [encode(value, f"an entry of log {key!r}", self._value_bytes_max) for value in values]
@@ -217,6 +226,11 @@ class State:
         self._check(key)
         if step := self._replay.step_name:
             raise InvalidRequest(f"step {step!r} changes ctx.state, but a retry would skip it; write after the step")
+
+    async def _write_in_order(self, key: str, text: str | None) -> None:
+        self._check(key)
+        async with self._locks[key]:
+            self._write(key, text)
 
     def _write(self, key: str, text: str | None) -> None:
         self._check_change(key)
