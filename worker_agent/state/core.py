@@ -34,6 +34,7 @@ from coordinator.common.model.errors import (
     NotPrimary,
     OutcomeUnknown,
     QuotaExceeded,
+    Refused,
     TimedOut,
     TooFewReplicas,
 )
@@ -41,7 +42,7 @@ from worker_agent.state import bulk
 from worker_agent.state import writes as user_state
 from worker_agent.state.admission import Admission
 from worker_agent.state.interface import Elsewhere, HostedShard, ShardHost
-from worker_agent.state.limits import OverLimit, Refusals
+from worker_agent.state.limits import Refusals
 from worker_agent.state.routing import Reroute, Router, Scope, combine_retry_errors
 from worker_agent.state.write_times import WriteTimes
 from worker_agent.state.writes import Accept, AlreadyApplied, AlreadyPending, Overlay, PendingWrite, Refuse, WaitFor
@@ -359,11 +360,11 @@ class StateCore:
         match verdict:
             case AlreadyApplied(version):
                 return state_pb2.WriteResponse(version=version, is_repeated=True)
-            case Refuse(error):
+            case Refuse(error, is_full):
                 if is_confirmed or shard.may_read():
-                    if isinstance(error, OverLimit) and request.task_name:
+                    if isinstance(error, Refused) and request.task_name:
                         now_s = asyncio.get_running_loop().time()
-                        self._refusals.add(now_s, request.user, request.task_name, is_full=error.is_full)
+                        self._refusals.add(now_s, request.user, request.task_name, is_full=is_full)
                     raise error
                 return None
             case AlreadyPending() | WaitFor():

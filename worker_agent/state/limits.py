@@ -23,16 +23,13 @@ REFUSED_USERS_MAX = 10_000
 REFUSED_TASKS_MAX = 32
 
 
-class OverLimit(Refused):
-    """A write would take its user over a limit. `is_full` means that even a small one would."""
-
-    def __init__(self, amount: int, unit: str, limit: int, *, is_full: bool) -> None:
-        super().__init__(
-            RefusalReason.PRECONDITION,
-            f"the user would have {amount} {unit}, above the limit of {limit}; delete some keys or trim a log, or "
-            f"raise state.user_{unit}_max",
-        )
-        self.is_full = is_full
+def over_limit(amount: int, unit: str, limit: int) -> Refused:
+    """Return the error for a write that would give its user too many "keys" or "bytes"."""
+    return Refused(
+        RefusalReason.PRECONDITION,
+        f"the user would have {amount} {unit}, above the limit of {limit}; delete some keys or trim a log, or "
+        f"raise state.user_{unit}_max",
+    )
 
 
 def state_size(reader: Reader, user: str) -> UserSize:

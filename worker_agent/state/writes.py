@@ -31,7 +31,7 @@ from coordinator.common.model.errors import CoordinatorError, InvalidRequest, Re
 from coordinator.common.model.keys import CACHE_PREFIX, JOURNAL_PREFIX, SYSTEM_PREFIX
 from coordinator.common.model.logs import LOG_MARKER, POSITION_MAX, WRITE_ENTRIES_MAX, WRITE_LOGS_MAX, holds_log
 from worker_agent.state import logs
-from worker_agent.state.limits import FULL_ROOM_BYTES, NEAR_SHARE, OverLimit, state_size, used_share
+from worker_agent.state.limits import FULL_ROOM_BYTES, NEAR_SHARE, over_limit, state_size, used_share
 from worker_agent.storage.interface import Reader, StateItem, UserSize
 
 MUTATIONS_MAX = 1_000
@@ -121,6 +121,8 @@ class Refuse:
     """The write is rejected, based on the applied rows."""
 
     error: CoordinatorError
+    is_full: bool = False
+    """Whether the user has no room even for a small write."""
 
 
 Verdict = Accept | AlreadyApplied | AlreadyPending | WaitFor | Refuse
@@ -194,7 +196,7 @@ def _admit(
         if earlier := tuple(other for other in pending if min(other.keys, default="") < JOURNAL_PREFIX):
             return WaitFor(earlier)
         if excess := _limit_error(user, counted, log_bytes, reader, settings):
-            return Refuse(excess)
+            return excess
     rows = {mutation.key: mutation.put if mutation.HasField("put") else None for mutation in mutations}
     keys = [mutation.key for mutation in request.mutations]
     write = PendingWrite(
@@ -259,8 +261,8 @@ def _items(user: str, keys: Sequence[str], reader: Reader) -> Iterator[StateItem
 
 def _limit_error(
     user: str, mutations: Sequence[state_pb2.Mutation], log_bytes: int, reader: Reader, settings: StateSettings
-) -> OverLimit | None:
-    """Return an error if the write would exceed a per-user limit, counting applied rows only."""
+) -> Refuse | None:
+    """Refuse the write if it would exceed a per-user limit, counting applied rows only."""
     before = state_size(reader, user)
     keys_max, bytes_max = max(settings.user_keys_max, before.keys), max(settings.user_bytes_max, before.bytes)
     puts = [mutation for mutation in mutations if mutation.HasField("put")]
@@ -272,10 +274,10 @@ def _limit_error(
         keys_after -= 1
         bytes_after -= item_bytes(item.key, item.value)
     if keys_after > keys_max:
-        return OverLimit(keys_after, "keys", settings.user_keys_max, is_full=before.keys == keys_max)
+        return Refuse(over_limit(keys_after, "keys", settings.user_keys_max), is_full=before.keys == keys_max)
     if bytes_after > bytes_max:
         is_full = bytes_max - before.bytes < min(FULL_ROOM_BYTES, (1 - NEAR_SHARE) * bytes_max)
-        return OverLimit(bytes_after, "bytes", settings.user_bytes_max, is_full=is_full)
+        return Refuse(over_limit(bytes_after, "bytes", settings.user_bytes_max), is_full)
     return None
 
 
