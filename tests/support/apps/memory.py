@@ -15,9 +15,10 @@ def note(path: str, line: str) -> None:
 
 @app.task
 async def chat(ctx: Context, message: str, path: str, reads: bool = True) -> list[str]:
-    """Note each model call in a file, and append the message twice."""
+    """Note each model call and each run in a file, and append the message twice."""
     history = await ctx.state.tail("history", 2) if reads else []
-    await ctx.step("model", note, path, f"{message[:9]} {ctx.attempt}")
+    await ctx.step("model", note, path, message[:9])
+    note(f"{path}.runs", message[:9])
     await asyncio.sleep(0.02)
     await ctx.state.append("history", message, message)
     return history

@@ -44,7 +44,7 @@ def test_concurrent_tasks_lose_nothing_and_run_once(client: ClusterClient, tmp_p
         task.result(WAIT_S)
     stored = history(client, "ann")
     assert (stored[::2], sorted(stored[::2])) == (stored[1::2], messages)
-    assert sorted(calls.read_text().splitlines()) == [f"{each} 1" for each in messages]
+    assert sorted(Path(f"{calls}.runs").read_text().split()) == messages
 
 
 def test_a_stored_list_becomes_a_log(client: ClusterClient, tmp_path: Path) -> None:
