@@ -106,7 +106,7 @@ class ReadLog(Request[str | None]):
 
 
 @dataclass(frozen=True)
-class ReadKeys(Request[str]):
+class ReadKeys(Request[str | None]):
     """Return the user's committed keys with a prefix, as a JSON array."""
 
     prefix: str

@@ -172,7 +172,7 @@ class State:
 
     async def _ask(self, request: ReadLog | ReadKeys) -> str:
         question = SYSTEM_PREFIX + json.dumps([type(request).__name__, *vars(request).values()])
-        return await self._replay.read(question, partial(self._runtime.call, request)) or ""
+        return await self._replay.read(question, lambda: self._runtime.call(request)) or ""
 
     async def _get_list(self, key: str) -> list[Any]:
         if not isinstance(items := await self.get(key, []), list):

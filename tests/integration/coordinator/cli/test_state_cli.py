@@ -88,7 +88,7 @@ async def test_put_get_scan_describe_and_delete(
         assert printed.decode().splitlines()[1:] == ["name        1      4  Änn", "at most 0.0 s old"]
         assert await terminal.run("scan", "bob") == (0, b"no keys\n")
         status, printed = await terminal.run("describe", "ann")
-        assert b"keys   3 of 10000\nsize   22 B of 64 MiB" in printed
+        assert b"keys   3 of 10000\nsize   22 B of 2.0 GiB" in printed
         deleted = await terminal.run("delete", "ann", "photo", "--expected-version", "2")
         assert deleted == (0, b"deleted key 'photo' of ann (version 4)\n")
 

@@ -680,7 +680,7 @@ async def test_a_user_is_described_with_its_limits_and_its_shard() -> None:
         await stub.Write(put("name", b"Ann"))
         response = await stub.DescribeUser(state_pb2.DescribeUserRequest(user=ANN))
         assert (response.keys, response.bytes) == (1, 7)
-        assert (response.keys_max, response.bytes_max) == (10_000, 67_108_864)
+        assert (response.keys_max, response.bytes_max) == (10_000, 2 << 30)
         assert (response.shard_id, response.key_hash) == (1, key_hash(ANN))
 
 
