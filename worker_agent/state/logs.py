@@ -31,7 +31,7 @@ ROW_BYTES = 16 << 10
 PAGE_BYTES = 1 << 20
 """A page ends after the entry that reaches this size."""
 SWEEP_ROWS = 128
-SWEEP_BYTES = 1 << 20
+SWEEP_BYTES = 256 << 10
 """What one write sweeps beyond the size of its own rows. It bounds the time on the loop that serves shards."""
 TRIM_BYTES_MAX = 16 << 20
 """Limit on the rows that one write loads to find its new first entries."""

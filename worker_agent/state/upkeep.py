@@ -28,7 +28,7 @@ from worker_agent.storage.interface import Reader
 INTERVAL_S = 1.0
 PAGE_USERS = 50
 SWEEPS_PER_PASS = 20
-"""For one user, so that others get their turn: up to 20 MiB or 2,560 rows a second."""
+"""For one user: up to 5 MiB or 2,560 rows a second. More would lengthen the flushes that the shard's writes await."""
 
 _log = logging.getLogger(__name__)
 
