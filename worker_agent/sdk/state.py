@@ -2,16 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
+from coordinator.common.model.errors import CorruptData, InvalidRequest, PayloadTooLarge
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
+from coordinator.common.model.logs import (
+    POSITION_MAX,
+    WRITE_ENTRIES_MAX,
+    WRITE_LOGS_MAX,
+    LogPage,
+    check_count,
+    check_trim,
+    holds_log,
+    holds_value,
+)
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay import Replay
-from worker_agent.sdk.runtime import ReadState, Runtime
+from worker_agent.sdk.runtime import LogChange, ReadKeys, ReadLog, ReadState, Runtime
 
 WRITE_KEYS_MAX = 900
 WRITE_BYTES_MAX = 6 << 20
@@ -19,17 +32,26 @@ WRITE_BYTES_MAX = 6 << 20
 
 
 class State:
-    """The user's replicated state, as JSON values. Changes commit together, exactly once, if the task succeeds."""
+    """The user's replicated state. Changes commit together, exactly once, if the task succeeds.
+
+    A key holds either a JSON value (`get`, `put`) or a log of them (`append`, `tail`, `page`, `length`, `trim`), and
+    `delete` removes either. A list can be read as a log, and the first `append` or `trim` turns it into one. Any other
+    mix raises InvalidRequest; for a `put` on a committed log, the commit fails. Reads include this task's own changes.
+    """
 
     def __init__(self, user: str, runtime: Runtime, replay: Replay, value_bytes_max: int) -> None:
         self._replay = replay
         self._user = user
         self._runtime = runtime
         self._value_bytes_max = value_bytes_max
+        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        """An operation on a log can take several requests. These keep concurrent calls in order."""
 
     async def get(self, key: str, default: Any = None) -> Any:
         """Return a copy of a value, including this task's own changes, or `default` if the key does not exist."""
         self._check(key)
+        if key in self._replay.changes.logs:
+            raise holds_log(key)
         if key in (writes := self._replay.changes.writes):
             text = writes[key]
         else:
@@ -41,25 +63,191 @@ class State:
 
     async def put(self, key: str, value: Any) -> None:
         """Set a value. If this task read the key and another writer changes it first, the task runs again."""
-        self._write(key, encode(value, f"the value of state key {key!r}", self._value_bytes_max))
+        await self._write_in_order(key, encode(value, f"the value of state key {key!r}", self._value_bytes_max))
 
     async def delete(self, key: str) -> None:
-        """Delete a key. A missing key is not an error."""
-        self._write(key, None)
+        """Delete a value or a whole log. A missing key is not an error."""
+        await self._write_in_order(key, None)
 
-    def _write(self, key: str, text: str | None) -> None:
+    async def keys(self, prefix: str = "") -> list[str]:
+        """Return the keys of the values and logs that start with `prefix`, in order."""
+        self._check("-" if prefix == "" else prefix)
+        keys = set(json.loads(await self._ask(ReadKeys(prefix))))
+        changes = self._replay.changes
+        keys -= changes.writes.keys()
+        keys.update(key for key, text in changes.writes.items() if text is not None)
+        keys.update(key for key, change in changes.logs.items() if change.values)
+        return sorted(key for key in keys if key.startswith(prefix))
+
+    async def append(self, key: str, *values: Any) -> None:
+        """Add entries to the end of a log, which is created if necessary. Appends never conflict with other writers."""
+        self._check_change(key)
+        if texts := self._encode_entries(key, values):
+            async with self._locks[key]:
+                await self._convert_list(key)
+                self._add(key, texts)
+
+    async def tail(self, key: str, n: int) -> list[Any]:
+        """Return the last `n` entries of a log, oldest first. A missing key is an empty log."""
+        return (await self._read_log(key, None, check_count("n", n)))[0].values
+
+    async def page(self, key: str, start: int = 0, limit: int = 100) -> LogPage[Any]:
+        """Return up to `limit` entries of a log from position `start` on, or from the oldest if that was trimmed."""
+        return (await self._read_log(key, check_count("start", start), check_count("limit", limit, 1)))[0]
+
+    async def pages(self, key: str, start: int = 0, limit: int = 100) -> AsyncIterator[LogPage[Any]]:
+        """Yield a log in pages of `limit` entries, from position `start` to where it ends now."""
+        end = (await self._read_log(key, None, 0))[0].end
+        while (page := await self.page(key, start, limit)).values and page.start < end:
+            yield LogPage(page.values[: end - page.start], page.start)
+            start = page.end
+
+    async def length(self, key: str) -> int:
+        """Return the number of entries in a log."""
+        return (await self._read_log(key, None, 0))[1]
+
+    async def trim(self, key: str, *, keep: int | None = None, before: int | None = None) -> None:
+        """Remove the oldest entries of a log: all but the last `keep`, or those before the position `before`.
+
+        `keep` also counts what other writers append until the commit. To remove only what you have read, pass a page's
+        `end` as `before`. It cannot reach this task's own appends, whose positions are not final.
+        """
+        self._check_change(key)
+        keep, before = check_trim(keep, before)
+        async with self._locks[key]:
+            await self._convert_list(key)
+            if before:
+                _, end, _, _ = await self._fetch(ReadLog(key, 0, 0, 0))
+                if is_new := key in (changes := self._replay.changes).writes:  # No other writer can shift positions.
+                    end += len(changes.logs.get(key, LogChange()).values)
+                if before > end:
+                    raise InvalidRequest(
+                        f"cannot trim log {key!r} before position {before}, because its committed entries end at "
+                        f"{end}; pass a lower position, or keep"
+                    )
+                if is_new:
+                    keep, before = end - before, 0
+            change = self._add(key, [])
+            change.trim_before, self._replay.changes.frees_space = max(change.trim_before, before), True
+            if keep is not None:
+                change.keep = keep if change.keep is None else min(change.keep, keep)
+
+    async def _read_log(self, key: str, start: int | None, count: int) -> tuple[LogPage[Any], int]:
+        """Return `count` entries from `start` on, or else the last ones, and the length of the log."""
+        self._check(key)
+        async with self._locks[key]:
+            return await self._read_with(self._replay.changes.logs.get(key, LogChange()), key, start, count)
+
+    async def _read_with(self, change: LogChange, key: str, start: int | None, count: int) -> tuple[LogPage[Any], int]:
+        if start is None:
+            last = max(0, min(count, POSITION_MAX if change.keep is None else change.keep) - len(change.values))
+            request = ReadLog(key, 0, last, last)
+        else:
+            request = ReadLog(key, max(start, change.trim_before), None, count)
+        first, end, position, texts = await self._fetch(request)
+        first, own_end = change.first_after(first, end), end + len(change.values)
+        start = min(own_end, max(first, own_end - count if start is None else start))
+        position, texts = max(position, start), texts[max(0, start - position) :]
+        while len(texts) < count and (following := position + len(texts)) < end:
+            *_, found_at, more = await self._fetch(ReadLog(key, following, None, count - len(texts)))
+            if found_at > following:  # Another writer has trimmed the log. Never return a page with a gap.
+                position, texts = found_at, []
+            elif not more:
+                raise CorruptData(f"log {key!r} lacks the entry at position {following}")
+            texts += more
+        texts += change.values[max(0, position - end) :][: count - len(texts)]
+        try:
+            return LogPage(list(map(json.loads, texts)), position), own_end - first
+        except ValueError as error:
+            raise InvalidRequest(f"log {key!r} has an entry that is not JSON ({error}); trim or delete it") from None
+
+    async def _fetch(self, request: ReadLog) -> tuple[int, int, int, list[str]]:
+        """Return the answer to a `ReadLog`, without this task's appends and trims. A list counts as a log."""
+        if request.key not in self._replay.changes.writes and (answer := await self._ask(request)):
+            first, end, start, texts = json.loads(answer)
+            return first, end, start, texts
+        items = [] if request.key in self._replay.changes.logs else await self._get_list(request.key)
+        start = min(len(items), request.start if request.last is None else max(0, len(items) - request.last))
+        return 0, len(items), start, list(map(json.dumps, items[start : start + request.limit]))
+
+    async def _ask(self, request: ReadLog | ReadKeys) -> str:
+        question = SYSTEM_PREFIX + json.dumps([type(request).__name__, *vars(request).values()])
+        return await self._replay.read(question, lambda: self._runtime.call(request)) or ""
+
+    async def _get_list(self, key: str) -> list[Any]:
+        if not isinstance(items := await self.get(key, []), list):
+            raise holds_value(key)
+        return items
+
+    async def _convert_list(self, key: str) -> None:
+        """Turn a list that was stored with `put` into a log, so that a history survives the change of its handler."""
+        changes = self._replay.changes
+        if key in changes.logs or changes.writes.get(key, "") is None:
+            return
+        if key not in changes.writes and await self._ask(ReadLog(key, 0, 0, 0)):
+            return
+        texts = self._encode_entries(key, await self._get_list(key))
+        frees_space = self._replay.changes.frees_space
+        self._check_room(key, texts)
+        self._write(key, None)
+        self._add(key, texts)
+        self._replay.changes.frees_space = frees_space
+
+    def _encode_entries(self, key: str, values: Iterable[Any]) -> list[str]:
+        return [encode(value, f"an entry of log {key!r}", self._value_bytes_max) for value in values]
+
+    def _add(self, key: str, texts: list[str]) -> LogChange:
+        changes = self._replay.changes
+        changes.size_bytes = self._check_room(key, texts)
+        change = changes.logs.setdefault(key, LogChange())
+        change.values += texts
+        change.keep = None if change.keep is None else change.keep + len(texts)
+        return change
+
+    def _check_room(self, key: str, texts: list[str]) -> int:
+        """Return the size of the changes with these entries. Raises PayloadTooLarge if they would not fit one write."""
+        changes = self._replay.changes
+        size = changes.size_bytes + sum(len(text.encode()) for text in texts)
+        entries = len(texts) + sum(len(change.values) for change in changes.logs.values())
+        logs = len(changes.logs) + (key not in changes.logs)
+        for amount, limit, unit in (
+            (size, WRITE_BYTES_MAX, "bytes"),
+            (entries, WRITE_ENTRIES_MAX, "log entries"),
+            (logs, WRITE_LOGS_MAX, "logs"),
+            (logs + len(changes.writes), WRITE_KEYS_MAX, "keys"),
+        ):
+            if amount > limit:
+                raise PayloadTooLarge(
+                    f"with log {key!r}, the task changes more than {limit} {unit}; divide the work among several tasks"
+                )
+        return size
+
+    def _check_change(self, key: str) -> None:
         self._check(key)
         if step := self._replay.step_name:
             raise InvalidRequest(f"step {step!r} changes ctx.state, but a retry would skip it; write after the step")
+
+    async def _write_in_order(self, key: str, text: str | None) -> None:
+        self._check(key)
+        async with self._locks[key]:
+            self._write(key, text)
+
+    def _write(self, key: str, text: str | None) -> None:
+        self._check_change(key)
         changes = self._replay.changes
+        if text is not None and key in changes.logs:
+            raise holds_log(key)
         writes = changes.writes
         size = changes.size_bytes + _size(key, text) - (_size(key, writes[key]) if key in writes else 0)
-        if size > WRITE_BYTES_MAX or len(writes) + (key not in writes) > WRITE_KEYS_MAX:
+        if size > WRITE_BYTES_MAX or len(writes) + (key not in writes) + len(changes.logs) > WRITE_KEYS_MAX:
             raise PayloadTooLarge(
                 f"with state key {key!r}, the task changes more than {WRITE_KEYS_MAX} keys or {WRITE_BYTES_MAX} bytes; "
                 "divide the work among several tasks"
             )
         writes[key], changes.size_bytes = text, size
+        if text is None:
+            changes.deleted[key], changes.frees_space = None, True
+            changes.size_bytes -= sum(len(each.encode()) for each in changes.logs.pop(key, LogChange()).values)
 
     def _check(self, key: str) -> None:
         if not self._user:
@@ -79,3 +267,19 @@ class BlockingState(BlockingView[State]):
     get = blocking(State.get)
     put = blocking(State.put)
     delete = blocking(State.delete)
+    keys = blocking(State.keys)
+    append = blocking(State.append)
+    tail = blocking(State.tail)
+    page = blocking(State.page)
+    length = blocking(State.length)
+    trim = blocking(State.trim)
+
+    def pages(self, key: str, start: int = 0, limit: int = 100) -> Iterator[LogPage[Any]]:
+        """See `State.pages`."""
+        pages = self._target.pages(key, start, limit)
+
+        async def next_page() -> LogPage[Any] | None:
+            return await anext(pages, None)
+
+        while (page := self._wait(next_page())) is not None:
+            yield page
