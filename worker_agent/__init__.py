@@ -3,12 +3,23 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-__all__ = ["App", "BlockingContext", "Context", "PermanentError", "RetryAfter", "Throttled", "UrlRefused", "WaitCycle"]
+__all__ = [
+    "App",
+    "BlockingContext",
+    "Context",
+    "PendingMessage",
+    "PermanentError",
+    "RetryAfter",
+    "Throttled",
+    "UrlRefused",
+    "WaitCycle",
+]
 
 if TYPE_CHECKING:
     from worker_agent.sdk.app import App
     from worker_agent.sdk.context import BlockingContext, Context
     from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled, UrlRefused, WaitCycle
+    from worker_agent.sdk.inbox import PendingMessage
 else:
 
     def __getattr__(name):

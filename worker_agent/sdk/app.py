@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Literal, NamedTuple, TypedDict, TypeVar, Unpack, overload
 
 from coordinator.api.v1.catalog_pb2 import PipelineDefinition, TaskDefinition
 from coordinator.common.model.options import DAY_S, check_id
@@ -25,6 +25,8 @@ class TaskOptions(TypedDict, total=False):
     """From "P0" (most urgent) to "P6". Default: "P2"."""
     serial: bool
     """Run each user's serial tasks in this pool one at a time, in submission order."""
+    on_busy: Literal["queue", "interrupt"]
+    """What a serial task does if the user's previous one of this name is running. Default: "queue"."""
     attempts_max: int
     """Total number of runs. Default: `tasks.attempts_max`."""
     timeout_s: float
@@ -149,10 +151,13 @@ class App:
             pool=options.get("pool", model.DEFAULT_POOL),
             priority=model.parse_priority(str(options.get("priority", ""))) or model.DEFAULT_PRIORITY,
             serial=options.get("serial", False),
+            on_busy=model.parse_on_busy(str(options.get("on_busy", ""))),
             cross_user=options.get("cross_user", False),
             attempts_max=options.get("attempts_max", 0),
             timeout_s=options.get("timeout_s", 0),
         )
+        if definition.on_busy and not definition.serial:
+            raise ValueError(f"task {definition.name!r} has on_busy but is not serial; add serial=True")
         self._check_new(definition.name)
         _check_name("pool", definition.pool)
         self.handlers[definition.name] = Handler(function, definition, batch_size, batch_wait_s)

@@ -14,6 +14,7 @@ from uuid import UUID, uuid4
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import check_key
+from coordinator.features.tasks.children import ENTRY_PREFIX
 from coordinator.features.tasks.model import parse_priority
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.browser.api import BlockingBrowser, Browser
@@ -22,6 +23,7 @@ from worker_agent.sdk.cache.api import Cache
 from worker_agent.sdk.cache.tiered import TieredCache
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.identity import Identity, digest, identify
+from worker_agent.sdk.inbox import Inbox, PendingMessage
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.client import Llm
 from worker_agent.sdk.llm.endpoint import Endpoint
@@ -74,7 +76,9 @@ class _TaskInfo:
 class Context(_TaskInfo):
     """The first argument of an async handler."""
 
-    def __init__(self, invocation: Invocation, runtime: Runtime, replay: Replay, resources: Resources) -> None:
+    def __init__(
+        self, invocation: Invocation, runtime: Runtime, replay: Replay, resources: Resources, inbox: Inbox
+    ) -> None:
         super().__init__(invocation)
         self.quota = Quota(runtime, replay)
         self.state = State(invocation.user, runtime, replay, resources.settings.value_bytes_max)
@@ -82,6 +86,7 @@ class Context(_TaskInfo):
         self._payload_bytes_max = resources.settings.payload_bytes_max
         self._resources = resources
         self._replay = replay
+        self._inbox = inbox
 
     @cached_property
     def llm(self) -> Llm:
@@ -107,7 +112,7 @@ class Context(_TaskInfo):
         identity = identify(name, function, args, kwargs)
 
         async def call() -> Any:
-            value = await invoke(function, *args, **kwargs)
+            value = await invoke(guard(function), *args, **kwargs)
             if identify(name, function, args, kwargs).digest != identity.digest:
                 raise InvalidRequest(
                     f"the arguments of step {name!r} changed while it ran, which a replay would not repeat; "
@@ -115,7 +120,21 @@ class Context(_TaskInfo):
                 )
             return value
 
-        return await self._replay.step(identity, call, ResultType.of(function))
+        async with self._inbox.step() as guard:
+            return await self._replay.step(identity, call, ResultType.of(function))
+
+    async def take_pending(self, name: str = "") -> list[PendingMessage]:
+        """Take the user's queued tasks of this name into this turn, oldest first. Their callers get its outcome.
+
+        A retry gets the same ones here. They return to the queue if the turn ends without committing them.
+        Concurrent branches must pass distinct names.
+
+        Raises:
+            InvalidRequest: The task is not serial, or the call is inside a step.
+        """
+        if name:
+            _check_name(name)
+        return await self._inbox.take(name)
 
     async def now(self, name: str = "ctx.now") -> datetime:
         """Return the time in UTC, and the same time in a replay. Concurrent branches must pass distinct names."""
@@ -148,12 +167,14 @@ class Context(_TaskInfo):
         delay_s: float = 0,
         deadline_s: float = 0,
         timeout_s: float = 0,
+        detached: bool = False,
     ) -> str:
         """Submit a child task or pipeline, by default for the same user, and return its id.
 
         A later attempt that submits the same name, user and arguments gets the same child. Like a step's, its
         arguments must not change between attempts unless the state has, or this raises NonDeterministic. Another
-        `user` raises Forbidden, unless this task is declared with `cross_user=True`.
+        `user` raises Forbidden, unless this task is declared with `cross_user=True`. Cancelling this task also cancels
+        the child, unless it is `detached`.
         """
         user = self.user if user is None else user
         text = encode(dict(arguments or {}), f"the arguments of {name!r}", self._payload_bytes_max)
@@ -165,7 +186,9 @@ class Context(_TaskInfo):
             from opentelemetry import propagate
 
             propagate.inject(trace_context)
-        identity = Identity(f"ctx.submit {name}", digest(["ctx.submit", name, user, json.loads(text)]), is_checked=True)
+        identity = Identity(
+            ENTRY_PREFIX + str(name), digest(["ctx.submit", name, user, json.loads(text)]), is_checked=True
+        )
         submission = Submission(
             name=str(name),
             arguments=text,
@@ -174,7 +197,7 @@ class Context(_TaskInfo):
             delay_s=float(delay_s),
             deadline_s=float(deadline_s),
             timeout_s=float(timeout_s),
-            idempotency_key=await self._replay.child_key(identity),
+            idempotency_key=await self._replay.child_key(identity, str(name), user, bool(detached)),
             trace_context=trace_context,
         )
         return await self._runtime.call(Submit(submission))
@@ -267,6 +290,7 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
     now = blocking(Context.now)
     uuid = blocking(Context.uuid)
     emit = blocking(Context.emit)
+    take_pending = blocking(Context.take_pending)
     submit = blocking(Context.submit)
     result = blocking(Context.result)
     call = blocking(Context.call)

@@ -18,6 +18,7 @@ from typing import Any, Literal, NamedTuple, NoReturn
 from weakref import WeakKeyDictionary
 
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.tasks.children import Child
 from worker_agent.sdk.errors import NonDeterministic, Throttled, current_throttles
 from worker_agent.sdk.failures import restore_failure, store_failure
 from worker_agent.sdk.identity import Identity, digest
@@ -67,8 +68,12 @@ class _Scope:
             scope = scope.parent
 
     def next_path(self, call_digest: str) -> str:
+        path = self.peek_path(call_digest)
         self.occurrences[call_digest] += 1
-        return f"{self.path}/{call_digest}.{self.occurrences[call_digest]}"
+        return path
+
+    def peek_path(self, call_digest: str) -> str:
+        return f"{self.path}/{call_digest}.{self.occurrences[call_digest] + 1}"
 
 
 _current: ContextVar[tuple[Replay, _Scope] | None] = ContextVar("scope", default=None)
@@ -210,13 +215,29 @@ class Replay:
         self._add_output([self._output.emit(self._position(), self._scope.step, value)])
         await self._append([])
 
-    async def child_key(self, identity: Identity) -> str:
+    async def child_key(self, identity: Identity, name: str, user: str, is_detached: bool) -> str:
         """Record a child task before it is submitted, and return a key for it that is the same in every attempt."""
+        key = digest(self._scope.peek_path(identity.digest))
 
-        async def key() -> str:
-            return digest(self._scope.path)
+        async def describe() -> dict[str, Any]:
+            return Child(name, user, key, is_detached)._asdict()
 
-        return str(await self.step(identity, key, ResultType()))
+        await self.step(identity, describe, ResultType())
+        return key
+
+    async def peek(self, identity: Identity) -> JournalEntry | None:
+        """Return the result that `step` would replay if it were called now."""
+        await self._load()
+        recorded = self._unused.get(self._scope.peek_path(identity.digest))
+        return recorded.entry if recorded and recorded.entry.kind == "step" else None
+
+    def forget(self, identity: Identity) -> None:
+        """Make the next `step` run again. Its entry replaces the one that `peek` has returned."""
+        del self._unused[self._scope.peek_path(identity.digest)]
+
+    def count_unused(self, name_prefix: str) -> int:
+        """Count the recorded calls with such a name that this attempt has not made yet."""
+        return sum(each.entry.name.startswith(name_prefix) for each in self._unused.values())
 
     async def finish(self, is_retry: bool) -> list[str]:
         """Complete the journal after the handler has returned. Return the names of the steps that it did not use."""

@@ -6,6 +6,8 @@ import asyncio
 import sys
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager, nullcontext
+from functools import partial
+from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import QuotaTooSmall
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
@@ -15,6 +17,7 @@ from worker_agent.sdk.batching import Batcher
 from worker_agent.sdk.browser.pool import BrowserPool
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.errors import Throttled
+from worker_agent.sdk.inbox import Inbox
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay import Replay
@@ -43,6 +46,7 @@ class Runner:
             if handler.batch_size
         }
         self._decoder = ArgumentDecoder()
+        self._inboxes: WeakValueDictionary[tuple[str, int], Inbox] = WeakValueDictionary()
         self._checks: dict[str, asyncio.Task[str]] = {}
 
     async def start(self) -> None:
@@ -65,7 +69,9 @@ class Runner:
         Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
         """
         handler, replay = self._app.handlers[invocation.name], Replay(runtime)
-        context = Context(invocation, runtime, replay, self._resources)
+        inbox = Inbox(invocation, handler.definition.serial, runtime, replay, partial(self._decoder.decode, handler))
+        self._inboxes[invocation.task_id, invocation.attempt] = inbox
+        context = Context(invocation, runtime, replay, self._resources, inbox)
         with _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext(), replay.attempt():
             arguments = handler.bind(
                 context, await self._decoder.decode(handler, invocation.arguments, invocation.user)
@@ -88,6 +94,11 @@ class Runner:
             replay.check()
             text = encode(result, "the result", self._resources.settings.payload_bytes_max)
             return text, replay.changes, await replay.finish(is_retry=invocation.attempt > 1)
+
+    def interrupt(self, task_id: str, attempt: int, message_id: str, may_take: bool) -> None:
+        """Pass a newer message to `Inbox.interrupt` of an attempt, if it still runs."""
+        if inbox := self._inboxes.get((task_id, attempt)):
+            inbox.interrupt(message_id, may_take)
 
     async def check_dependencies(self, timeout_s: float) -> dict[str, str]:
         """Run the health checks concurrently. Return each one's error, or "" if it passed."""

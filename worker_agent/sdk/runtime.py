@@ -37,6 +37,8 @@ class Invocation(NamedTuple):
     arguments: str
     idempotency_key: str
     trace_context: dict[str, str]
+    interruptions: int = 0
+    """How many earlier attempts were stopped for a newer message."""
 
 
 @dataclass(frozen=True)
@@ -63,6 +65,8 @@ class Changes:
     """State values as JSON; None deletes the key."""
     size_bytes: int = 0
     """The total, which must fit one write."""
+    taken: list[str] | None = None
+    """The ids of the messages that `ctx.take_pending` has returned; None if it has not been called."""
 
 
 @dataclass(frozen=True)
@@ -152,6 +156,23 @@ class Result(Request[Any]):
     task_id: str
 
 
+@dataclass(frozen=True)
+class TakePending(Request[list[tuple[str, str]]]):
+    """Reserve queued messages, and return the id and arguments of each. See TakePendingRequest in task.proto."""
+
+    recorded_ids: list[str]
+    room: int
+    known_ids: list[str]
+
+
+@dataclass(frozen=True)
+class StopForMessage(Request[None]):
+    """End the attempt as interrupted. The task starts again at once, or `steps_aside` to the end of its line."""
+
+    message_id: str
+    steps_aside: bool
+
+
 RuntimeRequest: TypeAlias = (
     ReadState
     | CacheVersion
@@ -163,6 +184,8 @@ RuntimeRequest: TypeAlias = (
     | SettleTokens
     | Submit
     | Result
+    | TakePending
+    | StopForMessage
 )
 
 

@@ -12,6 +12,7 @@ import tempfile
 import weakref
 from collections import defaultdict
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self, assert_never, cast
@@ -19,6 +20,8 @@ from typing import Any, Self, assert_never, cast
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed, TaskNotFound, UnknownTask
 from coordinator.common.model.scope import Scope
+from coordinator.features.tasks import model
+from coordinator.features.tasks.children import Child
 from worker_agent.sdk.app import App
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.errors import NonDeterministic, Throttled
@@ -44,8 +47,11 @@ from worker_agent.sdk.runtime import (
     RuntimeRequest,
     SettleTokens,
     StartStep,
+    StopForMessage,
     Submit,
+    TakePending,
 )
+from worker_agent.sdk.testing_line import Line, Message
 
 PAGE_ENTRIES = 100
 
@@ -57,13 +63,25 @@ class _Task:
     attempt: int = 0
     steps: list[JournalEntry] = field(default_factory=list)
     output: list[JournalEntry] = field(default_factory=list)
+    interruptions: int = 0
+    runtime: _MemoryRuntime | None = None
+    """Its latest attempt."""
+    has_succeeded: bool = False
+    is_cancelled: bool = False
+
+
+class _Interrupted(Exception):
+    """The attempt has stopped for a newer message."""
+
+    def __init__(self, steps_aside: bool) -> None:
+        self.steps_aside = steps_aside
 
 
 class AppTester:
     """Runs tasks with the same validation, encoding, steps and batching as a worker. `async with` runs the hooks.
 
     There are no queues, so priorities, delays, timeouts, serial order and write conflicts do not apply. A child task
-    runs when its parent asks for the result.
+    runs when its parent asks for the result. `send` queues a message for a turn to take.
 
     A handler that succeeds after it used steps or children is replayed once from its journal, and `run` raises
     NonDeterministic if it then makes other calls. The replay runs no step and changes nothing in the tester, but it
@@ -78,6 +96,8 @@ class AppTester:
         self._settings = SdkSettings.from_config(config or ClusterConfig(), directory)
         self._runner = Runner(app, self._settings)
         self._tasks: defaultdict[str, _Task] = defaultdict(_Task)
+        self._line = Line()
+        self._sent: dict[str, tuple[str, dict[str, Any], str]] = {}
         self._output: dict[tuple[str, int], Any] = {}
         self._child_runs: dict[str, asyncio.Task[Any]] = {}
         self.state: defaultdict[str, dict[str, Any]] = defaultdict(dict)
@@ -125,23 +145,89 @@ class AppTester:
         if self._app.handlers[name].definition.serial and not user:
             raise InvalidRequest(f"task {name!r} is serial; submit it with a user")
         text = encode(arguments or {}, "the arguments", self._settings.payload_bytes_max)
+        with self._line.turn(task_id, name, user) as turn:
+            while not turn.result:
+                try:
+                    turn.result = await self._attempt(task_id, name, user, text)
+                except _Interrupted as interruption:
+                    self._tasks[task_id].interruptions += 1
+                    for message_id in self._line.waiting(name, user) if interruption.steps_aside else ():
+                        with suppress(Exception, Throttled):  # `result` raises it for the message's own caller.
+                            await self._run_message(message_id)
+        return json.loads(turn.result)
+
+    async def _attempt(self, task_id: str, name: str, user: str, arguments: str) -> str:
         task = self._tasks[task_id]
+        if task.is_cancelled:
+            raise TaskCancelled(f"task {task_id} ({name}) cancelled")
         task.attempt += 1
-        runtime = _MemoryRuntime(self, Invocation(task_id, task.attempt, name, user, text, task_id, {}), task)
+        invocation = Invocation(task_id, task.attempt, name, user, arguments, task_id, {}, task.interruptions)
+        runtime = task.runtime = _MemoryRuntime(self, invocation, task)
         result, changes, unused = await runtime.run()
         if self._replays and (task.steps or runtime.children) and not self._app.handlers[name].batch_size:
             await _Rehearsal(self, runtime.invocation, task, dict(runtime.reads)).compare(runtime, unused)
-        self.unused_steps = unused
+        self.unused_steps, task.has_succeeded = unused, True
+        self._line.commit(task_id, changes.taken)
         for key, written in changes.writes.items():
             if written is None:
                 self.state[user].pop(key, None)
             else:
                 self.state[user][key] = json.loads(written)
-        return json.loads(result)
+        return result
+
+    def send(self, name: str, arguments: Mapping[str, Any] | None = None, *, user: str, on_busy: str = "") -> str:
+        """Queue a message for a serial task, and return its id.
+
+        A running or later turn can take it, and `on_busy` applies as in a cluster. `result` runs it if no turn does.
+        """
+        if name not in self._app.handlers or not self._app.handlers[name].definition.serial or not user:
+            raise InvalidRequest(f"cannot queue {name!r} for user {user!r}; name a serial task and a user")
+        mode = model.parse_on_busy(on_busy) or self._app.handlers[name].definition.on_busy
+        text = encode(arguments or {}, "the arguments", self._settings.payload_bytes_max)
+        self._line.messages[task_id := secrets.token_hex(12)] = Message(name, user, text)
+        self._sent[task_id] = name, json.loads(text), user
+        if mode == model.ON_BUSY["interrupt"] and (turn := self._line.running(name, user)):
+            task = self._tasks[turn.task_id]
+            if task.interruptions < model.INTERRUPTIONS_MAX:
+                self._runner.interrupt(turn.task_id, task.attempt, task_id, may_take=True)
+        return task_id
+
+    def cancel(self, task_id: str) -> None:
+        """Cancel a task and its descendants, except for detached ones. `run` and `result` then raise TaskCancelled."""
+        pending = [] if self._tasks[task_id].has_succeeded else [task_id]
+        while pending:
+            task = self._tasks[current := pending.pop()]
+            children = (child for entry in task.steps if (child := Child.of(entry)) and not child.is_detached)
+            pending += [digest([current, child.key]) for child in children]
+            task.is_cancelled = not task.has_succeeded
+            if task.runtime:
+                task.runtime.stop(TaskCancelled(f"task {current} ({task.runtime.invocation.name}) cancelled"))
+            elif not self._is_taken(current):
+                self._line.messages.pop(current, None)
+
+    def _is_taken(self, message_id: str) -> bool:
+        runtimes = (self._tasks[task_id].runtime for task_id in self._line.turns)
+        is_committed = message_id in self._line.messages and self._line.messages[message_id].taker is not None
+        return is_committed or any(each and message_id in each.offered for each in runtimes)
 
     async def result(self, task_id: str) -> Any:
-        """Run a child task unless it has run, and return its result. Raises TaskFailed."""
-        name, arguments, user = self.children[task_id]
+        """Run a child task or a message unless it has run or was taken, and return its result. Raises TaskError."""
+        while (message := self._line.messages.get(task_id)) and (
+            turn := message.taker or self._line.running(message.name, message.user)
+        ):
+            await turn.ended.wait()
+            if message.taker is turn and turn.error:
+                raise TaskFailed(f"task {turn.task_id}, which took {task_id}, failed: {describe_error(turn.error)}")
+            if message.taker is turn:
+                return json.loads(turn.result)
+        return await self._run_once(task_id)
+
+    async def _run_message(self, task_id: str) -> None:
+        if task_id in self._line.messages and not self._line.messages[task_id].taker:
+            await self._run_once(task_id)
+
+    async def _run_once(self, task_id: str) -> Any:
+        name, arguments, user = self._sent.get(task_id) or self.children[task_id]
         if task_id not in self._child_runs:
             run = self.run(name, arguments, user=user, task_id=task_id)
             self._child_runs[task_id] = asyncio.create_task(run, context=contextvars.Context())
@@ -151,6 +237,8 @@ class AppTester:
             self._child_runs.pop(task_id, None)  # It runs again when its parent does.
             raise
         except Exception as error:
+            if self._tasks[task_id].is_cancelled:
+                raise
             raise TaskFailed(f"task {task_id} ({name}) failed: {describe_error(error)}") from error
 
     async def check_dependencies(self, timeout_s: float = 30) -> dict[str, str]:
@@ -169,6 +257,10 @@ class _MemoryRuntime:
     unrecorded_steps: int = 0
     """How many steps started but left nothing to replay."""
     has_ended: bool = False
+    offered: set[str] = field(default_factory=set)
+    """The messages that it was given."""
+    stop_scope: asyncio.Timeout = field(default_factory=lambda: asyncio.timeout(None))
+    stopped_by: Exception | None = None
 
     @property
     def _scope(self) -> Scope:
@@ -177,9 +269,18 @@ class _MemoryRuntime:
 
     async def run(self) -> tuple[str, Changes, list[str]]:
         try:
-            return await self.tester._runner.run(self.invocation, self)
+            async with self.stop_scope:
+                return await self.tester._runner.run(self.invocation, self)
         finally:
             self.has_ended = True
+            if self.stopped_by:  # Whatever the handler made of its cancellation.
+                raise self.stopped_by from None
+
+    def stop(self, cause: Exception) -> None:
+        """Cancel the handler, and make `run` raise `cause`."""
+        if not self.has_ended:
+            self.has_ended, self.stopped_by = True, cause
+            self.stop_scope.reschedule(0)
 
     async def call(self, request: Request[R]) -> R:
         if self.has_ended and not isinstance(request, SettleTokens):
@@ -240,6 +341,13 @@ class _MemoryRuntime:
                 if not (known := tester.children.get(task_id)) or not self._scope.covers(known[2], known[0]):
                     raise TaskNotFound(f"task {task_id} not found")
                 return request.respond(await tester.result(task_id))
+            case TakePending():
+                found = tester._line.take(self.invocation.name, user, request)
+                self.offered.update(message_id for message_id, _ in found)
+                return request.respond(found)
+            case StopForMessage(_, steps_aside):
+                self.stop(_Interrupted(steps_aside))
+                return request.respond(None)
             case _:
                 assert_never(request)
 

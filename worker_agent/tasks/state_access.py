@@ -1,4 +1,4 @@
-"""What a grant allows in the shards: its user's state, its task's journal, and the cache versions. Pure.
+"""What a grant allows in the shards: its user's state, its task's journal, taking messages, and cache versions. Pure.
 
 The dispatcher and the collector act on journal rows with their own authority, so the rows that an instance writes must
 be well-formed and about its own task.
@@ -14,7 +14,7 @@ from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.keys_pb2 import Grant
 from coordinator.api.v1.state_pb2 import Mutation, ReadRequest, ScanRequest, WriteRequest
-from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, TASK_STATE_UNSPECIFIED
+from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, TASK_STATE_TAKEN, TASK_STATE_UNSPECIFIED
 from coordinator.common.model.errors import Forbidden, TaskNotFound
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.auth.keys.grants import Grants, submission_digest
@@ -62,13 +62,33 @@ def _may_reach(grant: Grant, user: str, key: str) -> bool:
 def _may_write(grant: Grant, user: str, mutation: Mutation) -> bool:
     key = mutation.key
     if not _may_reach(grant, user, key):
-        return False
+        return user == grant.user != "" and _takes_message(grant, mutation)
     if not key.startswith(SYSTEM_PREFIX):
         return user == grant.user or len(mutation.put) == VERSION_BYTES
     try:
         return not mutation.HasField("put") or key.startswith(ROWS) or _is_valid_row(grant, key, mutation.put)
     except (DecodeError, TaskNotFound):
         return False
+
+
+def _takes_message(grant: Grant, mutation: Mutation) -> bool:
+    """Return whether a write only creates a row of `taken_rows`, for a task in the grant's own partition."""
+    key, done = mutation.key, _DONE_KEY.fullmatch(mutation.key)
+    is_new = mutation.HasField("put") and mutation.HasField("expected_version") and not mutation.expected_version
+    try:
+        if not is_new or not (done or key.startswith(HEAD)):
+            return False
+        if task_partition(done[1] if done else key.removeprefix(HEAD)) != task_partition(grant.task_id):
+            return False
+        if done:
+            return _is_valid_row(grant, key, mutation.put)
+        head = JournalHead.FromString(mutation.put)
+    except (DecodeError, TaskNotFound):
+        return False
+    bare = JournalHead(token=head.token, finished_unix_ms=head.finished_unix_ms)
+    is_valid = _is_valid_row(grant, key, bare.SerializeToString())
+    bare.state, bare.taker_id = TASK_STATE_TAKEN, grant.task_id
+    return is_valid and head == bare
 
 
 def _is_valid_row(grant: Grant, key: str, value: bytes) -> bool:
@@ -85,6 +105,7 @@ def _is_valid_row(grant: Grant, key: str, value: bytes) -> bool:
     numbers = (head.submitted_unix_ms, head.run_unix_ms, head.finished_unix_ms, head.bytes)
     return (
         head.state in (TASK_STATE_UNSPECIFIED, TASK_STATE_SUCCEEDED)
+        and not head.taker_id
         and all(0 <= number < 10**13 for number in numbers)
         and re.fullmatch(rf"{prefix}[0-9a-f]{{16}}", head.token) is not None
     )

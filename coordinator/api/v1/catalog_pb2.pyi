@@ -66,6 +66,30 @@ TASK_PRIORITY_P6: TaskPriority.ValueType  # 7
 """Background work."""
 Global___TaskPriority: _TypeAlias = TaskPriority  # noqa: Y015
 
+class _OnBusy:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _OnBusyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OnBusy.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ON_BUSY_UNSPECIFIED: _OnBusy.ValueType  # 0
+    """Use the default."""
+    ON_BUSY_QUEUE: _OnBusy.ValueType  # 1
+    """Wait in line. The default."""
+    ON_BUSY_INTERRUPT: _OnBusy.ValueType  # 2
+    """Stop the running task, which then takes this one or continues after it."""
+
+class OnBusy(_OnBusy, metaclass=_OnBusyEnumTypeWrapper):
+    """What a serial task does if its user's task of the same name is running."""
+
+ON_BUSY_UNSPECIFIED: OnBusy.ValueType  # 0
+"""Use the default."""
+ON_BUSY_QUEUE: OnBusy.ValueType  # 1
+"""Wait in line. The default."""
+ON_BUSY_INTERRUPT: OnBusy.ValueType  # 2
+"""Stop the running task, which then takes this one or continues after it."""
+Global___OnBusy: _TypeAlias = OnBusy  # noqa: Y015
+
 @_typing.final
 class TaskDefinition(_message.Message):
     """A task handler. Tasks and pipelines share one namespace."""
@@ -82,6 +106,7 @@ class TaskDefinition(_message.Message):
     RESULT_SCHEMA_FIELD_NUMBER: _builtins.int
     DESCRIPTION_FIELD_NUMBER: _builtins.int
     CROSS_USER_FIELD_NUMBER: _builtins.int
+    ON_BUSY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name that callers submit."""
     pool: _builtins.str
@@ -102,6 +127,8 @@ class TaskDefinition(_message.Message):
     """The handler's docstring."""
     cross_user: _builtins.bool
     """Its handler may submit and await the tasks of other users."""
+    on_busy: Global___OnBusy.ValueType
+    """Only for a serial task."""
     def __init__(
         self,
         *,
@@ -115,10 +142,11 @@ class TaskDefinition(_message.Message):
         result_schema: _builtins.str = ...,
         description: _builtins.str = ...,
         cross_user: _builtins.bool = ...,
+        on_busy: Global___OnBusy.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments_schema", b"arguments_schema", "attempts_max", b"attempts_max", "cross_user", b"cross_user", "description", b"description", "name", b"name", "pool", b"pool", "priority", b"priority", "result_schema", b"result_schema", "serial", b"serial", "timeout_s", b"timeout_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments_schema", b"arguments_schema", "attempts_max", b"attempts_max", "cross_user", b"cross_user", "description", b"description", "name", b"name", "on_busy", b"on_busy", "pool", b"pool", "priority", b"priority", "result_schema", b"result_schema", "serial", b"serial", "timeout_s", b"timeout_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -269,6 +269,7 @@ class AttemptResult(_message.Message):
     RETRY_AFTER_S_FIELD_NUMBER: _builtins.int
     THROTTLE_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
+    STEPS_ASIDE_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
@@ -289,6 +290,8 @@ class AttemptResult(_message.Message):
     """Set with RELEASED if the task was throttled: which other tasks should also wait for `retry_after_s`."""
     tokens: _builtins.float
     """Model tokens charged to the attempt."""
+    steps_aside: _builtins.bool
+    """Set with INTERRUPTED if the task goes to the end of its user's line. Otherwise it starts again at once."""
     @_builtins.property
     def unused_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """See Task."""
@@ -307,10 +310,11 @@ class AttemptResult(_message.Message):
         retry_after_s: _builtins.float = ...,
         throttle: Global___ThrottleScope.ValueType = ...,
         tokens: _builtins.float = ...,
+        steps_aside: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "outcome", b"outcome", "outputs", b"outputs", "result", b"result", "retry_after_s", b"retry_after_s", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens", "unused_steps", b"unused_steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "outcome", b"outcome", "outputs", b"outputs", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens", "unused_steps", b"unused_steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -441,6 +445,7 @@ class TaskAssignment(_message.Message):
     PIPELINE_FIELD_NUMBER: _builtins.int
     DEADLINE_UNIX_MS_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
+    INTERRUPTIONS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
@@ -475,6 +480,8 @@ class TaskAssignment(_message.Message):
     """0 for none."""
     grant: _builtins.bytes
     """A signed Grant (keys.proto). It is never stored."""
+    interruptions: _builtins.int
+    """See Task."""
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The caller's W3C trace context."""
@@ -505,14 +512,47 @@ class TaskAssignment(_message.Message):
         pipeline: _task_pb2.PipelinePosition | None = ...,
         deadline_unix_ms: _builtins.int = ...,
         grant: _builtins.bytes = ...,
+        interruptions: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_unix_ms", b"deadline_unix_ms", "grant", b"grant", "is_keyed", b"is_keyed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "run_unix_ms", b"run_unix_ms", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_unix_ms", b"deadline_unix_ms", "grant", b"grant", "interruptions", b"interruptions", "is_keyed", b"is_keyed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "run_unix_ms", b"run_unix_ms", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TaskAssignment: _TypeAlias = TaskAssignment  # noqa: Y015
+
+@_typing.final
+class AttemptInterruption(_message.Message):
+    """Asks an attempt to stop for a newer message."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    """The task."""
+    attempt: _builtins.int
+    """The attempt number."""
+    @_builtins.property
+    def cause(self) -> _task_pb2.Interruption:
+        """The message."""
+
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        attempt: _builtins.int = ...,
+        cause: _task_pb2.Interruption | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "cause", b"cause", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AttemptInterruption: _TypeAlias = AttemptInterruption  # noqa: Y015
 
 @_typing.final
 class DispatcherFrame(_message.Message):
@@ -547,6 +587,7 @@ class DispatcherFrame(_message.Message):
     ASSIGNMENTS_FIELD_NUMBER: _builtins.int
     CANCELS_FIELD_NUMBER: _builtins.int
     GRANTS_FIELD_NUMBER: _builtins.int
+    INTERRUPTIONS_FIELD_NUMBER: _builtins.int
     lease_s: _builtins.float
     """The lease length. Set in the first frame."""
     heartbeat_s: _builtins.float
@@ -571,6 +612,10 @@ class DispatcherFrame(_message.Message):
     def grants(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """Renewed grants of running attempts, by task id."""
 
+    @_builtins.property
+    def interruptions(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptInterruption]:
+        """Attempts to stop and report as INTERRUPTED, unless they have taken the message or finish first."""
+
     def __init__(
         self,
         *,
@@ -581,10 +626,11 @@ class DispatcherFrame(_message.Message):
         assignments: _abc.Iterable[Global___TaskAssignment] | None = ...,
         cancels: _abc.Iterable[Global___AttemptRef] | None = ...,
         grants: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        interruptions: _abc.Iterable[Global___AttemptInterruption] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "cancels", b"cancels", "grants", b"grants", "heartbeat_s", b"heartbeat_s", "lease_s", b"lease_s", "result_acks", b"result_acks", "revoked", b"revoked"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "cancels", b"cancels", "grants", b"grants", "heartbeat_s", b"heartbeat_s", "interruptions", b"interruptions", "lease_s", b"lease_s", "result_acks", b"result_acks", "revoked", b"revoked"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -47,6 +47,8 @@ class _TaskStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskState.V
     """Final for this stage: the item continues as `next_task_id`."""
     TASK_STATE_SEALING: _TaskState.ValueType  # 9
     """About to become `closing_state`, unless its journal shows that it has already succeeded."""
+    TASK_STATE_TAKEN: _TaskState.ValueType  # 640
+    """Part of the turn of `taker_id`. It gets that task's outcome, or waits again if that task commits without it."""
 
 class TaskState(_TaskState, metaclass=_TaskStateEnumTypeWrapper):
     """The lifecycle of a task."""
@@ -71,6 +73,8 @@ TASK_STATE_FORWARDED: TaskState.ValueType  # 8
 """Final for this stage: the item continues as `next_task_id`."""
 TASK_STATE_SEALING: TaskState.ValueType  # 9
 """About to become `closing_state`, unless its journal shows that it has already succeeded."""
+TASK_STATE_TAKEN: TaskState.ValueType  # 640
+"""Part of the turn of `taker_id`. It gets that task's outcome, or waits again if that task commits without it."""
 Global___TaskState: _TypeAlias = TaskState  # noqa: Y015
 
 class _AttemptOutcome:
@@ -97,6 +101,8 @@ class _AttemptOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Attemp
     """Returned through no fault of the task, such as a shutdown, state conflict or throttle. Uses up no attempt."""
     ATTEMPT_OUTCOME_CRASHED: _AttemptOutcome.ValueType  # 8
     """The handler process died or was killed. Retried in a process of its own."""
+    ATTEMPT_OUTCOME_INTERRUPTED: _AttemptOutcome.ValueType  # 640
+    """Stopped for a newer message. Uses up no attempt."""
 
 class AttemptOutcome(_AttemptOutcome, metaclass=_AttemptOutcomeEnumTypeWrapper):
     """How an attempt ended."""
@@ -119,6 +125,8 @@ ATTEMPT_OUTCOME_RELEASED: AttemptOutcome.ValueType  # 7
 """Returned through no fault of the task, such as a shutdown, state conflict or throttle. Uses up no attempt."""
 ATTEMPT_OUTCOME_CRASHED: AttemptOutcome.ValueType  # 8
 """The handler process died or was killed. Retried in a process of its own."""
+ATTEMPT_OUTCOME_INTERRUPTED: AttemptOutcome.ValueType  # 640
+"""Stopped for a newer message. Uses up no attempt."""
 Global___AttemptOutcome: _TypeAlias = AttemptOutcome  # noqa: Y015
 
 @_typing.final
@@ -192,6 +200,7 @@ class TaskSubmission(_message.Message):
     CREDENTIAL_FIELD_NUMBER: _builtins.int
     NONCE_FIELD_NUMBER: _builtins.int
     PRIORITY_MAX_FIELD_NUMBER: _builtins.int
+    ON_BUSY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The task or pipeline."""
     arguments: _builtins.str
@@ -220,6 +229,8 @@ class TaskSubmission(_message.Message):
     """Random. Set by the router if there is no idempotency key, so that its retries apply once."""
     priority_max: _catalog_pb2.TaskPriority.ValueType
     """The most urgent class of this task and its descendants. A more urgent default class is lowered to it."""
+    on_busy: _catalog_pb2.OnBusy.ValueType
+    """Overrides the definition's."""
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """W3C trace context: traceparent, tracestate and baggage."""
@@ -252,10 +263,11 @@ class TaskSubmission(_message.Message):
         credential: Global___TaskCredential | None = ...,
         nonce: _builtins.str = ...,
         priority_max: _catalog_pb2.TaskPriority.ValueType = ...,
+        on_busy: _catalog_pb2.OnBusy.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "id", b"id", "idempotency_key", b"idempotency_key", "name", b"name", "nonce", b"nonce", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "id", b"id", "idempotency_key", b"idempotency_key", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -492,6 +504,10 @@ class Task(_message.Message):
     NEXT_TASK_ID_FIELD_NUMBER: _builtins.int
     WAITING_REASON_FIELD_NUMBER: _builtins.int
     PRIORITY_MAX_FIELD_NUMBER: _builtins.int
+    TAKER_ID_FIELD_NUMBER: _builtins.int
+    OUTPUT_OFFSET_FIELD_NUMBER: _builtins.int
+    INTERRUPTION_FIELD_NUMBER: _builtins.int
+    INTERRUPTIONS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Opaque and safe in URLs."""
     name: _builtins.str
@@ -539,7 +555,7 @@ class Task(_message.Message):
     run_unix_ms: _builtins.int
     """When it was submitted or last replayed. Only a later run can reopen a sealed journal."""
     is_keyed: _builtins.bool
-    """Whether its id comes from an idempotency key, so that it may have a journal before its first attempt."""
+    """Whether it may have a journal before its first attempt: it has an idempotency key, or was once taken."""
     caller_id: _builtins.str
     """See TaskSubmission."""
     parent_id: _builtins.str
@@ -550,6 +566,12 @@ class Task(_message.Message):
     """Why it is not running. Computed by GetTask and ListTasks."""
     priority_max: _catalog_pb2.TaskPriority.ValueType
     """See TaskSubmission."""
+    taker_id: _builtins.str
+    """The task that has taken this one with `ctx.take_pending`. Its outcome and output are also this task's."""
+    output_offset: _builtins.int
+    """Output positions used by takers that gave it back. The last one retracts the others."""
+    interruptions: _builtins.int
+    """Attempts that were interrupted."""
     @_builtins.property
     def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskAttempt]:
         """The latest attempts, oldest first."""
@@ -565,6 +587,10 @@ class Task(_message.Message):
     @_builtins.property
     def pipeline(self) -> Global___PipelinePosition:
         """Set for pipeline items."""
+
+    @_builtins.property
+    def interruption(self) -> Global___Interruption:
+        """Set while its running attempt is asked to stop for a newer message."""
 
     def __init__(
         self,
@@ -602,14 +628,142 @@ class Task(_message.Message):
         next_task_id: _builtins.str = ...,
         waiting_reason: _builtins.str = ...,
         priority_max: _catalog_pb2.TaskPriority.ValueType = ...,
+        taker_id: _builtins.str = ...,
+        output_offset: _builtins.int = ...,
+        interruption: Global___Interruption | None = ...,
+        interruptions: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["interruption", b"interruption", "pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "is_keyed", b"is_keyed", "name", b"name", "next_task_id", b"next_task_id", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "result", b"result", "run_unix_ms", b"run_unix_ms", "sequence", b"sequence", "serial", b"serial", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "interruption", b"interruption", "interruptions", b"interruptions", "is_keyed", b"is_keyed", "name", b"name", "next_task_id", b"next_task_id", "output_offset", b"output_offset", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "result", b"result", "run_unix_ms", b"run_unix_ms", "sequence", b"sequence", "serial", b"serial", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Task: _TypeAlias = Task  # noqa: Y015
+
+@_typing.final
+class Interruption(_message.Message):
+    """Why a running attempt is asked to stop."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    MAY_TAKE_FIELD_NUMBER: _builtins.int
+    message_id: _builtins.str
+    """The newer message. The attempt continues if it has taken it."""
+    may_take: _builtins.bool
+    """Whether `ctx.take_pending` could return that message."""
+    def __init__(
+        self,
+        *,
+        message_id: _builtins.str = ...,
+        may_take: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["may_take", b"may_take", "message_id", b"message_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Interruption: _TypeAlias = Interruption  # noqa: Y015
+
+@_typing.final
+class TakePendingRequest(_message.Message):
+    """Requests the messages that are in line behind a running task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    RECORDED_IDS_FIELD_NUMBER: _builtins.int
+    ROOM_FIELD_NUMBER: _builtins.int
+    KNOWN_IDS_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    attempt: _builtins.int
+    """The number of the running attempt."""
+    room: _builtins.int
+    """How many others to return at most."""
+    partition: _builtins.str
+    """See TaskService."""
+    @_builtins.property
+    def recorded_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Messages that an earlier attempt took at this point. They are returned unless they have started or ended."""
+
+    @_builtins.property
+    def known_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Messages that this attempt already has."""
+
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
+    def __init__(
+        self,
+        *,
+        attempt: _builtins.int = ...,
+        recorded_ids: _abc.Iterable[_builtins.str] | None = ...,
+        room: _builtins.int = ...,
+        known_ids: _abc.Iterable[_builtins.str] | None = ...,
+        partition: _builtins.str = ...,
+        credential: Global___TaskCredential | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "credential", b"credential", "known_ids", b"known_ids", "partition", b"partition", "recorded_ids", b"recorded_ids", "room", b"room"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TakePendingRequest: _TypeAlias = TakePendingRequest  # noqa: Y015
+
+@_typing.final
+class PendingTask(_message.Message):
+    """A message that is reserved for a running task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The task id."""
+    arguments: _builtins.str
+    """A JSON object."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        arguments: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PendingTask: _TypeAlias = PendingTask  # noqa: Y015
+
+@_typing.final
+class TakePendingResponse(_message.Message):
+    """The reservation is durable."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___PendingTask]:
+        """In order."""
+
+    def __init__(
+        self,
+        *,
+        tasks: _abc.Iterable[Global___PendingTask] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tasks", b"tasks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TakePendingResponse: _TypeAlias = TakePendingResponse  # noqa: Y015
 
 @_typing.final
 class SubmitTasksRequest(_message.Message):
@@ -1353,7 +1507,7 @@ class ClassStats(_message.Message):
     delayed: _builtins.int
     """Waiting tasks that are not due."""
     blocked: _builtins.int
-    """Tasks held by serial order, back pressure or throttling."""
+    """Tasks held by serial order, a taker, back pressure or throttling."""
     running: _builtins.int
     """Running tasks."""
     dead: _builtins.int

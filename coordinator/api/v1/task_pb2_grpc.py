@@ -90,6 +90,11 @@ class TaskServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsResponse.FromString,
                 _registered_method=True)
+        self.TakePending = channel.unary_unary(
+                '/coordinator.api.v1.TaskService/TakePending',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingResponse.FromString,
+                _registered_method=True)
 
 
 class TaskServiceServicer:
@@ -138,6 +143,7 @@ class TaskServiceServicer:
 
     def CancelTask(self, request, context):
         """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged.
+        A cancelled task's descendants are cancelled first, except for detached ones.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -166,6 +172,13 @@ class TaskServiceServicer:
 
     def GetTaskWaits(self, request, context):
         """Returns what tasks wait for. Executors use it to find cycles.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def TakePending(self, request, context):
+        """Reserves queued messages for the running attempt whose grant is the credential. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -223,6 +236,11 @@ def add_TaskServiceServicer_to_server(servicer, server):
                     servicer.GetTaskWaits,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsResponse.SerializeToString,
+            ),
+            'TakePending': grpc.unary_unary_rpc_method_handler(
+                    servicer.TakePending,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -501,6 +519,33 @@ class TaskService:
             '/coordinator.api.v1.TaskService/GetTaskWaits',
             coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def TakePending(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.TaskService/TakePending',
+            coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingResponse.FromString,
             options,
             channel_credentials,
             insecure,

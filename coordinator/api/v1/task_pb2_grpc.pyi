@@ -50,7 +50,9 @@ class TaskServiceStub:
     StreamTask: _grpc.UnaryStreamMultiCallable[_task_pb2.StreamTaskRequest, _task_pb2.StreamTaskResponse]
     """Streams a task's output, then the finished task."""
     CancelTask: _grpc.UnaryUnaryMultiCallable[_task_pb2.CancelTaskRequest, _task_pb2.CancelTaskResponse]
-    """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged."""
+    """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged.
+    A cancelled task's descendants are cancelled first, except for detached ones.
+    """
     ListTasks: _grpc.UnaryUnaryMultiCallable[_task_pb2.ListTasksRequest, _task_pb2.ListTasksResponse]
     """Lists tasks without their payloads, errors and logs."""
     ResolveDeadLetters: _grpc.UnaryUnaryMultiCallable[_task_pb2.ResolveDeadLettersRequest, _task_pb2.ResolveDeadLettersResponse]
@@ -59,6 +61,8 @@ class TaskServiceStub:
     """Returns queue and instance statistics."""
     GetTaskWaits: _grpc.UnaryUnaryMultiCallable[_task_pb2.GetTaskWaitsRequest, _task_pb2.GetTaskWaitsResponse]
     """Returns what tasks wait for. Executors use it to find cycles."""
+    TakePending: _grpc.UnaryUnaryMultiCallable[_task_pb2.TakePendingRequest, _task_pb2.TakePendingResponse]
+    """Reserves queued messages for the running attempt whose grant is the credential. Idempotent."""
 
 @_typing.type_check_only
 class TaskServiceAsyncStub(TaskServiceStub):
@@ -82,7 +86,9 @@ class TaskServiceAsyncStub(TaskServiceStub):
     StreamTask: _aio.UnaryStreamMultiCallable[_task_pb2.StreamTaskRequest, _task_pb2.StreamTaskResponse]  # type: ignore[assignment]
     """Streams a task's output, then the finished task."""
     CancelTask: _aio.UnaryUnaryMultiCallable[_task_pb2.CancelTaskRequest, _task_pb2.CancelTaskResponse]  # type: ignore[assignment]
-    """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged."""
+    """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged.
+    A cancelled task's descendants are cancelled first, except for detached ones.
+    """
     ListTasks: _aio.UnaryUnaryMultiCallable[_task_pb2.ListTasksRequest, _task_pb2.ListTasksResponse]  # type: ignore[assignment]
     """Lists tasks without their payloads, errors and logs."""
     ResolveDeadLetters: _aio.UnaryUnaryMultiCallable[_task_pb2.ResolveDeadLettersRequest, _task_pb2.ResolveDeadLettersResponse]  # type: ignore[assignment]
@@ -91,6 +97,8 @@ class TaskServiceAsyncStub(TaskServiceStub):
     """Returns queue and instance statistics."""
     GetTaskWaits: _aio.UnaryUnaryMultiCallable[_task_pb2.GetTaskWaitsRequest, _task_pb2.GetTaskWaitsResponse]  # type: ignore[assignment]
     """Returns what tasks wait for. Executors use it to find cycles."""
+    TakePending: _aio.UnaryUnaryMultiCallable[_task_pb2.TakePendingRequest, _task_pb2.TakePendingResponse]  # type: ignore[assignment]
+    """Reserves queued messages for the running attempt whose grant is the credential. Idempotent."""
 
 class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by shard workers. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
@@ -147,7 +155,9 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _task_pb2.CancelTaskRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_task_pb2.CancelTaskResponse, _abc.Awaitable[_task_pb2.CancelTaskResponse]]:
-        """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged."""
+        """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged.
+        A cancelled task's descendants are cancelled first, except for detached ones.
+        """
 
     @_abc_1.abstractmethod
     def ListTasks(
@@ -180,5 +190,13 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_task_pb2.GetTaskWaitsResponse, _abc.Awaitable[_task_pb2.GetTaskWaitsResponse]]:
         """Returns what tasks wait for. Executors use it to find cycles."""
+
+    @_abc_1.abstractmethod
+    def TakePending(
+        self,
+        request: _task_pb2.TakePendingRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_task_pb2.TakePendingResponse, _abc.Awaitable[_task_pb2.TakePendingResponse]]:
+        """Reserves queued messages for the running attempt whose grant is the credential. Idempotent."""
 
 def add_TaskServiceServicer_to_server(servicer: TaskServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

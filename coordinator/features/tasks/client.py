@@ -38,6 +38,8 @@ class TaskOptions(TypedDict, total=False):
     """The total number of runs."""
     idempotency_key: str
     """Submissions with the same name, user and key are one task, for as long as its record is kept."""
+    on_busy: str
+    """For a serial task: "queue" behind the user's running task of the same name, or "interrupt" it."""
 
 
 class TaskRequest(TaskOptions, total=False):
@@ -128,7 +130,7 @@ class AsyncTaskHandle:
         return await self._router.get(self.id)
 
     async def cancel(self) -> task_pb2.Task:
-        """Cancel the task and return its record. A running task is asked to stop and may still succeed."""
+        """Cancel the task and its children, and return its record. A running or taken task may still succeed."""
         return await self._router.cancel(self.id)
 
     @asynccontextmanager
@@ -330,6 +332,7 @@ def _submission(name: str, arguments: Mapping[str, Any] | None = None, **options
     if not isinstance(arguments, Mapping | None):
         raise InvalidArguments(f"the arguments of {name!r} must be a dictionary, got {type(arguments).__name__}")
     options["priority"] = model.parse_priority(str(options.get("priority", "")))
+    options["on_busy"] = model.parse_on_busy(str(options.get("on_busy") or ""))
     try:
         submission = task_pb2.TaskSubmission(name=name, **options)
     except (TypeError, ValueError) as error:

@@ -32,6 +32,11 @@ LIST_TASKS_DEFAULT = 100
 LIST_TASKS_MAX = 10_000
 """Total size of one task's step names and results."""
 ERROR_CHARS_MAX = 1_024
+TAKEN_MAX = 32
+"""Messages that one commit can take. Each adds two rows to it."""
+INTERRUPTIONS_MAX = 5
+"""After this many, a task runs to its end and newer messages wait."""
+ON_BUSY = {"queue": catalog_pb2.ON_BUSY_QUEUE, "interrupt": catalog_pb2.ON_BUSY_INTERRUPT}
 
 FINAL_STATES = frozenset(
     {
@@ -77,6 +82,13 @@ def parse_priority(name: str) -> Priority:
         raise InvalidRequest(f"invalid priority {name!r}; use P0 to P6") from None
 
 
+def parse_on_busy(name: str) -> catalog_pb2.OnBusy.ValueType:
+    """Convert "queue" or "interrupt" to the enum, and "" to unspecified. Raises InvalidRequest."""
+    if name and name not in ON_BUSY:
+        raise InvalidRequest(f"invalid on_busy {name[:100]!r}; use {' or '.join(ON_BUSY)}")
+    return ON_BUSY.get(name, catalog_pb2.ON_BUSY_UNSPECIFIED)
+
+
 def state_name(state: task_pb2.TaskState.ValueType) -> str:
     """Return a state's display name, such as "waiting"."""
     return task_pb2.TaskState.Name(state).removeprefix("TASK_STATE_").lower()
@@ -110,7 +122,11 @@ def split_partition(partition: str) -> tuple[str, int]:
 
 def choose_partition(submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog) -> str:
     """Return a submission's partition. All tasks of one user in a pool share one. Raises UnknownTask."""
-    pool = find_definition(catalog, submission.name).pool
+    return partition_in(find_definition(catalog, submission.name).pool, submission, catalog)
+
+
+def partition_in(pool: str, submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog) -> str:
+    """Return the partition that a submission has in the given pool."""
     key = submission.user or hashlib.blake2b(_identity(submission)).hexdigest()
     return f"{pool}.{key_hash(key) % catalog.partitions.get(pool, 1)}"
 

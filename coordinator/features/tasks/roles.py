@@ -22,6 +22,7 @@ ROLES = {
     _TASKS + "ResolveDeadLetters": OPERATORS | _WORKERS,
     _TASKS + "GetPoolStats": READERS,
     _TASKS + "GetTaskWaits": READERS | _WORKERS,
+    _TASKS + "TakePending": _WORKERS,
     "/coordinator.api.v1.DispatchService/Attach": _WORKERS,
     "/coordinator.api.v1.DispatchService/GetTaskStates": frozenset({Role.WORKER}),
     _CATALOG + "GetCatalog": READERS | _WORKERS,

@@ -289,6 +289,16 @@ class TaskRouter:
             task_id, lambda id_: self._task_call("CancelTask", task_pb2.CancelTaskRequest(id=id_))
         )
 
+    async def take_pending(self, task_id: str, request: task_pb2.TakePendingRequest) -> Sequence[task_pb2.PendingTask]:
+        """Reserve messages for the running task whose grant this router has, waiting through outages."""
+        while True:
+            try:
+                return list((await self._call(model.task_partition(task_id), "TakePending", request)).tasks)
+            except CoordinatorError as error:
+                if not _is_transient(error):
+                    raise
+            await asyncio.sleep(RECONNECT_S)
+
     async def wait(self, task_id: str) -> Task:
         """Return a task's final record, waiting through outages without a time limit. Raises TaskNotFound."""
         return await self._follow(task_id, self._wait_for_stage)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
+from types import SimpleNamespace
 from typing import Any, Self
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
@@ -148,6 +149,16 @@ class LocalPool:
 
     async def cancel(self, task_id: str) -> Task:
         return await (await self.dispatcher()).cancel(task_id)
+
+    async def stages(self, task_id: str) -> list[Task]:
+        return [await self.get(task_id)]
+
+    @property
+    def catalog(self) -> Any:
+        async def get(_: object) -> catalog_pb2.Catalog:
+            return CATALOG
+
+        return SimpleNamespace(get=get)
 
     async def get(self, task_id: str) -> Task:
         return await queries.get_task(await self.dispatcher(), task_id)

@@ -68,6 +68,13 @@ def admit(
     )
 
 
+def interrupts(submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog) -> bool:
+    """Return whether an admitted submission interrupts its user's running task. A pipeline item never does."""
+    if submission.name in catalog.pipelines or submission.HasField("pipeline"):
+        return False
+    return (submission.on_busy or catalog.tasks[submission.name].on_busy) == catalog_pb2.ON_BUSY_INTERRUPT
+
+
 def _check_options(submission: task_pb2.TaskSubmission, definition: catalog_pb2.TaskDefinition) -> None:
     for name, limit in _LIMITS.items():
         if not 0 <= (value := getattr(submission, name)) <= limit:
@@ -76,6 +83,11 @@ def _check_options(submission: task_pb2.TaskSubmission, definition: catalog_pb2.
         raise InvalidRequest(f"deadline_s is {submission.deadline_s:g}; use more than delay_s ({submission.delay_s:g})")
     if submission.ByteSize() - len(submission.arguments.encode()) > METADATA_BYTES_MAX:
         raise PayloadTooLarge(f"the idempotency key and trace context exceed {METADATA_BYTES_MAX} bytes; shorten them")
+    if submission.on_busy not in catalog_pb2.OnBusy.values():
+        raise InvalidRequest(f"invalid on_busy {submission.on_busy}; use {' or '.join(model.ON_BUSY)}")
+    is_plain_serial = definition.serial and definition.name == submission.name
+    if submission.on_busy == catalog_pb2.ON_BUSY_INTERRUPT and not is_plain_serial:
+        raise InvalidRequest(f"{submission.name} is not a serial task, so it cannot interrupt; omit on_busy")
     if submission.user.startswith(SYSTEM_PREFIX):
         raise InvalidRequest(f"user {submission.user[:40]!r} starts with a reserved prefix; use another name")
     if submission.user:

@@ -29,7 +29,9 @@ from coordinator.features.tasks import model
 from coordinator.features.tasks.catalog_cache import CatalogCache
 from coordinator.features.tasks.settings import TaskSettings
 
-GRANT_METHODS = frozenset({"SubmitTasks", "GetTask", "WaitTasks", "CancelTask", "ResolveDeadLetters", "GetTaskWaits"})
+GRANT_METHODS = frozenset(
+    {"SubmitTasks", "GetTask", "WaitTasks", "CancelTask", "ResolveDeadLetters", "GetTaskWaits", "TakePending"}
+)
 VERIFIED_TOGETHER = 50
 """Credentials per event loop iteration. Fifty new user tokens take about 10 ms."""
 _ABOUT_OTHERS = re.compile(r"; other tasks queued at .*|(?<=^it awaits the result) of task .*")

@@ -23,11 +23,19 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import DispatcherFrame, ExecutorFrame
+from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.metrics_pb2 import PartitionSamples
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Clock
-from coordinator.common.model.errors import BackendUnavailable, CoordinatorError, NotPrimary, OutcomeUnknown, Overloaded
+from coordinator.common.model.errors import (
+    BackendUnavailable,
+    CoordinatorError,
+    NotPrimary,
+    OutcomeUnknown,
+    Overloaded,
+    TaskNotFound,
+)
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.grpc_errors import encode_error, log_internal_error
@@ -35,14 +43,16 @@ from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.tasks import model
 from worker_agent.tasks.backends import brokers
 from worker_agent.tasks.backends.interface import RecordStore
-from worker_agent.tasks.dispatcher import lifecycle
-from worker_agent.tasks.dispatcher.admission import admit
+from worker_agent.tasks.dispatcher import lifecycle, messages
+from worker_agent.tasks.dispatcher.admission import admit, interrupts
 from worker_agent.tasks.dispatcher.backlog import BacklogPump
 from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch, WatchedStore
+from worker_agent.tasks.dispatcher.children import Cascade, Relatives
 from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.tasks.dispatcher.machine import DispatchMachine
 from worker_agent.tasks.dispatcher.records import DONE, EXPIRED_INDEX, OPEN, PAGE_ROWS, Records
 from worker_agent.tasks.dispatcher.table import Turn
+from worker_agent.tasks.journal import taken
 from worker_agent.tasks.journal.layout import Address
 from worker_agent.tasks.journal.store import Journals
 
@@ -70,12 +80,10 @@ class HomeStore(RecordStore, Protocol):
     async def confirm(self) -> None: ...
 
 
-class NextStage(Protocol):
-    """The part of the router that forwards pipeline items."""
+class NextStage(Relatives, Protocol):
+    """The part of the router that forwards pipeline items and cancels children."""
 
     async def submit(self, submission: TaskSubmission) -> SubmitOutcome: ...
-
-    async def cancel(self, task_id: str) -> Task: ...
 
 
 class _Event(NamedTuple):
@@ -190,7 +198,8 @@ class Dispatcher:
         def submit_one(submission: TaskSubmission) -> SubmitOutcome:
             try:
                 task = admit(submission, self.partition, catalog, self._config.tasks, self._turn_ms)
-                return SubmitOutcome(id=task.id, is_duplicate=not self.machine.submit(task))
+                is_new = self.machine.submit(task, interrupts(submission, catalog))
+                return SubmitOutcome(id=task.id, is_duplicate=not is_new)
             except CoordinatorError as error:
                 return SubmitOutcome(error=encode_error(error))
 
@@ -205,6 +214,20 @@ class Dispatcher:
                 with suppress(TimeoutError):
                     return copy(await asyncio.wait_for(final.get(), CANCEL_WAIT_S))
         return task
+
+    async def take_pending(self, task_id: str, request: task_pb2.TakePendingRequest) -> list[task_pb2.PendingTask]:
+        """Durably reserve messages for a running attempt. Raises TaskNotFound if it is no longer current."""
+        table = self.machine.table
+
+        def take() -> tuple[str, list[task_pb2.PendingTask]]:
+            if table.is_partial:  # An offline store may hold an earlier message.
+                raise self.machine.not_found(task_id)
+            if (found := messages.take(table, task_id, request)) is None:
+                raise TaskNotFound(f"attempt {request.attempt} of task {task_id} is no longer running")
+            return table.entries[task_id].user, found
+
+        user, found = await self._request(take, messages.candidate_ids(table, task_id, request))
+        return await taken.without_journal(self.journals, user, found)
 
     async def resolve_dead(self, task_ids: Sequence[str], drop: bool) -> int:
         """Replay or drop dead letters and expired tasks, and return how many."""
@@ -458,6 +481,8 @@ class Dispatcher:
             self._tasks.spawn(self._forward(task))
         for task in turn.seals:
             self._tasks.spawn(self._seal(task))
+        for task in turn.checks.values():
+            self._tasks.spawn(self._check_taken(task))
         self._observe(turn)
         self._meter.observe(turn, self.clock.monotonic())
 
@@ -499,7 +524,22 @@ class Dispatcher:
     async def _seal(self, task: Task) -> None:
         """Seal a task's journal, however long its shard is unavailable, and report the outcome to the machine."""
         head = await self._call_journal(partial(self.journals.seal, task, lambda: self.read(self._home.confirm())))
+        if head.state == lifecycle.CANCELLED and (head.steps or task.pipeline.stage):
+            await Cascade(self._next_stage, self.journals, self._grants.keys().task_id_key).run(task)
         self._post(_Event(partial(self.machine.on_sealed, task.id, head)))
+
+    async def _check_taken(self, task: Task) -> None:
+        """Tell the machine what the journals say about a taken message, until it needs no further check."""
+        backoff = Backoff(0.5, SWEEP_S_MAX)
+
+        def report(heads: tuple[JournalHead, JournalHead]) -> bool:
+            return messages.on_checked(self.machine.table, task.id, *heads, self._turn_ms)
+
+        while True:
+            heads = await self._call_journal(partial(taken.settle, self.journals, task))
+            if await self._request(partial(report, heads)):
+                return
+            await asyncio.sleep(backoff.next_s())
 
     async def _restore_replays(self) -> None:
         """Find replays that only a journal remembers. Whatever rewinds a record also restarts its dispatcher."""

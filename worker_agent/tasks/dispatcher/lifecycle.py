@@ -21,11 +21,13 @@ EXPIRED = task_pb2.TASK_STATE_EXPIRED
 FORWARDING = task_pb2.TASK_STATE_FORWARDING
 FORWARDED = task_pb2.TASK_STATE_FORWARDED
 SEALING = task_pb2.TASK_STATE_SEALING
+TAKEN = task_pb2.TASK_STATE_TAKEN
 
 TRANSITIONS = {
-    WAITING: {RUNNING, SEALING, CANCELLED, EXPIRED},
+    WAITING: {RUNNING, TAKEN, SEALING, CANCELLED, EXPIRED},
+    TAKEN: {WAITING, SUCCEEDED, FAILED, CANCELLED, EXPIRED},
     RUNNING: {WAITING, SUCCEEDED, FORWARDING, SEALING, CANCELLED},
-    SEALING: {SUCCEEDED, FORWARDING, FAILED, CANCELLED, EXPIRED},
+    SEALING: {SUCCEEDED, FORWARDING, TAKEN, FAILED, CANCELLED, EXPIRED},
     FORWARDING: {FORWARDED, FAILED, CANCELLED, EXPIRED},
     FAILED: {WAITING},  # An operator replays a dead letter.
     EXPIRED: {WAITING},
@@ -78,12 +80,25 @@ def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -
         submitted_unix_ms=task.submitted_unix_ms,
         run_unix_ms=task.run_unix_ms,
         is_keyed=task.is_keyed,
+        interruptions=task.interruptions,
         caller_id=task.caller_id,
         parent_id=task.parent_id,
         attempts_max=task.attempts_max,
         pipeline=task.pipeline if task.HasField("pipeline") else None,
         deadline_unix_ms=task.expires_unix_ms if task.has_deadline else 0,
     )
+
+
+def take(task: Task, taker_id: str) -> None:
+    """Make a task part of another's turn. From now on that task's commit may create this one's journal."""
+    _move(task, TAKEN)
+    task.taker_id, task.is_keyed, task.error = taker_id, True, ""
+
+
+def give_back(task: Task) -> None:
+    """Let a taken task wait again."""
+    _move(task, WAITING)
+    task.taker_id = ""
 
 
 def begin_sealing(task: Task, state: task_pb2.TaskState.ValueType, error: str) -> None:
@@ -97,8 +112,10 @@ def end_sealing(task: Task, head: JournalHead, now_ms: int) -> None:
     task.ClearField("closing_state")
     task.outputs, task.run_unix_ms = head.outputs, max(task.run_unix_ms, head.run_unix_ms)
     if head.state == SUCCEEDED:
-        task.submitted_unix_ms, task.error = head.submitted_unix_ms, ""
+        task.submitted_unix_ms, task.error, task.taker_id = head.submitted_unix_ms, "", head.taker_id
         _succeed(task, head.result, now_ms)
+    elif head.state == TAKEN:
+        take(task, head.taker_id)
     else:
         finish(task, head.state, now_ms, head.error)
 
@@ -120,13 +137,15 @@ def end_attempt(
     attempt = task.attempts[-1]
     attempt.finished_unix_ms, attempt.outcome, attempt.tokens = now_ms, result.outcome, result.tokens
     attempt.error, task.outputs = result.error[:ERROR_CHARS_MAX], max(task.outputs, result.outputs)
+    task.ClearField("interruption")
     if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
         # The next stage's id derives from this time, so a stage that is submitted again finds the same successor.
         task.submitted_unix_ms = result.submitted_unix_ms or task.submitted_unix_ms
         task.unused_steps.extend(result.unused_steps)
         _succeed(task, result.result, now_ms)
         return
-    is_failure = result.outcome != task_pb2.ATTEMPT_OUTCOME_RELEASED
+    is_failure = result.outcome not in (task_pb2.ATTEMPT_OUTCOME_RELEASED, task_pb2.ATTEMPT_OUTCOME_INTERRUPTED)
+    task.interruptions += result.outcome == task_pb2.ATTEMPT_OUTCOME_INTERRUPTED
     task.failures += is_failure
     if task.cancel_requested:
         begin_sealing(task, CANCELLED, CANCEL_REASON)
@@ -151,7 +170,7 @@ def replay(task: Task, now_ms: int) -> None:
     _move(task, WAITING)
     task.failures = task.finished_unix_ms = 0
     task.has_deadline = task.cancel_requested = False
-    task.error = ""
+    task.error = task.taker_id = ""
     task.run_unix_ms = max(now_ms, task.run_unix_ms + 1)
     task.due_unix_ms, task.expires_unix_ms = now_ms, now_ms + round(CLASSES[task.priority].ttl_s * 1000)
 

@@ -34,7 +34,7 @@ from coordinator.common.model.errors import (
 from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
 from coordinator.features.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Priority
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.tasks.dispatcher import lifecycle
+from worker_agent.tasks.dispatcher import lifecycle, messages
 from worker_agent.tasks.dispatcher.queues import WAITING_PHASES, Entry, Lane, Phase
 from worker_agent.tasks.dispatcher.table import TaskTable
 from worker_agent.tasks.dispatcher.throttles import Gate
@@ -141,7 +141,7 @@ class DispatchMachine:
 
     # Requests
 
-    def submit(self, task: Task) -> bool:
+    def submit(self, task: Task, interrupts: bool = False) -> bool:
         """Queue a task, or return False if it already exists. Raises QueueFull or BackendUnavailable."""
         table, entry = self.table, Entry(task)
         if entry.id in table.entries or entry.id in table.turn.changed or entry.id in self._finished:
@@ -150,6 +150,8 @@ class DispatchMachine:
             raise BackendUnavailable(f"queue {entry.queue} is unavailable: {self.problems[entry.queue]}")
         self._check_room(entry)
         table.add(entry, self._now_ms)
+        if interrupts:
+            messages.interrupt(table, entry)
         self._totals[entry.priority].submitted_total += 1
         self._observe("request_rate", entry, 1)
         return True
@@ -312,6 +314,7 @@ class DispatchMachine:
             if entry.id in held:
                 if entry.task.cancel_requested:
                     self._send_cancel(entry.task)
+                messages.send_interruption(entry.task, self.table.turn.frames[instance.id])
             elif entry.task.attempts[-1].incarnation == hello.incarnation:
                 self._give_up(instance, entry, task_pb2.ATTEMPT_OUTCOME_RELEASED, "did not receive the assignment")
             else:
@@ -338,6 +341,7 @@ class DispatchMachine:
             entry.has_output = True
             self._observe_latency("first_output_time", entry)
         self.table.turn.emitted.add(entry.id)
+        self.table.turn.emitted.update(each.id for each in self.table.taken_by(entry.id))
 
     def _give_up(self, instance: Instance, entry: Entry, outcome: task_pb2.AttemptOutcome.ValueType, why: str) -> None:
         result = dispatch_pb2.AttemptResult(outcome=outcome, error=f"instance {instance.id} {why}")
@@ -362,6 +366,8 @@ class DispatchMachine:
             if instance.is_connected:
                 self._balancer.record(instance.id, duration_ms, succeeded, self._now_s)
         lifecycle.end_attempt(entry.task, result, self._now_ms, self._settings, self._rng)
+        if result.steps_aside and entry.task.state == lifecycle.WAITING:
+            self.table.step_aside(entry, self._now_ms)
         self.table.update(entry, self._now_ms)
         self._apply_throttle(entry, result)
 
@@ -575,6 +581,8 @@ class DispatchMachine:
         """Return the tasks that a task waits for, or None if it is not known to wait for any."""
         if entry.phase is Phase.SERIAL and (head := self.table.line_head(entry)) is not entry:
             return task_pb2.TaskWaits(id=entry.id, name=entry.name, waits_for=[head.id], is_in_line=True)
+        if entry.phase is Phase.TAKEN:
+            return task_pb2.TaskWaits(id=entry.id, name=entry.name, waits_for=[entry.task.taker_id], is_in_line=True)
         if entry.phase is Phase.RUNNING and not entry.task.cancel_requested:
             attempt = entry.task.attempts[-1]
             holder = self.instances[attempt.instance_id]
@@ -595,6 +603,10 @@ class DispatchMachine:
                 return "" if holder.is_connected else f"instance {holder.id} is disconnected; its lease has not ended"
             case Phase.FORWARDING:
                 return self._back_pressure(entry.stage)
+            case Phase.TAKEN:
+                return f"task {entry.task.taker_id} has taken it into its turn"
+            case Phase.SEALING if entry.task.closing_state == lifecycle.CANCELLED and entry.task.attempts:
+                return "its journal is being sealed and its children cancelled; if this lasts, see `clusterctl status`"
             case Phase.SEALING:
                 return "its journal is being sealed; if this lasts, check the user's shard with `clusterctl status`"
             case Phase.THROTTLED:
@@ -639,6 +651,7 @@ class DispatchMachine:
             row.ready = self._count(row.priority, Phase.READY, Phase.PUBLISHED)
             row.delayed = self._count(row.priority, Phase.DELAYED)
             row.blocked = self._count(row.priority, Phase.SERIAL, Phase.THROTTLED, Phase.FORWARDING, Phase.SEALING)
+            row.blocked += self._count(row.priority, Phase.TAKEN)
             row.running = self._count(row.priority, Phase.RUNNING)
             row.dead = dead[row.priority]
         for lane in self.table.ready.lanes.values():

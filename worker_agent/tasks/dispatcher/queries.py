@@ -99,6 +99,12 @@ async def stream_task(
             dispatcher.check_running()
             changed.clear()
             finished = final[0] if final else None  # Noted before the read, which then has all of its output.
+            if (entry := dispatcher.machine.table.entries.get(task_id)) and not finished:
+                known = entry.record or Task(output_offset=task.output_offset)
+                if (known.taker_id, known.output_offset) != (task.taker_id, task.output_offset):
+                    task = await get_task(dispatcher, task_id, scope)
+            if retraction := reader.follow(finished or task):
+                yield task_pb2.StreamTaskResponse(output=[retraction])
             if finished and finished.state == lifecycle.SUCCEEDED and reader.index >= finished.outputs:
                 break
             if output := await reader.read():

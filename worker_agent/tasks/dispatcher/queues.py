@@ -40,6 +40,8 @@ class Phase(enum.IntEnum):
     RUNNING = enum.auto()
     FORWARDING = enum.auto()
     SEALING = enum.auto()
+    TAKEN = enum.auto()
+    """Part of another task's turn; see messages.py."""
 
 
 WAITING_PHASES = (Phase.DELAYED, Phase.SERIAL, Phase.PUBLISHED, Phase.THROTTLED, Phase.READY)

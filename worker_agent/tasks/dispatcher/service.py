@@ -226,6 +226,13 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         dispatcher = await self._dispatchers.get(request.partition)
         return task_pb2.GetTaskWaitsResponse(tasks=await queries.task_waits(dispatcher, request.ids))
 
+    async def TakePending(self, request: task_pb2.TakePendingRequest, context: Context) -> task_pb2.TakePendingResponse:
+        _check_count([*request.recorded_ids, *request.known_ids])
+        if (caller := await self._caller(request, context, "TakePending")).kind != "grant":
+            raise Forbidden("only a running task may take messages; call ctx.take_pending in its handler")
+        dispatcher = await self._dispatchers.get(request.partition)
+        return task_pb2.TakePendingResponse(tasks=await dispatcher.take_pending(caller.task_id, request))
+
     async def Attach(  # type: ignore[override]  # The generated types do not allow `context.write` handlers.
         self, request_iterator: AsyncIterator[dispatch_pb2.ExecutorFrame], context: Context
     ) -> None:

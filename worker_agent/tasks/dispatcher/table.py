@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from copy import copy
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -50,6 +50,8 @@ class Turn:
     """Instances whose lease has expired."""
     forwards: list[Task] = field(default_factory=list)
     seals: list[Task] = field(default_factory=list)
+    checks: dict[str, Task] = field(default_factory=dict)
+    """Taken messages whose journals must be read, by id."""
     publishes: list[Entry] = field(default_factory=list)
     acks: list[tuple[str, str]] = field(default_factory=list)
     """The queue and task id of broker messages."""
@@ -80,6 +82,8 @@ class TaskTable:
         self._unacked: set[Entry] = set()
         self._lines: dict[tuple[str, str], OrderedDict[Entry, None]] = {}
         """Serial tasks by user and stage. With a shared line, back pressure between stages could deadlock."""
+        self._taken: dict[str, dict[Entry, None]] = {}
+        """Taken messages by the id of their taker."""
         self._timers: list[tuple[int, int, str]] = []
         """A heap of (time, sequence, task id). Obsolete items are skipped."""
         self._recovered: list[tuple[bool, bool, int, str, bool]] = []
@@ -93,9 +97,10 @@ class TaskTable:
         self.queue_sizes[entry.queue] += 1
         self._sequence = max(self._sequence, entry.sequence)
         is_waiting = task.state == lifecycle.WAITING
+        is_in_line = is_waiting or task.state == lifecycle.TAKEN
         has_delay = task.due_unix_ms > task.submitted_unix_ms
         # Tasks that have started return to the head of their lines.
-        heapq.heappush(self._recovered, (is_waiting, not task.failures, entry.sequence, entry.id, has_delay))
+        heapq.heappush(self._recovered, (is_in_line, not task.failures, entry.sequence, entry.id, has_delay))
         if is_waiting and not task.attempts:
             entry.record = None
         return entry
@@ -109,7 +114,10 @@ class TaskTable:
                 entry.due_ms = min(entry.due_ms, now_ms)
             if entry.is_serial and entry.record is not None and entry.record.attempts:
                 self._join_line(entry)
-            if is_waiting:
+            if entry.record is not None and entry.record.state == lifecycle.TAKEN:
+                self._join_line(entry)
+                self._activate(entry)
+            elif is_waiting:
                 entry.record = None
                 self._enqueue(entry, now_ms)
             else:
@@ -119,11 +127,14 @@ class TaskTable:
 
     def add(self, entry: Entry, now_ms: int) -> None:
         """Add a waiting task behind all others."""
-        # The clock keeps the order across a store that is offline, whose sequences are unknown.
-        self._sequence = entry.sequence = entry.task.sequence = max(self._sequence + 1, now_ms * 1000)
+        self._number(entry, now_ms)
         self.entries[entry.id] = entry
         self.queue_sizes[entry.queue] += 1
         self.update(entry, now_ms)
+
+    def _number(self, entry: Entry, now_ms: int) -> None:
+        # The clock keeps the order across a store that is offline, whose sequences are unknown.
+        self._sequence = entry.sequence = entry.task.sequence = max(self._sequence + 1, now_ms * 1000)
 
     def update(self, entry: Entry, now_ms: int) -> None:
         """Store and reindex a task whose state has changed."""
@@ -135,6 +146,40 @@ class TaskTable:
             self._remove(entry, now_ms)
         else:
             self._activate(entry)
+
+    def step_aside(self, entry: Entry, now_ms: int) -> None:
+        """Give up a serial task's place, so that `update` puts it at the end of its line."""
+        self.leave_line(entry, now_ms)
+        self._number(entry, now_ms)
+
+    def leave_line(self, entry: Entry, now_ms: int) -> None:
+        """Take a task out of its user's line, if it is in one, and let the next one go ahead."""
+        if entry.is_serial and entry in (line := self._lines.get((entry.user, entry.stage), OrderedDict())):
+            del line[entry]
+            if not line:
+                del self._lines[entry.user, entry.stage]
+            elif (head := self.line_head(entry)).phase is Phase.SERIAL:
+                self._release(head, now_ms)
+            elif head.phase is Phase.TAKEN:
+                self.turn.checks[head.id] = head.task
+
+    def hold_for_taker(self, entry: Entry) -> None:
+        """Store and index a task that has been taken. It keeps its place in line."""
+        self._set_phase(entry, Phase.TAKEN)
+        self._taken.setdefault(entry.task.taker_id, {})[entry] = None
+        self.turn.changed[entry.id] = entry.task
+        self.turn.emitted.add(entry.id)
+
+    def drop_from_taker(self, entry: Entry) -> None:
+        """Undo the indexing of `hold_for_taker`. Call it before `taker_id` changes."""
+        del (held := self._taken[entry.task.taker_id])[entry]
+        if not held:
+            del self._taken[entry.task.taker_id]
+        self.turn.emitted.add(entry.id)
+
+    def taken_by(self, task_id: str) -> Iterable[Entry]:
+        """Return the messages that a task has taken."""
+        return self._taken.get(task_id, ())
 
     def remove_replayable(self, task: Task) -> bool:
         """Delete a stored dead letter or expired task. Return False if the task is neither."""
@@ -195,6 +240,10 @@ class TaskTable:
         """Return the first task in a serial task's line."""
         return next(iter(self._lines[entry.user, entry.stage]))
 
+    def line(self, entry: Entry) -> Iterator[Entry]:
+        """Iterate over the line of a task's user and stage."""
+        return iter(self._lines.get((entry.user, entry.stage), ()))
+
     def line_length(self, entry: Entry) -> int:
         """Count the tasks in a serial task's line."""
         return len(self._lines[entry.user, entry.stage])
@@ -241,6 +290,9 @@ class TaskTable:
         elif entry.task.state == lifecycle.SEALING:
             self._set_phase(entry, Phase.SEALING)
             self.turn.seals.append(entry.task)
+        elif entry.task.state == lifecycle.TAKEN:
+            self.hold_for_taker(entry)
+            self.turn.checks[entry.id] = entry.task
         else:
             self._set_phase(entry, Phase.FORWARDING)
             self.turn.forwards.append(entry.task)
@@ -251,12 +303,9 @@ class TaskTable:
         self.queue_sizes[entry.queue] -= 1
         if entry.task.state == lifecycle.FAILED:
             self.dead[entry.id] = DeadLetter(now_ms, entry.priority)
-        if entry.is_serial and (line := self._lines.get((entry.user, entry.stage))):
-            line.pop(entry, None)
-            if not line:
-                del self._lines[entry.user, entry.stage]
-            elif (head := self.line_head(entry)).phase is Phase.SERIAL:
-                self._release(head, now_ms)
+        self.leave_line(entry, now_ms)
+        for message in self.taken_by(entry.id):
+            self.turn.checks[message.id] = message.task
 
     def _set_phase(self, entry: Entry, phase: Phase | None) -> None:
         if entry.phase is Phase.READY:

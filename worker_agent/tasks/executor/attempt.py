@@ -41,15 +41,20 @@ from worker_agent.sdk.runtime import (
     RuntimeRequest,
     SettleTokens,
     StartStep,
+    StopForMessage,
     Submit,
+    TakePending,
 )
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
+from worker_agent.tasks.executor.commands import Interrupt
 from worker_agent.tasks.executor.cycles import Waits
+from worker_agent.tasks.executor.process import HandlerProcess
 from worker_agent.tasks.executor.supervisor import Supervisor
-from worker_agent.tasks.journal.layout import OUTPUTS, STEPS
+from worker_agent.tasks.journal.layout import OUTPUTS, STEPS, Address
 from worker_agent.tasks.journal.lines import LineLimiter
 from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.journal.taken import taken_rows
 from worker_agent.tasks.journal.writer import AlreadyEnded, Fenced, JournalWriter
 
 Outcome: TypeAlias = task_pb2.AttemptOutcome.ValueType
@@ -109,6 +114,8 @@ class Attempt:
         )
         self._lines = LineLimiter(self._journal.add_line)
         self._stopped: AttemptResult | None = None
+        self._process: HandlerProcess | None = None
+        self._interruption: task_pb2.Interruption | None = None
         self._is_interruptible = False
         self._result: AttemptResult | None = None
         self._reads: dict[str, Item] = {}
@@ -121,6 +128,12 @@ class Attempt:
     def stop(self, outcome: Outcome, reason: str) -> None:
         """Stop the handler and report this outcome. A commit in progress continues and decides the outcome itself."""
         self._stop_with(AttemptResult(outcome=outcome, error=reason))
+
+    def interrupt(self, cause: task_pb2.Interruption) -> None:
+        """Tell the handler, once it runs, about a newer message. It answers with `StopForMessage`, or continues."""
+        self._interruption = cause
+        if self._process is not None:
+            self._process.call(Interrupt(*self.key, cause.message_id, cause.may_take)).cancel()
 
     def _send(self, request: ReadRequest | ScanRequest | WriteRequest) -> Awaitable[Any]:
         request.grant = self.grant
@@ -189,6 +202,9 @@ class Attempt:
             outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
             return AttemptResult(outcome=outcome, error=str(error), retry_after_s=RELEASE_DELAY_S)
         timer = asyncio.get_running_loop().call_later(assignment.timeout_s, self._time_out)
+        self._process = process
+        if self._interruption:  # After the handler has been started.
+            asyncio.get_running_loop().call_soon(self.interrupt, self._interruption)
         try:
             handled, changes = await process.run(self, self._invocation())
         except ChannelClosed:
@@ -213,6 +229,8 @@ class Attempt:
                 if value is None
                 else Mutation(key=key, put=value.encode(), expected_version=version)
             )
+        if changes.taken:
+            mutations += taken_rows(self._journals, Address.of(self.key[0], self._assignment.user), changes.taken)
         return mutations
 
     @property
@@ -223,7 +241,13 @@ class Attempt:
         assignment = self._assignment
         trace_context = dict(assignment.trace_context) if assignment.trace_context else {}
         return Invocation(
-            *self.key, assignment.name, assignment.user, assignment.arguments, self._idempotency_key, trace_context
+            *self.key,
+            assignment.name,
+            assignment.user,
+            assignment.arguments,
+            self._idempotency_key,
+            trace_context,
+            assignment.interruptions,
         )
 
     def _time_out(self) -> None:
@@ -273,6 +297,14 @@ class Attempt:
                 return request.respond(await self._submit(task_pb2.TaskSubmission(**vars(submission))))
             case Result(task_id):
                 return request.respond(await self._wait_for_child(task_id))
+            case TakePending():
+                asked = task_pb2.TakePendingRequest(attempt=self._assignment.attempt, **vars(request))
+                found = await self._router.take_pending(self._assignment.task_id, asked)
+                return request.respond([(each.id, each.arguments) for each in found])
+            case StopForMessage(message_id, steps_aside):
+                outcome, reason = task_pb2.ATTEMPT_OUTCOME_INTERRUPTED, f"interrupted by task {message_id}"
+                self._stop_with(AttemptResult(outcome=outcome, error=reason, steps_aside=steps_aside))
+                return request.respond(None)
             case _:
                 assert_never(request)
 

@@ -55,6 +55,16 @@ class Cancel(Request[None]):
 
 
 @dataclass(frozen=True)
+class Interrupt(Request[None]):
+    """Tell an attempt about a newer message; see `Inbox.interrupt`."""
+
+    task_id: str
+    attempt: int
+    message_id: str
+    may_take: bool
+
+
+@dataclass(frozen=True)
 class CollectMetrics(Request[tuple[list[tuple[str, str, float, int]], list[tuple[str, str, int]]]]):
     """Return the events since the last call, and the gauges."""
 
@@ -76,4 +86,4 @@ class Close(Request[None]):
     """Run the shutdown hooks."""
 
 
-Command: TypeAlias = Load | Start | Run | Cancel | CollectMetrics | Ping | CheckDependencies | Close
+Command: TypeAlias = Load | Start | Run | Cancel | Interrupt | CollectMetrics | Ping | CheckDependencies | Close

@@ -36,6 +36,7 @@ from worker_agent.tasks.executor.commands import (
     CollectMetrics,
     Command,
     HandlerResult,
+    Interrupt,
     Load,
     Ping,
     Run,
@@ -86,6 +87,9 @@ class _Service:
                 return command.respond(await self._run_logged(number, invocation))
             case Cancel(number):
                 self._cancel(number)
+                return command.respond(None)
+            case Interrupt(task_id, attempt, message_id, may_take):
+                self._runner.interrupt(task_id, attempt, message_id, may_take)
                 return command.respond(None)
             case CollectMetrics():
                 metrics.record("gc_frequency", self._collections.take())

@@ -230,6 +230,9 @@ class DispatcherStream:
         for ref in frame.cancels:
             if attempt := self.held.get((ref.task_id, ref.attempt)):
                 attempt.stop(task_pb2.ATTEMPT_OUTCOME_CANCELLED, "cancelled by a caller")
+        for each in frame.interruptions:
+            if attempt := self.held.get((each.task_id, each.attempt)):
+                attempt.interrupt(each.cause)
         if self.held:
             self.idle.clear()
         else:

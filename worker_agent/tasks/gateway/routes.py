@@ -32,7 +32,7 @@ from coordinator.features.auth.tokens.model import SECRET_PREFIX, Token
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.tasks.history import LogLine, Step
-from coordinator.features.tasks.model import parse_priority
+from coordinator.features.tasks.model import parse_on_busy, parse_priority
 from coordinator.features.tasks.router import TaskRouter
 from worker_agent.tasks.gateway import schema
 from worker_agent.tasks.gateway.openapi import openapi_document
@@ -252,9 +252,10 @@ async def _read_submission(request: web.Request, query: schema.SubmitQuery) -> t
             name=request.match_info["name"],
             arguments=arguments,
             priority=parse_priority(query.priority),
+            on_busy=parse_on_busy(query.on_busy or ""),
             idempotency_key=request.headers.get("Idempotency-Key", ""),
             trace_context={name: request.headers[name] for name in TRACE_HEADERS if name in request.headers},
-            **query.model_dump(exclude={"wait_s", "priority"}),
+            **query.model_dump(exclude={"wait_s", "priority", "on_busy"}),
         )
     except UnicodeError:
         raise InvalidRequest("a header contains invalid characters; encode it as UTF-8") from None

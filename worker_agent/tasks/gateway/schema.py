@@ -18,7 +18,7 @@ POSITION = r"([0-9]{1,9})\.([0-9]{1,9})"
 """STAGE.INDEX: an event id, or the end of a page."""
 
 State = Literal[
-    "waiting", "running", "forwarding", "forwarded", "sealing", "succeeded", "failed", "cancelled", "expired"
+    "waiting", "running", "taken", "forwarding", "forwarded", "sealing", "succeeded", "failed", "cancelled", "expired"
 ]
 
 
@@ -43,6 +43,9 @@ class SubmitQuery(WaitQuery):
     deadline_s: float = Field(0, ge=0, description="Expire unless finished this long after submission.")
     timeout_s: float = Field(0, ge=0, description="Overrides the time limit of one attempt.")
     attempts_max: int = Field(0, ge=0, le=1_000, description="Overrides the total number of runs.")
+    on_busy: Literal["queue", "interrupt"] | None = Field(
+        None, description="Overrides what a serial task does if the user's previous one is running."
+    )
 
 
 class MintQuery(Query):
@@ -118,6 +121,7 @@ class Task:
     finished_unix_ms: int | None
     attempts: list[Attempt]
     unused_steps: list[str]
+    taken_by: str | None
 
     @classmethod
     def from_proto(cls, task: task_pb2.Task) -> Self:
@@ -136,6 +140,7 @@ class Task:
             finished_unix_ms=task.finished_unix_ms or None,
             attempts=[Attempt.from_proto(attempt) for attempt in task.attempts],
             unused_steps=list(task.unused_steps),
+            taken_by=task.taker_id or None,
         )
 
 

@@ -11,6 +11,7 @@ holds both, and that outcome is never replaced.
    later run, such as a replay, reopens a sealed journal.
 4. A journal is collected only once the dispatchers confirm that neither its task nor that task's caller can run again.
 
-`layout` names the rows. `store` reads, opens and seals. `writer` appends and commits for one attempt. The rules that
+`layout` names the rows. `store` reads, opens and seals. `writer` appends and commits for one attempt. `taken`
+covers messages that one task takes from another. The rules that
 match a handler's calls to entries are in worker_agent/sdk/replay.py.
 """

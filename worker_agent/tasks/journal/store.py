@@ -11,7 +11,7 @@ from typing import Any
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.journal_pb2 import JournalBatch, JournalHead
 from coordinator.api.v1.state_pb2 import Item, Mutation, ReadRequest, ScanRequest, WriteRequest
-from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, JournalEntry, Task
+from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, TASK_STATE_TAKEN, JournalEntry, Task
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import VersionConflict
 from coordinator.common.rpc.masters import new_request_id
@@ -32,7 +32,8 @@ def new_head(task: Task | TaskAssignment) -> JournalHead:
 
 def has_ended(head: JournalHead, run_unix_ms: int) -> bool:
     """Return whether a journal has an outcome that the given run must accept."""
-    return head.state == TASK_STATE_SUCCEEDED or (bool(head.state) and head.run_unix_ms >= run_unix_ms)
+    is_permanent = head.state in (TASK_STATE_SUCCEEDED, TASK_STATE_TAKEN)
+    return is_permanent or (bool(head.state) and head.run_unix_ms >= run_unix_ms)
 
 
 class Journals:

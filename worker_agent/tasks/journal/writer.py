@@ -47,7 +47,8 @@ class AlreadyEnded(DefiniteError):
     """The journal already has an outcome."""
 
     def __init__(self, head: JournalHead) -> None:
-        super().__init__(head.error or "the task has already succeeded")
+        ending = f"been taken by task {head.taker_id}" if head.taker_id else "already succeeded"
+        super().__init__(head.error or f"the task has {ending}")
         self.head = head
 
 
@@ -224,7 +225,7 @@ class JournalWriter:
             self._fence = (await self._retry(partial(self._journals.send, request))).version
         except VersionConflict as conflict:
             if conflict.key.startswith(HEAD):
-                raise Fenced("another attempt has taken over the task's journal") from None
+                raise Fenced("another attempt has taken over the task's journal, or a taken message's") from None
             raise
         has_output, self.head = new.outputs > self.head.outputs, new
         for _ in range(appends):

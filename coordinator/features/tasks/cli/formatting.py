@@ -54,6 +54,7 @@ def task_text(task: task_pb2.Task, overview: Overview) -> str:
         ("pool", task.pool),
         ("class", _class_name(task.priority)),
         ("parent", task.parent_id),
+        ("taken by", task.taker_id),
         ("submitted", local_time(task.submitted_unix_ms)),
         ("expires", local_time(task.expires_unix_ms) if is_waiting else ""),
         ("finished", local_time(task.finished_unix_ms) if task.finished_unix_ms else ""),

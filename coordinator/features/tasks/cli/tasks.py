@@ -19,7 +19,7 @@ from coordinator.features.tasks.cli import formatting
 from coordinator.features.tasks.cli.options import duration_option, limit_option, pool_option, queue_option
 from coordinator.features.tasks.client import TaskHandle, TaskOptions, TasksClient
 from coordinator.features.tasks.history import Overview, Retraction
-from coordinator.features.tasks.model import FINAL_STATES, STATES, state_name
+from coordinator.features.tasks.model import FINAL_STATES, ON_BUSY, STATES, state_name
 from coordinator.features.tasks.router import task_result
 
 NOTICE_AFTER_S = 3.0
@@ -65,6 +65,11 @@ def _read_arguments(text: str) -> dict[str, Any]:
 @duration_option("--timeout", "timeout_s", help="The time limit of one attempt.")
 @click.option("--attempts", "attempts_max", type=click.IntRange(1, 1000), help="The total number of runs.")
 @click.option("--idempotency-key", default="", help="Submissions with the same name, user and key are one task.")
+@click.option(
+    "--on-busy",
+    type=click.Choice(tuple(ON_BUSY)),
+    help="What a serial task does if the user's previous one is running. Defaults to the handler's.",
+)
 @click.option("--wait", is_flag=True, help="Wait for the task and print its result.")
 @_wait_timeout_option
 @_follow_option
@@ -85,6 +90,7 @@ def submit(
     \b
     Examples:
       clusterctl tasks submit chat --user ann --args '{"message":"hi"}' --wait
+      clusterctl tasks submit chat --user ann --args '{"message":"no, Oslo"}' --on-busy interrupt
       clusterctl tasks submit report --args @report.json --priority P6 --delay 10m
     """
     if wait_timeout_s and not (wait or follow):
@@ -237,7 +243,7 @@ def logs(session: Session, task_id: str, follow: bool) -> None:
 @click.argument("task_id", metavar="ID")
 @pass_session
 def cancel(session: Session, task_id: str) -> int:
-    """Cancel a task.
+    """Cancel a task and its children, except for detached ones.
 
     A running task is asked to stop and may still succeed. Exits with status 1 if the task had already ended.
 
@@ -254,6 +260,8 @@ def cancel(session: Session, task_id: str) -> int:
         text, exit_status = "is being cancelled, unless it has already succeeded", 0
     elif task.state == task_pb2.TASK_STATE_SEALING:
         text, exit_status = f"is already ending as {state_name(task.closing_state)}", EXIT_FAILED
+    elif task.state == task_pb2.TASK_STATE_TAKEN:
+        text, exit_status = f"is part of task {task.taker_id} and ends with it; cancel that task to stop both", 0
     else:
         text, exit_status = "was asked to stop", 0
     session.show(formatting.task_to_plain(task), lambda: f"task {task.id} {text}")

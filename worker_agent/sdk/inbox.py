@@ -1,0 +1,162 @@
+"""Messages that arrive during a turn: `ctx.take_pending`, and stopping for `on_busy="interrupt"`.
+
+A take is a step whose result is the messages. Their ids go into `Changes`, so only those that the committing attempt
+has seen stay taken. A replay confirms them first, because they return to the queue when the task becomes a dead letter.
+After an interruption, the last recorded take also gets the newer messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import json
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from typing import Any
+
+from coordinator.common.model.errors import InvalidArguments, InvalidRequest
+from coordinator.features.tasks.model import TAKEN_MAX
+from worker_agent.sdk.identity import Identity, digest
+from worker_agent.sdk.payloads import ResultType
+from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.runtime import Invocation, Runtime, StopForMessage, TakePending
+
+STEP_NAME = "ctx.take_pending"
+START_GRACE_S = 1.0
+"""How long a handler has to reach its first take. Stepping aside before that would reorder a burst of messages."""
+
+Function = Callable[..., Any]
+
+
+@dataclass(frozen=True)
+class PendingMessage:
+    """A queued task that `ctx.take_pending` has taken into the running turn."""
+
+    id: str
+    arguments: dict[str, Any]
+    """As its handler would have got them: validated, converted, and with defaults."""
+
+
+class Inbox:
+    """The messages of one attempt. `decode` converts JSON arguments for a user."""
+
+    def __init__(
+        self,
+        invocation: Invocation,
+        is_serial: bool,
+        runtime: Runtime,
+        replay: Replay,
+        decode: Callable[[str, str], Awaitable[dict[str, Any]]],
+    ) -> None:
+        self._invocation = invocation
+        self._is_serial = is_serial
+        self._runtime = runtime
+        self._replay = replay
+        self._decode = decode
+        self._loop = asyncio.get_running_loop()
+        self._grace_until_s = self._loop.time() + START_GRACE_S
+        self._taking = asyncio.Lock()
+        self._known_ids: list[str] = []
+        self._holds: set[object] = set()
+        """The calls that must end before the attempt may stop."""
+        self._interruption: tuple[str, bool] | None = None
+        self._stopping: asyncio.Future[None] | None = None
+
+    async def take(self, name: str) -> list[PendingMessage]:
+        """See `Context.take_pending`."""
+        if not self._is_serial:
+            raise InvalidRequest(f"task {self._invocation.name!r} has no line to take from; declare it serial=True")
+        if step := self._replay.step_name:
+            raise InvalidRequest(f"step {step!r} calls ctx.take_pending, but a retry would skip it; call it outside")
+        self._holds.add(hold := object())
+        try:
+            async with self._taking:
+                return await self._take(Identity(f"{STEP_NAME} {name}".strip(), digest([STEP_NAME, name]), True))
+        finally:
+            self._release(hold)
+
+    async def _take(self, identity: Identity) -> list[PendingMessage]:
+        replay, interruptions = self._replay, self._invocation.interruptions
+        room = TAKEN_MAX - len(replay.changes.taken or ())
+        revised: dict[str, Any] | None = None
+
+        async def reserve(recorded_ids: list[str], count: int) -> dict[str, Any]:
+            # Older ids have been committed, and the dispatcher finds their journals.
+            found = await self._runtime.call(TakePending(recorded_ids, max(0, count), self._known_ids[-500:]))
+            return {"messages": dict(found), "interruptions": interruptions}
+
+        async def fetch() -> dict[str, Any]:
+            return revised or await reserve([], room)
+
+        if entry := await replay.peek(identity):
+            recorded = json.loads(entry.value)
+            ids = list(recorded["messages"])
+            is_reopened = recorded["interruptions"] < interruptions and replay.count_unused(STEP_NAME) == 1
+            if ids or is_reopened:
+                revised = await reserve(ids[:room], room - len(ids) if is_reopened else 0)
+                if is_reopened or set(revised["messages"]) != set(ids):
+                    replay.forget(identity)
+        messages = (await replay.step(identity, fetch, ResultType(), sys.maxsize))["messages"]
+        taken = []
+        for message_id, arguments in messages.items():
+            with suppress(InvalidArguments):  # It returns to the queue and fails there, without harm to this turn.
+                taken.append(PendingMessage(message_id, await self._decode(arguments, self._invocation.user)))
+        self._known_ids += messages
+        replay.changes.taken = [*(replay.changes.taken or ()), *(each.id for each in taken)]
+        return taken
+
+    @asynccontextmanager
+    async def step(self) -> AsyncIterator[Callable[[Function], Function]]:
+        """Enclose a step, and yield a wrapper for its function.
+
+        A thread cannot be stopped, so an interruption waits until a plain function's result is recorded. Otherwise its
+        effect would happen twice.
+        """
+        hold = object()
+
+        async def unheld(result: Awaitable[Any]) -> Any:
+            self._release(hold)
+            return await result
+
+        def guard(function: Function) -> Function:
+            def call(*args: Any, **kwargs: Any) -> Any:
+                return unheld(result) if inspect.isawaitable(result := function(*args, **kwargs)) else result
+
+            if inspect.iscoroutinefunction(function) or not self._is_serial:
+                return function
+            self._holds.add(hold)
+            return call
+
+        try:
+            yield guard
+        finally:
+            self._release(hold)
+        if self._stopping:
+            await asyncio.wait([self._stopping])
+
+    def interrupt(self, message_id: str, may_take: bool) -> None:
+        """Stop the attempt for a newer message as soon as that is safe, unless it takes the message first."""
+        self._interruption = message_id, may_take
+        self._stop_if_due()
+        self._loop.call_at(self._grace_until_s, self._end_grace)
+
+    def _end_grace(self) -> None:
+        self._grace_until_s = 0  # A timer can fire a little early.
+        self._stop_if_due()
+
+    def _release(self, hold: object) -> None:
+        self._holds.discard(hold)
+        self._stop_if_due()
+
+    def _stop_if_due(self) -> None:
+        if self._interruption is None or self._holds or self._stopping:
+            return
+        (message_id, may_take), has_taken = self._interruption, self._replay.changes.taken is not None
+        is_starting = may_take and not has_taken and self._loop.time() < self._grace_until_s
+        if message_id not in self._known_ids and not is_starting:
+            request = StopForMessage(message_id, steps_aside=not (has_taken and may_take))
+            self._stopping = asyncio.ensure_future(self._runtime.call(request))
+            # The attempt's end also fails this call.
+            self._stopping.add_done_callback(lambda call: call.cancelled() or call.exception())
