@@ -112,7 +112,7 @@ class Context(_TaskInfo):
         identity = identify(name, function, args, kwargs)
 
         async def call() -> Any:
-            value = await invoke(guard(function), *args, **kwargs)
+            value = await run(partial(function, *args, **kwargs))
             if identify(name, function, args, kwargs).digest != identity.digest:
                 raise InvalidRequest(
                     f"the arguments of step {name!r} changed while it ran, which a replay would not repeat; "
@@ -120,7 +120,7 @@ class Context(_TaskInfo):
                 )
             return value
 
-        async with self._inbox.step() as guard:
+        async with self._inbox.step(hides_inputs=identity.is_opaque and not args and not kwargs) as run:
             return await self._replay.step(identity, call, ResultType.of(function))
 
     async def take_pending(self, name: str = "") -> list[PendingMessage]:

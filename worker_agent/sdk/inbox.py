@@ -2,7 +2,7 @@
 
 A take is a step whose result is the messages. Their ids go into `Changes`, so only those that the committing attempt
 has seen stay taken. A replay confirms them first, because they return to the queue when the task becomes a dead letter.
-After an interruption, the last recorded take also gets the newer messages.
+When an interruption restarts the task, the last recorded take also gets the newer messages.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Any
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 from coordinator.features.tasks.model import TAKEN_MAX
 from worker_agent.sdk.identity import Identity, digest
+from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import ResultType
 from worker_agent.sdk.replay import Replay
 from worker_agent.sdk.runtime import Invocation, Runtime, StopForMessage, TakePending
@@ -27,7 +28,7 @@ STEP_NAME = "ctx.take_pending"
 START_GRACE_S = 1.0
 """How long a handler has to reach its first take. Stepping aside before that would reorder a burst of messages."""
 
-Function = Callable[..., Any]
+Function = Callable[[], Any]
 
 
 @dataclass(frozen=True)
@@ -61,6 +62,8 @@ class Inbox:
         self._known_ids: list[str] = []
         self._holds: set[object] = set()
         """The calls that must end before the attempt may stop."""
+        self._may_restart = True
+        """Whether every step since the last take would notice another message."""
         self._interruption: tuple[str, bool] | None = None
         self._stopping: asyncio.Future[None] | None = None
 
@@ -78,14 +81,14 @@ class Inbox:
             self._release(hold)
 
     async def _take(self, identity: Identity) -> list[PendingMessage]:
-        replay, interruptions = self._replay, self._invocation.interruptions
+        replay, restarts = self._replay, self._invocation.restarts
         room = TAKEN_MAX - len(replay.changes.taken or ())
         revised: dict[str, Any] | None = None
 
         async def reserve(recorded_ids: list[str], count: int) -> dict[str, Any]:
             # Older ids have been committed, and the dispatcher finds their journals.
             found = await self._runtime.call(TakePending(recorded_ids, max(0, count), self._known_ids[-500:]))
-            return {"messages": dict(found), "interruptions": interruptions}
+            return {"messages": dict(found), "restarts": restarts}
 
         async def fetch() -> dict[str, Any]:
             return revised or await reserve([], room)
@@ -93,7 +96,7 @@ class Inbox:
         if entry := await replay.peek(identity):
             recorded = json.loads(entry.value)
             ids = list(recorded["messages"])
-            is_reopened = recorded["interruptions"] < interruptions and replay.count_unused(STEP_NAME) == 1
+            is_reopened = recorded["restarts"] < restarts and replay.count_unused(STEP_NAME) == 1
             if ids or is_reopened:
                 revised = await reserve(ids[:room], room - len(ids) if is_reopened else 0)
                 if is_reopened or set(revised["messages"]) != set(ids):
@@ -104,15 +107,19 @@ class Inbox:
             with suppress(InvalidArguments):  # It returns to the queue and fails there, without harm to this turn.
                 taken.append(PendingMessage(message_id, await self._decode(arguments, self._invocation.user)))
         self._known_ids += messages
+        self._may_restart = True
         replay.changes.taken = [*(replay.changes.taken or ()), *(each.id for each in taken)]
         return taken
 
     @asynccontextmanager
-    async def step(self) -> AsyncIterator[Callable[[Function], Function]]:
-        """Enclose a step, and yield a wrapper for its function.
+    async def step(self, hides_inputs: bool) -> AsyncIterator[Callable[[Function], Awaitable[Any]]]:
+        """Enclose a step, and yield what invokes its function.
 
-        A thread cannot be stopped, so an interruption waits until a plain function's result is recorded. Otherwise its
-        effect would happen twice.
+        An interruption waits while a result is being recorded, and while a plain function runs, because a thread
+        cannot be stopped. Otherwise the effect would happen twice.
+
+        Args:
+            hides_inputs: A replay would return the recorded result even if the messages had changed.
         """
         hold = object()
 
@@ -120,17 +127,21 @@ class Inbox:
             self._release(hold)
             return await result
 
-        def guard(function: Function) -> Function:
-            def call(*args: Any, **kwargs: Any) -> Any:
-                return unheld(result) if inspect.isawaitable(result := function(*args, **kwargs)) else result
+        async def run(function: Function) -> Any:
+            def call() -> Any:
+                return unheld(result) if inspect.isawaitable(result := function()) else result
 
-            if inspect.iscoroutinefunction(function) or not self._is_serial:
-                return function
+            if inspect.iscoroutinefunction(function):
+                value = await invoke(function)
+            else:
+                self._holds.add(hold)
+                value = await invoke(call)
             self._holds.add(hold)
-            return call
+            return value
 
         try:
-            yield guard
+            yield run
+            self._may_restart &= not hides_inputs
         finally:
             self._release(hold)
         if self._stopping:
@@ -156,7 +167,7 @@ class Inbox:
         (message_id, may_take), has_taken = self._interruption, self._replay.changes.taken is not None
         is_starting = may_take and not has_taken and self._loop.time() < self._grace_until_s
         if message_id not in self._known_ids and not is_starting:
-            request = StopForMessage(message_id, steps_aside=not (has_taken and may_take))
+            request = StopForMessage(message_id, steps_aside=not (has_taken and may_take and self._may_restart))
             self._stopping = asyncio.ensure_future(self._runtime.call(request))
             # The attempt's end also fails this call.
             self._stopping.add_done_callback(lambda call: call.cancelled() or call.exception())

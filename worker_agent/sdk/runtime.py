@@ -37,8 +37,8 @@ class Invocation(NamedTuple):
     arguments: str
     idempotency_key: str
     trace_context: dict[str, str]
-    interruptions: int = 0
-    """How many earlier attempts were stopped for a newer message."""
+    restarts: int = 0
+    """How many earlier attempts were stopped so that the next one could take a newer message."""
 
 
 @dataclass(frozen=True)

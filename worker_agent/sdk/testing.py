@@ -64,6 +64,7 @@ class _Task:
     steps: list[JournalEntry] = field(default_factory=list)
     output: list[JournalEntry] = field(default_factory=list)
     interruptions: int = 0
+    restarts: int = 0
     runtime: _MemoryRuntime | None = None
     """Its latest attempt."""
     has_succeeded: bool = False
@@ -151,6 +152,7 @@ class AppTester:
                     turn.result = await self._attempt(task_id, name, user, text)
                 except _Interrupted as interruption:
                     self._tasks[task_id].interruptions += 1
+                    self._tasks[task_id].restarts += not interruption.steps_aside
                     for message_id in self._line.waiting(name, user) if interruption.steps_aside else ():
                         with suppress(Exception, Throttled):  # `result` raises it for the message's own caller.
                             await self._run_message(message_id)
@@ -161,7 +163,7 @@ class AppTester:
         if task.is_cancelled:
             raise TaskCancelled(f"task {task_id} ({name}) cancelled")
         task.attempt += 1
-        invocation = Invocation(task_id, task.attempt, name, user, arguments, task_id, {}, task.interruptions)
+        invocation = Invocation(task_id, task.attempt, name, user, arguments, task_id, {}, task.restarts)
         runtime = task.runtime = _MemoryRuntime(self, invocation, task)
         result, changes, unused = await runtime.run()
         if self._replays and (task.steps or runtime.children) and not self._app.handlers[name].batch_size:

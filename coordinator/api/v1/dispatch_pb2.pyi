@@ -445,7 +445,7 @@ class TaskAssignment(_message.Message):
     PIPELINE_FIELD_NUMBER: _builtins.int
     DEADLINE_UNIX_MS_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
-    INTERRUPTIONS_FIELD_NUMBER: _builtins.int
+    RESTARTS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
@@ -480,7 +480,7 @@ class TaskAssignment(_message.Message):
     """0 for none."""
     grant: _builtins.bytes
     """A signed Grant (keys.proto). It is never stored."""
-    interruptions: _builtins.int
+    restarts: _builtins.int
     """See Task."""
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -512,11 +512,11 @@ class TaskAssignment(_message.Message):
         pipeline: _task_pb2.PipelinePosition | None = ...,
         deadline_unix_ms: _builtins.int = ...,
         grant: _builtins.bytes = ...,
-        interruptions: _builtins.int = ...,
+        restarts: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_unix_ms", b"deadline_unix_ms", "grant", b"grant", "interruptions", b"interruptions", "is_keyed", b"is_keyed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "run_unix_ms", b"run_unix_ms", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_unix_ms", b"deadline_unix_ms", "grant", b"grant", "is_keyed", b"is_keyed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "run_unix_ms", b"run_unix_ms", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -508,6 +508,7 @@ class Task(_message.Message):
     OUTPUT_OFFSET_FIELD_NUMBER: _builtins.int
     INTERRUPTION_FIELD_NUMBER: _builtins.int
     INTERRUPTIONS_FIELD_NUMBER: _builtins.int
+    RESTARTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Opaque and safe in URLs."""
     name: _builtins.str
@@ -572,6 +573,8 @@ class Task(_message.Message):
     """Output positions used by takers that gave it back. The last one retracts the others."""
     interruptions: _builtins.int
     """Attempts that were interrupted."""
+    restarts: _builtins.int
+    """Those of them after which it kept its place, to take the newer message."""
     @_builtins.property
     def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskAttempt]:
         """The latest attempts, oldest first."""
@@ -632,10 +635,11 @@ class Task(_message.Message):
         output_offset: _builtins.int = ...,
         interruption: Global___Interruption | None = ...,
         interruptions: _builtins.int = ...,
+        restarts: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["interruption", b"interruption", "pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "interruption", b"interruption", "interruptions", b"interruptions", "is_keyed", b"is_keyed", "name", b"name", "next_task_id", b"next_task_id", "output_offset", b"output_offset", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "result", b"result", "run_unix_ms", b"run_unix_ms", "sequence", b"sequence", "serial", b"serial", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "interruption", b"interruption", "interruptions", b"interruptions", "is_keyed", b"is_keyed", "name", b"name", "next_task_id", b"next_task_id", "output_offset", b"output_offset", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "sequence", b"sequence", "serial", b"serial", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

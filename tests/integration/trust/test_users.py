@@ -201,7 +201,7 @@ async def test_a_gateway_has_no_authority_of_its_own(cluster: LocalCluster, serv
             name: {"id": task_id} for name in ("GetTask", "CancelTask", "ReadJournal", "StreamTask")
         }
         calls |= {name: {"ids": [task_id]} for name in ("ResolveDeadLetters", "GetTaskWaits")}
-        for method, fields in (calls | {"ListTasks": {}, "GetPoolStats": {}}).items():
+        for method, fields in (calls | {"ListTasks": {}, "GetPoolStats": {}, "TakePending": {}}).items():
             for partition in ("", "default.0"):
                 rpc = getattr(tasks, method)(getattr(task_pb2, f"{method}Request")(partition=partition, **fields))
                 with pytest.raises(grpc.aio.AioRpcError, match="PERMISSION_DENIED"):

@@ -25,6 +25,7 @@ from coordinator.api.v1.state_pb2 import ScanRequest, WriteRequest
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, NotPrimary, Unreachable
 from coordinator.common.model.keys import JOURNAL_PREFIX
+from coordinator.common.rpc.retry import may_retry
 from coordinator.features.tasks.model import FINAL_STATES
 from coordinator.features.tasks.settings import QueueSettings, TaskSettings
 from tests.sim.journal.network import AttachCall, Network, Process
@@ -41,6 +42,7 @@ from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, FAILED, SUCCEEDED
 from worker_agent.tasks.executor.attempt import Attempt, Services
+from worker_agent.tasks.executor.commands import Interrupt
 from worker_agent.tasks.executor.stream import DispatcherStream
 from worker_agent.tasks.journal.collector import NO_RECORD, Collector
 from worker_agent.tasks.journal.layout import HEAD, OPEN, ROWS, STEPS
@@ -150,6 +152,7 @@ class World(logging.Handler):
         self._task = submission(
             priority="P2", user=USER, attempts_max=scenario.attempts_max, idempotency_key="k" * scenario.is_keyed
         )
+        self._submissions, self._catalog = [self._task], CATALOG
         self._dispatcher: Dispatcher | None = None
         self._executors: list[Process] = []
         self._quiet_at_s = 0.0
@@ -172,7 +175,7 @@ class World(logging.Handler):
                 self._start_dispatcher()
                 self._start_executor()
                 self.storage.spawn(self._collect)
-                self._request(lambda: self._ask("", lambda each: each.submit([self._task], CATALOG)))
+                self._request(lambda: self._ask("", lambda each: each.submit(self._submissions, self._catalog)))
                 self._run_until(self._has_ended, "the task did not end")
                 self._check()
                 self._expire()
@@ -187,7 +190,7 @@ class World(logging.Handler):
 
     # The task
 
-    def _handler(self) -> Callable[..., Awaitable[int]]:
+    def _handler(self) -> Callable[..., Awaitable[object]]:
         async def work(ctx: Context) -> int:
             run = self._runs = self._runs + 1
 
@@ -400,7 +403,22 @@ class World(logging.Handler):
             return SimpleNamespace(dispatch=SimpleNamespace(Attach=attach), streams=0, address="dispatcher")
 
         async def pick(pool: str) -> object:
-            return SimpleNamespace(run=partial(_run_handler, runner))
+            return SimpleNamespace(run=partial(_run_handler, runner), call=interrupt)
+
+        def interrupt(command: Interrupt) -> asyncio.Future[None]:
+            runner.interrupt(**vars(command))
+            return asyncio.Future()
+
+        async def take_pending(task_id: str, request: task_pb2.TakePendingRequest) -> list[task_pb2.PendingTask]:
+            while True:
+                try:
+                    return await self._ask("take", lambda each: each.take_pending(task_id, request))
+                except CoordinatorError as error:
+                    if not may_retry(error):
+                        raise
+                await asyncio.sleep(0.2)
+
+        router: Any = SimpleNamespace(connect=connect, take_pending=take_pending, on_behalf_of=lambda _: router)
 
         async def allocate(*_: object) -> str:
             return ""
@@ -409,7 +427,7 @@ class World(logging.Handler):
             services = Services(
                 supervisor=cast(Any, SimpleNamespace(pick=pick)),
                 journals=self._journals("executor"),
-                router=cast(Any, SimpleNamespace(connect=connect)),
+                router=router,
                 cache=cast(Any, None),
                 settings=self._config.tasks,
                 quotas=cast(Any, SimpleNamespace(allocate=allocate, spare_slots=None)),
@@ -436,7 +454,7 @@ class World(logging.Handler):
         return {}
 
     async def requeue(self, submission: task_pb2.TaskSubmission) -> None:
-        await self._ask("requeue", lambda each: each.submit([submission], CATALOG))
+        await self._ask("requeue", lambda each: each.submit([submission], self._catalog))
 
 
 def _label(role: str, request: Any) -> str:

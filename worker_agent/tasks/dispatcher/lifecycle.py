@@ -80,7 +80,7 @@ def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -
         submitted_unix_ms=task.submitted_unix_ms,
         run_unix_ms=task.run_unix_ms,
         is_keyed=task.is_keyed,
-        interruptions=task.interruptions,
+        restarts=task.restarts,
         caller_id=task.caller_id,
         parent_id=task.parent_id,
         attempts_max=task.attempts_max,
@@ -145,7 +145,9 @@ def end_attempt(
         _succeed(task, result.result, now_ms)
         return
     is_failure = result.outcome not in (task_pb2.ATTEMPT_OUTCOME_RELEASED, task_pb2.ATTEMPT_OUTCOME_INTERRUPTED)
-    task.interruptions += result.outcome == task_pb2.ATTEMPT_OUTCOME_INTERRUPTED
+    if result.outcome == task_pb2.ATTEMPT_OUTCOME_INTERRUPTED:
+        task.interruptions += 1
+        task.restarts += not result.steps_aside
     task.failures += is_failure
     if task.cancel_requested:
         begin_sealing(task, CANCELLED, CANCEL_REASON)

@@ -247,7 +247,7 @@ class Attempt:
             assignment.arguments,
             self._idempotency_key,
             trace_context,
-            assignment.interruptions,
+            assignment.restarts,
         )
 
     def _time_out(self) -> None:

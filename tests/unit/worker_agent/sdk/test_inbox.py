@@ -1,0 +1,219 @@
+"""Taking messages, interruptions and cancelled children, through AppTester."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from datetime import date
+from typing import Annotated, Any
+
+import pytest
+from pydantic import AfterValidator
+
+from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed
+from coordinator.features.tasks.model import INTERRUPTIONS_MAX, TAKEN_MAX
+from worker_agent import App, BlockingContext, Context
+from worker_agent.sdk.testing import AppTester
+
+
+def not_bad(text: str) -> str:
+    if text == "bad":
+        raise ValueError("it is bad")
+    return text
+
+
+class Chat:
+    """An app whose model answers when the test lets it."""
+
+    def __init__(self, takes: bool = True, **options: Any) -> None:
+        self.calls: asyncio.Queue[str] = asyncio.Queue()
+        self.may_answer = asyncio.Event()
+        self.charged: list[str] = []
+        self.fails = False
+        app = App()
+
+        async def charge(text: str) -> None:
+            self.charged.append(text)
+
+        async def ask(texts: str) -> str:
+            self.calls.put_nowait(texts)
+            await self.may_answer.wait()
+            return texts
+
+        @app.task(serial=True, **options)
+        async def chat(ctx: Context, text: Annotated[str, AfterValidator(not_bad)]) -> str:
+            texts = [text, *(each.arguments["text"] for each in (await ctx.take_pending() if takes else ()))]
+            for each in texts:
+                await ctx.step("charge", charge, each)
+            if self.fails:
+                raise ConnectionError
+            reply = await ctx.step("ask", ask, "".join(texts))
+            await ctx.state.put("history", [*await ctx.state.get("history", []), reply])
+            return reply
+
+        self.tester = AppTester(app)
+
+    def send(self, text: str, user: str = "ann", on_busy: str = "") -> str:
+        return self.tester.send("chat", {"text": text}, user=user, on_busy=on_busy)
+
+    def start(self, text: str) -> asyncio.Task[Any]:
+        return asyncio.create_task(self.tester.run("chat", {"text": text}, user="ann", task_id=text))
+
+
+async def test_a_turn_answers_its_users_queued_messages_once() -> None:
+    """Another user's message stays, and so does one whose arguments the handler would refuse."""
+    chat = Chat()
+    chat.may_answer.set()
+    ids = [chat.send("b"), chat.send("x", user="bob"), chat.send("c")]
+    bad = chat.send("bad")
+    assert await chat.start("a") == "abc"
+    assert [await chat.tester.result(each) for each in ids] == ["abc", "x", "abc"]
+    with pytest.raises(TaskFailed, match="it is bad"):
+        await chat.tester.result(bad)
+    assert chat.tester.state["ann"]["history"] == ["abc"]
+
+
+async def test_a_retry_gets_the_same_messages_unless_they_have_run_meanwhile() -> None:
+    """The second case is the replay of a dead letter."""
+    for runs_meanwhile, history in ((False, ["ab", "c"]), (True, ["bc", "a"])):
+        chat = Chat()
+        chat.may_answer.set()
+        first, chat.fails = chat.send("b"), True
+        with pytest.raises(ConnectionError):
+            await chat.start("a")
+        second, chat.fails = chat.send("c"), False
+        if runs_meanwhile:
+            await chat.tester.result(first)
+        await chat.start("a")
+        await chat.tester.result(second)
+        assert chat.tester.state["ann"]["history"] == history
+
+
+async def test_one_commit_takes_a_limited_number() -> None:
+    """The rest form the next turn."""
+    chat = Chat()
+    chat.may_answer.set()
+    ids = [chat.send("m") for _ in range(TAKEN_MAX + 2)]
+    assert len(await chat.start("a")) == TAKEN_MAX + 1
+    assert await chat.tester.result(ids[-2]) == "mm"
+
+
+async def test_an_interrupted_turn_starts_again_with_the_new_message() -> None:
+    """Its finished steps are not repeated, and after the limit it runs to its end."""
+    chat = Chat(on_busy="interrupt")
+    turn, texts = chat.start("a"), "abcdefghij"[: INTERRUPTIONS_MAX + 1]
+    ids = []
+    for count, text in enumerate([*texts[1:], "z"], 1):
+        assert await chat.calls.get() == texts[:count]
+        ids.append(chat.send(text))
+    chat.may_answer.set()
+    assert await turn == texts
+    assert [await chat.tester.result(each) for each in ids] == [texts] * INTERRUPTIONS_MAX + ["z"]
+    assert chat.charged == [*texts, "z"]
+
+
+async def test_an_interrupted_turn_that_takes_nothing_continues_after_the_new_message() -> None:
+    """The submission overrides the definition."""
+    chat = Chat(takes=False)
+    turn = chat.start("a")
+    assert await chat.calls.get() == "a"
+    chat.send("b", on_busy="interrupt")
+    assert await chat.calls.get() == "b"
+    chat.may_answer.set()
+    assert await turn == "a"
+    assert (chat.tester.state["ann"]["history"], chat.charged) == (["b", "a"], ["a", "b"])
+
+
+async def test_an_interruption_lets_a_plain_step_finish() -> None:
+    """Its thread cannot be stopped, so abandoning it would repeat its effect. Arguments come converted."""
+    app, started, may_finish, effects = App(), threading.Event(), threading.Event(), list[str]()
+
+    def send_email(to: str) -> None:
+        started.set()
+        may_finish.wait()
+        effects.append("sent")
+
+    @app.task(serial=True, on_busy="interrupt")
+    def plan(ctx: BlockingContext, day: date = date(2030, 1, 1)) -> list[int]:
+        days = [day, *(each.arguments["day"] for each in ctx.take_pending())]
+        ctx.step("send", send_email, ctx.user)
+        return [each.day for each in days]
+
+    tester = AppTester(app)
+    turn = asyncio.create_task(tester.run("plan", user="ann"))
+    await asyncio.to_thread(started.wait)
+    tester.send("plan", {"day": "2030-01-02"}, user="ann")
+    may_finish.set()
+    assert (await turn, effects) == ([1, 2], ["sent"])
+
+
+async def test_a_finished_closure_does_not_answer_a_message_that_it_has_not_seen() -> None:
+    """A restart would replay its result, so the turn steps aside instead."""
+    app, speaking, may_finish = App(), asyncio.Queue[str](), asyncio.Event()
+
+    @app.task(serial=True, on_busy="interrupt")
+    async def chat(ctx: Context, text: str) -> str:
+        texts = text + "".join(each.arguments["text"] for each in await ctx.take_pending())
+        reply = await ctx.step("ask", lambda: texts.upper())
+        speaking.put_nowait(reply)
+        await may_finish.wait()
+        return reply
+
+    tester = AppTester(app)
+    turn = asyncio.create_task(tester.run("chat", {"text": "a"}, user="ann"))
+    await speaking.get()
+    message = tester.send("chat", {"text": "b"}, user="ann")
+    await speaking.get()
+    may_finish.set()
+    assert (await turn, await tester.result(message)) == ("A", "B")
+
+
+async def test_misuse_is_refused() -> None:
+    """Each error says what to change."""
+    app = App()
+
+    @app.task
+    async def parallel(ctx: Context) -> None:
+        await ctx.take_pending()
+
+    @app.task(serial=True)
+    async def nested(ctx: Context) -> None:
+        await ctx.step("outer", ctx.take_pending)
+
+    tester = AppTester(app)
+    for name, advice in (("parallel", "serial=True"), ("nested", "call it outside")):
+        with pytest.raises(InvalidRequest, match=advice):
+            await tester.run(name, user="ann")
+    with pytest.raises(InvalidRequest, match="queue or interrupt"):
+        tester.send("nested", user="ann", on_busy="drop")
+    with pytest.raises(ValueError, match="serial=True"):
+        app.task(name="other", on_busy="interrupt")(parallel)
+
+
+async def test_cancelling_a_parent_cancels_its_descendants_except_detached_ones() -> None:
+    """That includes the child of a child that has already succeeded."""
+    app, waiting, ids = App(), asyncio.Event(), dict[str, str]()
+
+    @app.task
+    async def leaf() -> str:
+        return "ran"
+
+    @app.task
+    async def middle(ctx: Context) -> str:
+        return await ctx.submit("leaf")
+
+    @app.task
+    async def parent(ctx: Context) -> None:
+        ids.update(grandchild=await ctx.call("middle"), child=await ctx.submit("leaf"))
+        ids.update(detached=await ctx.submit("leaf", detached=True))
+        waiting.set()
+        await asyncio.Future()
+
+    tester = AppTester(app)
+    running = asyncio.create_task(tester.run("parent", task_id="p"))
+    await waiting.wait()
+    tester.cancel("p")
+    for outcome in (running, tester.result(ids["child"]), tester.result(ids["grandchild"])):
+        with pytest.raises(TaskCancelled):
+            await outcome
+    assert await tester.result(ids["detached"]) == "ran"
