@@ -72,7 +72,7 @@ def test_taken_messages_get_the_turns_outcome_after_a_restart(cluster: LocalClus
     """Their callers see its output as it happens, and `tasks show` names it."""
     taker, *taken = user.queue("a", "b", "c")
     assert first_output(taken[0]) == "abc"
-    shown = CliRunner().invoke(cli, ["tasks", "show", taken[1].id], env=cluster.environment).output
+    shown = CliRunner().invoke(cli, ["--config", str(cluster.config_path), "tasks", "show", taken[1].id]).output
     assert ["taken", "by", taker.id] in [line.split() for line in shown.splitlines()]
     later = user.chat("d")
     cluster.kill("w1")
@@ -117,7 +117,7 @@ def test_a_turn_that_takes_nothing_steps_aside(cluster: LocalCluster, user: User
     turn = user.chat("a", gate=str(user.gate), takes=False)
     first_output(turn)
     command = ["tasks", "submit", "chat", "--user", user.name, "--args", '{"text":"b"}', "--on-busy", "interrupt"]
-    assert CliRunner().invoke(cli, [*command, "--wait"], env=cluster.environment).stdout == "b\n"
+    assert CliRunner().invoke(cli, ["--config", str(cluster.config_path), *command, "--wait"]).stdout == "b\n"
     user.gate.touch()
     assert (turn.result(WAIT_S), user.history()) == ("a", ["b", "a"])
 
