@@ -26,7 +26,10 @@ from worker_agent.sdk.runtime import Invocation, Runtime, StopForMessage, TakePe
 
 STEP_NAME = "ctx.take_pending"
 START_GRACE_S = 1.0
-"""How long a handler has to reach its first take. Stepping aside before that would reorder a burst of messages."""
+"""How long a handler has to reach its first take, or to replay what followed it.
+
+Before that, it is unknown whether the task can start again or must step aside.
+"""
 
 Function = Callable[[], Any]
 
@@ -62,6 +65,8 @@ class Inbox:
         self._known_ids: list[str] = []
         self._holds: set[object] = set()
         """The calls that must end before the attempt may stop."""
+        self._is_replaying = True
+        """Whether its next calls may come from the journal, as far as the takes tell."""
         self._may_restart = True
         """Whether every step since the last take would notice another message."""
         self._interruption: tuple[str, bool] | None = None
@@ -91,8 +96,10 @@ class Inbox:
             return {"messages": dict(found), "restarts": restarts}
 
         async def fetch() -> dict[str, Any]:
+            self._is_replaying = False
             return revised or await reserve([], room)
 
+        self._is_replaying = True
         if entry := await replay.peek(identity):
             recorded = json.loads(entry.value)
             ids = list(recorded["messages"])
@@ -165,7 +172,7 @@ class Inbox:
         if self._interruption is None or self._holds or self._stopping:
             return
         (message_id, may_take), has_taken = self._interruption, self._replay.changes.taken is not None
-        is_starting = may_take and not has_taken and self._loop.time() < self._grace_until_s
+        is_starting = may_take and self._is_replaying and self._loop.time() < self._grace_until_s
         if message_id not in self._known_ids and not is_starting:
             request = StopForMessage(message_id, steps_aside=not (has_taken and may_take and self._may_restart))
             self._stopping = asyncio.ensure_future(self._runtime.call(request))

@@ -8,13 +8,14 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.tasks.model import FINAL_STATES, ON_BUSY
 from tests.sim.journal.world import BROKER_EVENTS, USER, Fault, Scenario, World
 from tests.support.drivers.dispatcher import POOL, submission
-from worker_agent import Context
+from worker_agent import App, Context
 from worker_agent.tasks.dispatcher import queries, records
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.lifecycle import FAILED, SUCCEEDED
@@ -40,8 +41,10 @@ class MessageWorld(World):
         self._catalog = catalog_pb2.Catalog(
             tasks={"work": catalog_pb2.TaskDefinition(name="work", pool=POOL, serial=True)}
         )
-        options = {"priority": "P2", "user": USER, "attempts_max": scenario.attempts_max}
-        self._sent = {text: submission(arguments=json.dumps({"text": text}), **options) for text in "abc"}  # type: ignore[arg-type]
+        self._app = App()
+        self._app.task(name="work", serial=True)(self._handler())
+        options: Any = {"priority": "P2", "user": USER, "attempts_max": scenario.attempts_max}
+        self._sent = {text: submission(arguments=json.dumps({"text": text}), **options) for text in "abc"}
         self._sent["c"].on_busy = ON_BUSY[scenario.on_busy]
         self._task, self._submissions = self._sent["a"], [self._sent["a"], self._sent["b"]]
         self._cancelled = self._sent[scenario.cancels].id

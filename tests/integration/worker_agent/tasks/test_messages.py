@@ -76,7 +76,7 @@ def test_taken_messages_get_the_turns_outcome_after_a_restart(cluster: LocalClus
     assert ["taken", "by", taker.id] in [line.split() for line in shown.splitlines()]
     later = user.chat("d")
     cluster.kill("w1")
-    cluster.start("w1")
+    cluster.start(["w1"])
     user.gate.touch()
     assert [each.result(WAIT_S) for each in (taker, *taken, later)] == ["abc", "abc", "abc", "d"]
     assert (list(taken[1].stream(WAIT_S)), user.history()) == (["abc"], ["abc", "d"])
