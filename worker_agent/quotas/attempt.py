@@ -49,12 +49,13 @@ class AttemptQuotas:
             assignment.user, CLASSES[assignment.priority].name, self._grant()
         )
 
-    async def wait_unallocated(self, child: Awaitable[T]) -> T:
-        """Give up the allocation while waiting for a child task, which may need it. The last wait takes it back."""
+    async def wait_unallocated(self, wait: Awaitable[T], continues: Callable[[T], bool] = lambda _: True) -> T:
+        """Give up the allocation during a wait. The last wait takes it back, if the attempt `continues`."""
         self._release()
         self._waits += 1
         try:
-            result = await child
+            if not continues(result := await wait):
+                return result
             while self._waits == 1 and not await self._try_allocate():  # noqa: ASYNC110  # The ledger sends no events.
                 await asyncio.sleep(REALLOCATE_S)
             if self._waits > 1:

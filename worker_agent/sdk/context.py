@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import math
 import sys
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cached_property, partial
 from typing import Any, NamedTuple, ParamSpec, TypeVar, overload
 from uuid import UUID, uuid4
 
-from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.keys import check_key
+from coordinator.common.model.errors import InvalidRequest, TaskNotFound
+from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
 from coordinator.features.tasks.model import parse_priority
+from coordinator.features.tasks.waits import WAIT_S_MAX, check_duration, check_signal_name, new_signal
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.browser.api import BlockingBrowser, Browser
 from worker_agent.sdk.browser.pool import BrowserPool
@@ -33,12 +36,16 @@ from worker_agent.sdk.runtime import (
     CacheInvalidate,
     CacheVersion,
     Invocation,
+    JournalEntry,
     Result,
     Runtime,
+    SendSignal,
+    Signal,
     Submission,
     Submit,
 )
 from worker_agent.sdk.state import BlockingState, State
+from worker_agent.sdk.waits import is_signalled
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -82,6 +89,7 @@ class Context(_TaskInfo):
         self._payload_bytes_max = resources.settings.payload_bytes_max
         self._resources = resources
         self._replay = replay
+        self._children: dict[str, Submission] = {}
 
     @cached_property
     def llm(self) -> Llm:
@@ -119,7 +127,7 @@ class Context(_TaskInfo):
 
     async def now(self, name: str = "ctx.now") -> datetime:
         """Return the time in UTC, and the same time in a replay. Concurrent branches must pass distinct names."""
-        return await self._draw(name, datetime, partial(datetime.now, UTC))
+        return await self._draw(name, datetime, lambda: datetime.fromtimestamp(self._replay.now_ms / 1000, UTC))
 
     async def uuid(self, name: str = "ctx.uuid") -> UUID:
         """Return a random UUID, and the same one in a replay. Concurrent branches must pass distinct names."""
@@ -133,6 +141,64 @@ class Context(_TaskInfo):
         identity = Identity(name, digest([name, kind.__name__]), is_opaque=True)
         value: T = await self._replay.step(identity, draw, ResultType(decoder(kind)))
         return value
+
+    async def sleep(self, seconds: float | None = None, *, until: datetime | None = None) -> None:
+        """Wait for a duration or until a time, up to a year from now, without occupying a slot.
+
+        Once every branch of the handler waits, its changes commit, and the user's next serial task may run.
+
+        Raises:
+            InvalidRequest: The time is negative, not finite, too far away, or has no time zone.
+        """
+        if (seconds is None) == (until is None):
+            raise InvalidRequest("ctx.sleep takes either seconds or until=; pass exactly one")
+        if until is None:
+            await self._wait("ctx.sleep", "", check_duration(seconds, "the time to sleep"))
+            return
+        if not isinstance(until, datetime) or until.utcoffset() is None:
+            raise InvalidRequest(f"until is {until!r:.100}; pass a datetime with a time zone, as from ctx.now()")
+        until_ms = max(1, math.ceil(round(until.timestamp() * 1000, 3)))
+
+        def check(now_ms: int) -> int:
+            if until_ms > now_ms + 1000 * WAIT_S_MAX:
+                raise InvalidRequest(f"until is {until.isoformat()}; use a time within 366 days")
+            return until_ms
+
+        await self._replay.wait(Identity("ctx.sleep", digest(["until", until_ms])), "", check)
+
+    async def wait_for(self, name: str, *, timeout_s: float = WAIT_S_MAX, default: Any = None) -> Any:
+        """Return the value of the task's next signal with this name, or `default` after `timeout_s`.
+
+        The signal may have been sent before this call. Otherwise it waits like `sleep`.
+
+        Raises:
+            InvalidRequest: The name or the timeout is invalid.
+        """
+        check_signal_name(name)
+        end = await self._wait(f"ctx.wait_for {name}", name, check_duration(timeout_s, "timeout_s"))
+        return json.loads(end.value) if is_signalled(end) else default
+
+    async def _wait(self, name: str, signal: str, seconds: float) -> JournalEntry:
+        identity = Identity(name, digest([name, seconds]))
+        return await self._replay.wait(identity, signal, lambda now_ms: now_ms + math.ceil(seconds * 1000))
+
+    async def signal(self, task_id: str, name: str, value: Any = True) -> None:
+        """Send a signal to another task, at once. Like a step, it is not repeated by a retry.
+
+        Raises:
+            TaskNotFound: The task is unknown, or belongs to another user and this task lacks `cross_user=True`.
+            TaskFinished: It has finished.
+            TooManySignals: It has too many signals that it has not taken.
+        """
+        check_key(task_id, "task id")
+        text = new_signal(name, value).value
+
+        async def send() -> None:
+            signal_id = new_signal(name, None, digest([self.idempotency_key, self._replay.step_path])).id
+            await self._runtime.call(SendSignal(task_id, Signal(signal_id, name, text, 0)))
+
+        identity = Identity(f"ctx.signal {name}", digest([task_id, name, json.loads(text)]), is_checked=True)
+        await self._replay.step(identity, send, ResultType())
 
     async def emit(self, value: Any) -> None:
         """Stream a value to the caller. A replay does not repeat it."""
@@ -177,7 +243,10 @@ class Context(_TaskInfo):
             idempotency_key=await self._replay.child_key(identity),
             trace_context=trace_context,
         )
-        return await self._runtime.call(Submit(submission))
+        question = f" {SYSTEM_PREFIX}child/{submission.idempotency_key}"
+        task_id = str(await self._replay.recall(question, partial(self._runtime.call, Submit(submission))))
+        self._children[task_id] = submission
+        return task_id
 
     async def result(self, task_id: str) -> Any:
         """Wait for a task's result without occupying a slot.
@@ -189,7 +258,15 @@ class Context(_TaskInfo):
         """
         check_key(task_id, "task id")
         identity = Identity("ctx.result", digest(["ctx.result", task_id]))
-        wait = partial(self._runtime.call, Result(task_id))
+
+        async def wait() -> Any:
+            if submission := self._children.get(task_id):
+                with suppress(TaskNotFound):
+                    return await self._replay.wait_for_child(task_id, self._runtime.call(Result(task_id)))
+                # Its record expired during a long wait. Its journal still has the outcome.
+                await self._runtime.call(Submit(submission))
+            return await self._replay.wait_for_child(task_id, self._runtime.call(Result(task_id)))
+
         return await self._replay.step(identity, wait, ResultType(), max(STEP_BYTES_MAX, self._payload_bytes_max))
 
     async def call(self, /, name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> Any:
@@ -206,7 +283,7 @@ class Context(_TaskInfo):
     @property
     def browser(self) -> Browser:
         """The browser pool."""
-        return Browser(self._resources.get(BrowserPool), self.user, self.task_id)
+        return Browser(self._resources.get(BrowserPool), self.user, self.task_id, self._replay.waits.hold)
 
     async def _run_loader(self, name: str, loader: Callable[[], Any]) -> Any:
         return await self._replay.run_loader(name, partial(invoke, loader))
@@ -266,6 +343,9 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
     step: Callable[..., Any] = blocking(Context.step)
     now = blocking(Context.now)
     uuid = blocking(Context.uuid)
+    sleep = blocking(Context.sleep)
+    wait_for = blocking(Context.wait_for)
+    signal = blocking(Context.signal)
     emit = blocking(Context.emit)
     submit = blocking(Context.submit)
     result = blocking(Context.result)

@@ -19,6 +19,18 @@ class NonDeterministic(PermanentError):
     """A replay of the handler made other calls than its journal holds."""
 
 
+class StaleRead(PermanentError):
+    """The handler wrote a key that has changed since it read it before a wait."""
+
+
+class Suspended(BaseException):
+    """Unwinds a handler whose task goes on waiting without a process. Catching it has no effect."""
+
+
+class StateChanged(Suspended):
+    """Unwinds a handler that must run again at once, because a key that it read and wrote has changed."""
+
+
 class UrlRefused(PermanentError):
     """`ctx.browser` may not open a URL, because it leads to a private address, a local file or a blocked host."""
 

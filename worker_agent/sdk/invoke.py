@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
-from worker_agent.sdk.errors import Throttled
+from worker_agent.sdk.errors import Suspended, Throttled
 
 # Slots limit concurrency. A thread limit could deadlock plain handlers that wait for their steps or children.
 _THREADS = ThreadPoolExecutor(sys.maxsize, "handler")
@@ -54,7 +54,7 @@ async def invoke(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> 
         try:
             result = await asyncio.shield(thread)
         except asyncio.CancelledError:
-            with contextlib.suppress(Exception, Throttled):
+            with contextlib.suppress(Exception, Throttled, Suspended):
                 await thread
             raise
         return await result if inspect.isawaitable(result) else result

@@ -24,9 +24,13 @@ class AttemptLog:
         self._unfinished: dict[int, str] = {}
         """By thread, because `print` writes a line in several parts."""
         self.is_used = False
+        self.is_muted = False
+        """Set while a replay repeats what the log already has."""
 
     def write(self, text: str) -> None:
         """Send the lines that this text completes."""
+        if self.is_muted:
+            return
         self.is_used, thread = True, threading.get_ident()
         *lines, rest = (self._unfinished.pop(thread, "") + text).split("\n")
         if rest:

@@ -13,13 +13,13 @@ GRACE_S = 0.1
 class CompletionOrder:
     """The recorded calls of one scope, identified by their places in the journal."""
 
-    def __init__(self, numbers: Iterable[int]) -> None:
-        self._pending: OrderedDict[int, asyncio.Event | None] = OrderedDict.fromkeys(sorted(numbers))
+    def __init__(self, numbers: Iterable[float]) -> None:
+        self._pending: OrderedDict[float, asyncio.Event | None] = OrderedDict.fromkeys(sorted(numbers))
         """A call has an event while it waits."""
         self._waiting = 0
         self._timer: asyncio.TimerHandle | None = None
 
-    async def wait(self, number: int) -> None:
+    async def wait(self, number: float) -> None:
         """Wait until the earlier calls have returned."""
         try:
             if number in self._pending and number != next(iter(self._pending)):

@@ -24,7 +24,8 @@ class Reservation:
         if self._is_settled:
             raise InvalidRequest("the reservation is already settled; reserve again for another call")
         self._is_settled = True
-        await self._runtime.call(SettleTokens(self._id, tokens))
+        if self._id:
+            await self._runtime.call(SettleTokens(self._id, tokens))
 
 
 class Quota:
@@ -42,6 +43,8 @@ class Quota:
             QuotaTooSmall: The estimate exceeds what a limit can ever allow.
         """
         check_amount("tokens", tokens)
+        if self._replay.reads.is_behind and not self._replay.step_name:  # It was charged before the wait.
+            return Reservation(self._runtime, "")
         reservation_id, delay_s, reason = await self._runtime.call(ReserveTokens(tokens))
         if not reservation_id:
             self._replay.note_throttle(error := Throttled(delay_s, reason))

@@ -14,19 +14,33 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple, NoReturn
+from typing import Any, Literal, NamedTuple, NoReturn, cast
 from weakref import WeakKeyDictionary
 
 from coordinator.common.model.errors import InvalidRequest
-from worker_agent.sdk.errors import NonDeterministic, Throttled, current_throttles
+from worker_agent.sdk.errors import NonDeterministic, StaleRead, StateChanged, Suspended, Throttled, current_throttles
 from worker_agent.sdk.failures import restore_failure, store_failure
 from worker_agent.sdk.identity import Identity, digest
 from worker_agent.sdk.invoke import current_caller
+from worker_agent.sdk.logs import current_logs
 from worker_agent.sdk.order import CompletionOrder
 from worker_agent.sdk.output import Output, Position, to_ranges
 from worker_agent.sdk.payloads import ResultType
-from worker_agent.sdk.runtime import Append, Changes, JournalEntry, ReadJournal, Runtime, StartStep
+from worker_agent.sdk.reads import Reads
+from worker_agent.sdk.runtime import (
+    Append,
+    Changes,
+    Commit,
+    JournalEntry,
+    R,
+    ReadJournal,
+    ReadState,
+    Request,
+    Runtime,
+    StartStep,
+)
 from worker_agent.sdk.survival import Survival, Survived
+from worker_agent.sdk.waits import Waits
 
 STEP_BYTES_MAX = 1 << 20
 APPEND_BYTES = 2 << 20
@@ -77,13 +91,23 @@ _current: ContextVar[tuple[Replay, _Scope] | None] = ContextVar("scope", default
 class Replay:
     """The journal as one attempt sees it. Create it in the handler's asyncio task."""
 
-    def __init__(self, runtime: Runtime) -> None:
-        self.changes = Changes()
+    def __init__(self, runtime: Runtime, may_resume: bool = False) -> None:
+        self.reads = Reads()
+        self.waits = Waits(self, runtime)
+        self.unsent: list[JournalEntry] = []
+        """Entries of the step log that go with the next write."""
+        self.now_ms = 0
+        """The cluster's time when the last step started."""
+        self._changes = Changes()
+        self._may_resume = may_resume
+        self._views: dict[object, str] = {}
+        """The tag of each caller's reads; see reads.py."""
+        self._logs = current_logs.get()
         self._runtime = runtime
         self._root = _Scope(current_caller())
         self._loading = asyncio.Lock()
         self._is_loaded = False
-        self._error: Exception | None = None
+        self._error: BaseException | None = None
         """Fails the attempt even if the handler catches it."""
         self._unused: dict[str, _Recorded] = {}
         self._entered = {""}
@@ -103,9 +127,20 @@ class Replay:
         self._positions = WeakKeyDictionary[Any, Position]({self._root.owner: Position(0, is_main=True)})
 
     @property
+    def changes(self) -> Changes:
+        """What the handler has changed since its last commit point."""
+        self.waits.touch()
+        return self._changes
+
+    @property
     def step_name(self) -> str:
         """The name of the step or cache loader that the current code runs in, or ""."""
         return self._scope.name
+
+    @property
+    def step_path(self) -> str:
+        """Identifies the running step, in every attempt."""
+        return self._scope.path
 
     @property
     def _scope(self) -> _Scope:
@@ -118,12 +153,31 @@ class Replay:
 
     async def read(self, key: str, fetch: Callable[[], Awaitable[str | None]]) -> str | None:
         """Return committed state as text. `key` identifies the question: equal keys must fetch the same thing."""
-        text = await fetch()
-        if key not in self._reads:
+        question = f"{self._views.get(current_caller(), '')} {key}"
+        text = await self.recall(question, fetch)
+        if key not in self._reads and not self.reads.is_behind:
             self._reads[key] = digest(text)
             self._unsent_reads.append(key)
             self._compare_read(key)
+        elif not question.startswith(" "):
+            self._may_differ = True
         return text
+
+    async def recall(self, question: str, fetch: Callable[[], Awaitable[str | None]]) -> str | None:
+        """Return the answer that the handler got here before a wait, or else fetch it. See reads.py."""
+        self.waits.touch()
+        if self._may_resume:
+            await self._load()
+        if self._error:
+            raise self._error
+        answers, recorded = self.reads.answers, self.reads.recorded
+        if question not in answers:
+            answers.setdefault(question, recorded[question] if question in recorded else await fetch())
+        return answers[question]
+
+    def renew_view(self, tag: str) -> None:
+        """Let the current branch read the state again, although there has been no commit point."""
+        self._views[current_caller()] = tag
 
     def note_unrecorded_input(self) -> None:
         """Allow this attempt to differ from earlier ones, because it used something that the journal does not hold."""
@@ -162,6 +216,16 @@ class Replay:
         bytes_max: int = STEP_BYTES_MAX,
     ) -> Any:
         """Return a call's recorded result or raise its recorded failure. If there is neither, run and record it."""
+        self.waits.touch()
+        self.waits.open_steps += 1
+        try:
+            return await self._step(identity, function, result_type, bytes_max)
+        finally:
+            self.waits.open_steps -= 1
+
+    async def _step(
+        self, identity: Identity, function: Callable[[], Awaitable[Any]], result_type: ResultType, bytes_max: int
+    ) -> Any:
         scope, caller = self._scope, current_caller()
         if identity.is_opaque and scope.opaque_callers.setdefault(identity.digest, caller) is not caller:
             self._fail(
@@ -205,6 +269,7 @@ class Replay:
 
     async def emit(self, value: str) -> None:
         """Append a JSON value to the output, unless it is already there."""
+        self.waits.touch()
         await self._load()
         self.check()
         self._add_output([self._output.emit(self._position(), self._scope.step, value)])
@@ -218,10 +283,104 @@ class Replay:
 
         return str(await self.step(identity, key, ResultType()))
 
+    async def wait(self, identity: Identity, signal: str, until_ms: Callable[[int], int]) -> JournalEntry:
+        """Wait for a time or a signal. See `Waits.wait`."""
+        scope, caller = self._scope, current_caller()
+        self.waits.touch()
+        await asyncio.sleep(0)  # A handler that swallows Suspended in a loop must not block the other tasks.
+        await self._load()
+        self.check()
+        path = scope.next_path(f"{'' if scope.parent else self.reads.passed}-{identity.digest[:16]}")
+        # What follows the wait may rest on these failures, as a step would.
+        self.unsent += self._survival.take(self._survival.begin(caller, scope, owns_scope=caller is scope.owner))
+        return await self.waits.wait(path, identity.name, tuple(scope.chain())[:-1], signal, until_ms)
+
+    async def wait_for_child(self, task_id: str, reply: Awaitable[Any]) -> Any:
+        """Await a child's result, in the step that records it."""
+        return await self.waits.wait_for_child(task_id, tuple(self._scope.chain())[:-1], reply)
+
+    async def take_turn(self, number: float) -> None:
+        """Wait until the handler's earlier recorded calls have returned."""
+        await self._orders[""].wait(number)
+        self._last_used = max(self._last_used, int(number))
+
+    async def commit(self) -> None:
+        """Make a commit point. Every branch must be blocked."""
+        with self._enter(self._root):
+            self.check()
+        await self._verify_writes()
+        changes, entries = self._changes, [*self._output.unsent, *self.unsent, *self._survival.end(self._root)]
+        self._output.unsent, self.unsent = [], []
+        *earlier, last = _split([*entries, *self.reads.record(JournalEntry("commit"))])
+        self.pass_commit()
+        self._recorded_reads.clear()
+        for batch in earlier:
+            await self._runtime.call(Append(batch))
+        await self._runtime.call(Commit(changes, last))
+
+    def pass_commit(self) -> None:
+        """Start a new segment. The changes so far are committed, now or by an earlier attempt."""
+        self.reads.pass_commit(self._changes.writes)
+        self._changes, self._views, self._reads, self._unsent_reads = Changes(), {}, {}, []
+        self._mute(self.reads.is_behind)
+
+    async def pin(self) -> None:
+        """Record what a replay needs to get here again, without committing anything."""
+        await self._append([*self._survival.end(self._root), *self.reads.record(JournalEntry("pin"))])
+
+    async def unpin(self) -> None:
+        """Let the next attempt read the state again."""
+        if self.reads.pinned:
+            self.reads.load(entry := JournalEntry("unpin"))
+            await self._runtime.call(Append([entry]))
+
+    async def append(self, entries: list[JournalEntry]) -> None:
+        """Append entries of the step log, after the unsent ones, and wait until they are durable."""
+        await self._append(entries)
+
+    async def load(self) -> None:
+        """Read the journal, unless that is done."""
+        await self._load()
+
+    async def request(self, request: Request[R]) -> R:
+        """Make a request whose failure the handler must not survive."""
+        return cast(R, await self._required(self._runtime.call(request)))
+
+    def abort(self, error: BaseException) -> None:
+        """Make the attempt end with an error, whatever the handler does."""
+        self._error = self._error or error
+        self._mute(isinstance(error, Suspended))  # Its `finally` blocks run again when it really ends.
+
+    def close(self) -> None:
+        """Stop the waits of a handler that has ended."""
+        self.waits.close()
+        self._mute(False)
+
+    def _mute(self, is_muted: bool) -> None:
+        for log in self._logs:
+            log.is_muted = is_muted
+
+    async def _verify_writes(self) -> None:
+        """Check the reads that came from the journal. Fetching a key also makes the commit depend on its version."""
+        for key, seen, is_pinned in self.reads.to_verify(self._changes.writes):
+            if await self._runtime.call(ReadState(key)) == seen:
+                continue
+            if is_pinned:
+                await self.unpin()
+                raise StateChanged(f"another writer changed state key {key!r}")
+            raise StaleRead(f"state key {key!r} changed while the task was waiting; read it again after the wait")
+
     async def finish(self, is_retry: bool) -> list[str]:
         """Complete the journal after the handler has returned. Return the names of the steps that it did not use."""
         if is_retry:  # An earlier attempt may have emitted something, even if this one did not.
             await self._load()
+        if self.reads.is_behind:
+            raise NonDeterministic(
+                "the handler returned before a wait that the task has already reached; keep the waits of a handler "
+                "while its tasks are waiting, or deploy the new version under another name"
+            )
+        await self._verify_writes()
+        await self.waits.finish()
         self._output.retract_unclaimed()
         await self._append(self._survival.end(self._root))
         names = (each.entry.name for path, each in self._unused.items() if path.rpartition("/")[0] in self._entered)
@@ -245,7 +404,7 @@ class Replay:
 
         try:
             await self._append([])
-            await self._required(self._runtime.call(StartStep()))
+            self.now_ms = await self._required(self._runtime.call(StartStep()))
             with self._enter(step):
                 try:
                     value = await function()
@@ -326,13 +485,14 @@ class Replay:
                 entries += page
             for number, entry in enumerate(entries):
                 self._index(number, entry)
-            by_scope = defaultdict(list)
+            by_scope = defaultdict(list, {"": self.waits.finish_loading()})
             for path, recorded in self._unused.items():
                 by_scope[path.rpartition("/")[0]].append(recorded.number)
             self._orders = {path: CompletionOrder(numbers) for path, numbers in by_scope.items()}
             for key in self._reads:
                 self._compare_read(key)
             self._is_loaded = True
+            self._mute(self.reads.is_behind)
 
     def _index(self, number: int, entry: JournalEntry) -> None:
         if entry.kind == "read":
@@ -343,12 +503,19 @@ class Replay:
             self._unused[path] = _Recorded(entry, number, output, self._saved_s)
             if is_main and path.count("/") == 1:
                 self._last_by_name[entry.name] = number
-        else:
+        elif entry.kind in ("output", "retraction"):
             self._output.load(entry)
+        elif entry.kind in ("wait", "wake"):
+            self.waits.load(number, entry, self.reads.commits)
+        else:
+            self.reads.load(entry)
+            if entry.kind == "commit":
+                self._recorded_reads.clear()
 
     async def _append(self, steps: list[JournalEntry]) -> None:
         """Append the unsent output, and steps or failures with the reads that came before them."""
         entries, self._output.unsent = self._output.unsent, []
+        steps, self.unsent = [*self.unsent, *steps], []
         if steps:
             keys, self._unsent_reads = self._unsent_reads, []
             new = (key for key in keys if self._reads[key] not in self._recorded_reads.get(key, ()))

@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, contextmanager, nullcontext
+from contextlib import AsyncExitStack, closing, contextmanager, nullcontext, suppress
 
-from coordinator.common.model.errors import QuotaTooSmall
+from coordinator.common.model.errors import CoordinatorError, QuotaTooSmall
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk.app import App
 from worker_agent.sdk.argument_trial import ArgumentDecoder
 from worker_agent.sdk.batching import Batcher
 from worker_agent.sdk.browser.pool import BrowserPool
 from worker_agent.sdk.context import Context
-from worker_agent.sdk.errors import Throttled
+from worker_agent.sdk.errors import Suspended, Throttled
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay import Replay
@@ -64,9 +64,12 @@ class Runner:
 
         Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
         """
-        handler, replay = self._app.handlers[invocation.name], Replay(runtime)
-        context = Context(invocation, runtime, replay, self._resources)
-        with _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext(), replay.attempt():
+        handler, replay = self._app.handlers[invocation.name], Replay(runtime, invocation.may_resume)
+        context = replay.waits.ctx = Context(invocation, runtime, replay, self._resources)
+        span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
+        with span, replay.attempt(), closing(replay):
+            if invocation.may_resume and invocation.attempt > 1:
+                await replay.load()  # Before the handler logs what it has logged before.
             arguments = handler.bind(
                 context, await self._decoder.decode(handler, invocation.arguments, invocation.user)
             )
@@ -75,7 +78,13 @@ class Runner:
                     result = await self._batchers[invocation.name].run(arguments)
                 else:
                     result = await invoke(handler.function, **arguments)
-            except (Exception, Throttled, BaseExceptionGroup) as error:
+            except asyncio.CancelledError:
+                replay.waits.raise_if_unwound()
+                raise
+            except (Exception, Throttled, Suspended, BaseExceptionGroup) as error:
+                replay.waits.raise_if_unwound()
+                with suppress(CoordinatorError):
+                    await replay.unpin()
                 causes = _leaves(error)
                 if all(isinstance(each, Throttled | QuotaTooSmall) for each in causes):
                     for cause in causes:
@@ -85,9 +94,12 @@ class Runner:
                 replay.check()
                 replay.explain(error)
                 raise
+            replay.waits.raise_if_unwound()
+            replay.waits.close()
             replay.check()
             text = encode(result, "the result", self._resources.settings.payload_bytes_max)
-            return text, replay.changes, await replay.finish(is_retry=invocation.attempt > 1)
+            unused = await replay.finish(is_retry=invocation.attempt > 1)
+            return text, replay.changes, unused
 
     async def check_dependencies(self, timeout_s: float) -> dict[str, str]:
         """Run the health checks concurrently. Return each one's error, or "" if it passed."""

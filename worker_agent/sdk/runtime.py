@@ -37,6 +37,8 @@ class Invocation(NamedTuple):
     arguments: str
     idempotency_key: str
     trace_context: dict[str, str]
+    may_resume: bool = False
+    """Whether the journal may have commit points, so that it must be read before the state."""
 
 
 @dataclass(frozen=True)
@@ -90,7 +92,8 @@ class CacheInvalidate(Request[tuple[int, CacheTuning]]):
 class JournalEntry:
     """One row of a task's journal. Output and retraction entries share one numbering, which starts at 1."""
 
-    kind: Literal["step", "failure", "read", "output", "retraction"]
+    kind: Literal["step", "failure", "read", "output", "retraction", "wait", "wake", "value", "commit", "pin", "unpin"]
+    """waits.py and reads.py describe the last six."""
     key: str = ""
     """Identifies the entry in a replay. It is opaque to the runtime."""
     name: str = ""
@@ -119,8 +122,83 @@ class Append(Request[None]):
 
 
 @dataclass(frozen=True)
-class StartStep(Request[None]):
-    """Ask whether a step's function may run. Raises TaskCancelled if the attempt has lost its lease or its fence."""
+class StartStep(Request[int]):
+    """Return `Now` if a step's function may run. Raises TaskCancelled if the attempt has lost its lease or fence."""
+
+
+@dataclass(frozen=True)
+class Now(Request[int]):
+    """Return the cluster's time, in Unix milliseconds."""
+
+
+@dataclass(frozen=True)
+class Commit(Request[None]):
+    """Append entries. Commit changes atomically with the last one, and forget what has been read."""
+
+    changes: Changes
+    entries: list[JournalEntry]
+
+
+@dataclass(frozen=True)
+class ForgetReads(Request[None]):
+    """Make later reads see current state. A commit still requires the version that was read first."""
+
+
+Activity: TypeAlias = Literal["running", "held", "awaiting", "committed"]
+"""What a handler with a pending wait does. Except when it is running, all of its branches are blocked:
+
+- held: it must stay in memory, for example because it waits inside a step.
+- awaiting: it waits for a child, so it has not committed.
+- committed: it is at a commit point.
+"""
+
+
+@dataclass(frozen=True)
+class Signal:
+    """The fields of a TaskSignal."""
+
+    id: str
+    name: str
+    value: str
+    sent_unix_ms: int
+
+
+@dataclass(frozen=True)
+class Wakeup:
+    """Why a `Wait` has returned."""
+
+    now_unix_ms: int
+    signals: list[Signal]
+    """The oldest pending signal of each awaited name."""
+    must_suspend: bool = False
+    """The handler should raise Suspended. The task then runs again when the wait's condition holds."""
+
+
+@dataclass(frozen=True)
+class Wait(Request[Wakeup]):
+    """Wait for a time, a signal or the advice to suspend. It replaces the previous wait, and may be cancelled."""
+
+    activity: Activity
+    until_unix_ms: int
+    """0 for none."""
+    signals: list[str]
+    children: list[str]
+    """The tasks whose results are awaited through `Result`."""
+
+
+@dataclass(frozen=True)
+class DropSignals(Request[None]):
+    """Discard pending signals that the journal has consumed."""
+
+    ids: list[str]
+
+
+@dataclass(frozen=True)
+class SendSignal(Request[None]):
+    """Send a signal to a task. Its id must be the same in every attempt."""
+
+    task_id: str
+    signal: Signal
 
 
 @dataclass(frozen=True)
@@ -159,6 +237,12 @@ RuntimeRequest: TypeAlias = (
     | ReadJournal
     | Append
     | StartStep
+    | Now
+    | Commit
+    | ForgetReads
+    | Wait
+    | DropSignals
+    | SendSignal
     | ReserveTokens
     | SettleTokens
     | Submit

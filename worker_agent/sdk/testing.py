@@ -13,15 +13,25 @@ import weakref
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Self, assert_never, cast
 
+from coordinator.api.v1.task_pb2 import TaskSignal
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed, TaskNotFound, UnknownTask
+from coordinator.common.model.errors import (
+    InvalidRequest,
+    TaskCancelled,
+    TaskFailed,
+    TaskFinished,
+    TaskNotFound,
+    UnknownTask,
+)
 from coordinator.common.model.scope import Scope
+from coordinator.features.tasks.waits import check_room, new_signal
 from worker_agent.sdk.app import App
 from worker_agent.sdk.cache.tuning import CacheTuning
-from worker_agent.sdk.errors import NonDeterministic, Throttled
+from worker_agent.sdk.errors import NonDeterministic, Suspended, Throttled
 from worker_agent.sdk.failures import restore_failure
 from worker_agent.sdk.identity import digest
 from worker_agent.sdk.payloads import encode
@@ -32,8 +42,12 @@ from worker_agent.sdk.runtime import (
     CacheInvalidate,
     CacheVersion,
     Changes,
+    Commit,
+    DropSignals,
+    ForgetReads,
     Invocation,
     JournalEntry,
+    Now,
     R,
     ReadJournal,
     ReadState,
@@ -42,12 +56,19 @@ from worker_agent.sdk.runtime import (
     Response,
     Result,
     RuntimeRequest,
+    SendSignal,
     SettleTokens,
+    Signal,
     StartStep,
     Submit,
+    Wait,
+    Wakeup,
 )
+from worker_agent.sdk.virtual_time import VirtualClock
 
 PAGE_ENTRIES = 100
+REPLAYED_ENTRIES_MAX = 100
+"""A task with a longer journal is no longer replayed after each wait."""
 
 
 @dataclass
@@ -59,11 +80,24 @@ class _Task:
     output: list[JournalEntry] = field(default_factory=list)
 
 
+@dataclass
+class _Item:
+    """What the stages of a pipeline item share. A plain task has one too."""
+
+    name: str
+    user: str
+    signal_ids: set[str] = field(default_factory=set)
+    has_finished: bool = False
+
+
 class AppTester:
     """Runs tasks with the same validation, encoding, steps and batching as a worker. `async with` runs the hooks.
 
     There are no queues, so priorities, delays, timeouts, serial order and write conflicts do not apply. A child task
     runs when its parent asks for the result.
+
+    Time is virtual. `run` and `result` skip ahead whenever all tasks wait. To act during a wait, `start` the task, and
+    then `signal` it or `advance` the clock. A handler is replayed after each wait, as after a long one in a cluster.
 
     A handler that succeeds after it used steps or children is replayed once from its journal, and `run` raises
     NonDeterministic if it then makes other calls. The replay runs no step and changes nothing in the tester, but it
@@ -80,6 +114,8 @@ class AppTester:
         self._tasks: defaultdict[str, _Task] = defaultdict(_Task)
         self._output: dict[tuple[str, int], Any] = {}
         self._child_runs: dict[str, asyncio.Task[Any]] = {}
+        self._clock = VirtualClock()
+        self._items: dict[str, _Item] = {}
         self.state: defaultdict[str, dict[str, Any]] = defaultdict(dict)
         """Committed values by user and key. Tests may change them."""
         self.cache_versions: dict[str, int] = {}
@@ -104,6 +140,9 @@ class AppTester:
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
+        for run in self._child_runs.values():
+            run.cancel()
+        await asyncio.gather(*self._child_runs.values(), return_exceptions=True)
         await self._runner.close()
 
     async def run(
@@ -114,44 +153,132 @@ class AppTester:
         Repeat a `task_id` to test a retry, which reuses completed steps and children.
         """
         task_id = task_id or secrets.token_hex(12)
-        if pipeline := self._app.pipelines.get(name):
-            value: Any = arguments
-            for index, stage in enumerate(pipeline.stages):
-                arguments = {stage.parameter: value} if stage.parameter else value
-                value = await self.run(stage.task, arguments, user=user, task_id=f"{task_id}.{index}")
-            return value
+        self._begin(task_id, name, user)
+        try:
+            with self._clock.skipping(task_id):
+                return await self._run_item(name, arguments, user, task_id)
+        finally:
+            self._clock.end(task_id)
+
+    async def start(
+        self, name: str, arguments: Mapping[str, Any] | None = None, *, user: str = "", task_id: str = ""
+    ) -> str:
+        """Run a task until it waits or ends, and return its id, for `signal` and `result`."""
+        task_id = task_id or secrets.token_hex(12)
+        if name not in self._app.pipelines:
+            self._check(name, user)
+        self._spawn(name, arguments, user, task_id)
+        await self._clock.settle()
+        return task_id
+
+    def now(self) -> datetime:
+        """Return the virtual time, which `ctx.now` also shows. It starts at the real time."""
+        return datetime.fromtimestamp(self._clock.now_ms / 1000, UTC)
+
+    async def advance(self, seconds: float) -> None:
+        """Move the clock on, and run what becomes due in order. Return when all tasks wait or have ended."""
+        if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds < 1e10:
+            raise InvalidRequest(f"cannot advance by {seconds!r}; pass a number of seconds that is not negative")
+        await self._clock.advance(math.ceil(seconds * 1000))
+
+    async def signal(self, task_id: str, name: str, value: Any = True, *, idempotency_key: str = "") -> None:
+        """Send a signal like `TaskHandle.signal`. Return when all tasks wait or have ended."""
+        self._signal(task_id, new_signal(name, value, idempotency_key), Scope())
+        await self._clock.settle()
+
+    def waits_for(self, task_id: str) -> list[str]:
+        """Return the names of the signals that a task is waiting for."""
+        return list(wait.signals) if (wait := self._clock.waits.get(task_id)) else []
+
+    def _signal(self, task_id: str, signal: TaskSignal, scope: Scope) -> None:
+        if child := self.children.get(task_id):
+            self._items.setdefault(task_id, _Item(child[0], child[2]))
+        if not (item := self._items.get(task_id)) or not scope.covers(item.user, item.name):
+            raise TaskNotFound(f"task {task_id} not found")
+        if signal.id in item.signal_ids:
+            return
+        if item.has_finished:
+            raise TaskFinished(f"task {task_id} has already ended, so it cannot take signal {signal.name!r}")
+        pending = self._clock.signals.setdefault(task_id, {})
+        buffered = [TaskSignal(**vars(each)) for each in pending.values()]
+        check_room(task_id, buffered, signal, signal.name in self.waits_for(task_id))
+        item.signal_ids.add(signal.id)
+        pending[signal.id] = Signal(signal.id, signal.name, signal.value, self._clock.now_ms)
+        self._clock.notify()
+
+    def _begin(self, task_id: str, name: str, user: str) -> None:
+        self._items.setdefault(task_id, _Item(name, user)).has_finished = False
+        self._clock.begin(task_id)
+
+    def _spawn(self, name: str, arguments: Mapping[str, Any] | None, user: str, task_id: str) -> None:
+        """Run a task in the background, for `result`."""
+        self._begin(task_id, name, user)
+        run = asyncio.create_task(self._run_item(name, arguments, user, task_id), context=contextvars.Context())
+        run.add_done_callback(lambda _: self._clock.end(task_id))
+        self._child_runs[task_id] = run
+
+    async def _run_item(self, name: str, arguments: Mapping[str, Any] | None, user: str, task_id: str) -> Any:
+        result = await self._run_stage(name, arguments, user, task_id, task_id)
+        self._items[task_id].has_finished = True  # After an error, the test may still retry it.
+        return result
+
+    def _check(self, name: str, user: str) -> None:
         if name not in self._app.handlers:
             raise UnknownTask(f"unknown task {name!r}; the app has {', '.join(self._app.handlers)}")
         if self._app.handlers[name].definition.serial and not user:
             raise InvalidRequest(f"task {name!r} is serial; submit it with a user")
+
+    async def _run_stage(
+        self, name: str, arguments: Mapping[str, Any] | None, user: str, task_id: str, item_id: str
+    ) -> Any:
+        if pipeline := self._app.pipelines.get(name):
+            value: Any = arguments
+            for index, stage in enumerate(pipeline.stages):
+                arguments = {stage.parameter: value} if stage.parameter else value
+                value = await self._run_stage(stage.task, arguments, user, f"{task_id}.{index}", item_id)
+            return value
+        self._check(name, user)
         text = encode(arguments or {}, "the arguments", self._settings.payload_bytes_max)
         task = self._tasks[task_id]
         task.attempt += 1
-        runtime = _MemoryRuntime(self, Invocation(task_id, task.attempt, name, user, text, task_id, {}), task)
-        result, changes, unused = await runtime.run()
+        while True:
+            invocation = Invocation(task_id, task.attempt, name, user, text, task_id, {}, may_resume=True)
+            runtime = _MemoryRuntime(self, invocation, task, item_id)
+            try:
+                result, changes, unused = await runtime.run()
+                break
+            except Suspended:
+                task.attempt += 1
         if self._replays and (task.steps or runtime.children) and not self._app.handlers[name].batch_size:
-            await _Rehearsal(self, runtime.invocation, task, dict(runtime.reads)).compare(runtime, unused)
+            await _Rehearsal(self, runtime.invocation, task, item_id, dict(runtime.reads)).compare(runtime, unused)
         self.unused_steps = unused
+        self._apply(user, changes)
+        return json.loads(result)
+
+    def _apply(self, user: str, changes: Changes) -> None:
         for key, written in changes.writes.items():
             if written is None:
                 self.state[user].pop(key, None)
             else:
                 self.state[user][key] = json.loads(written)
-        return json.loads(result)
 
     async def result(self, task_id: str) -> Any:
-        """Run a child task unless it has run, and return its result. Raises TaskFailed."""
-        name, arguments, user = self.children[task_id]
+        """Return the result of a started task, or of a child, which runs unless it has. Raises TaskFailed."""
+        if task_id not in self.children and task_id not in self._child_runs:
+            raise TaskNotFound(f"task {task_id} not found; use an id from `start` or `children`")
+        with self._clock.skipping(task_id):
+            return await self._result(task_id)
+
+    async def _result(self, task_id: str) -> Any:
         if task_id not in self._child_runs:
-            run = self.run(name, arguments, user=user, task_id=task_id)
-            self._child_runs[task_id] = asyncio.create_task(run, context=contextvars.Context())
+            self._spawn(*self.children[task_id], task_id)
         try:
             return await asyncio.shield(self._child_runs[task_id])
         except Throttled:
             self._child_runs.pop(task_id, None)  # It runs again when its parent does.
             raise
         except Exception as error:
-            raise TaskFailed(f"task {task_id} ({name}) failed: {describe_error(error)}") from error
+            raise TaskFailed(f"task {task_id} ({self._items[task_id].name}) failed: {describe_error(error)}") from error
 
     async def check_dependencies(self, timeout_s: float = 30) -> dict[str, str]:
         """Run the health checks. Return each one's error, or "" if it passed."""
@@ -163,12 +290,16 @@ class _MemoryRuntime:
     tester: AppTester
     invocation: Invocation
     task: _Task
+    item_id: str
     reads: dict[str, str | None] = field(default_factory=dict)
     estimates: dict[str, float] = field(default_factory=dict)
     children: set[str] = field(default_factory=set)
     unrecorded_steps: int = 0
     """How many steps started but left nothing to replay."""
     has_ended: bool = False
+    has_polled: bool = False
+    """Whether it has read a key again without a commit point, which a rehearsal cannot repeat."""
+    has_committed: bool = False
 
     @property
     def _scope(self) -> Scope:
@@ -201,6 +332,13 @@ class _MemoryRuntime:
         elif entry.kind == "step" or (entry.kind == "failure" and restore_failure(entry.value) is not None):
             self.unrecorded_steps -= 1
 
+    async def _wait(self, request: Wait) -> Wakeup:
+        wakeup = await self.tester._clock.wait(self.item_id, request)
+        is_replayed = self.tester._replays and len(self.task.steps) <= REPLAYED_ENTRIES_MAX
+        if is_replayed and self.has_committed and request.activity == "committed":
+            return Wakeup(0, [], must_suspend=True)
+        return wakeup
+
     async def _serve(self, request: RuntimeRequest) -> Response:
         tester, user = self.tester, self.invocation.user
         match request:
@@ -221,6 +359,26 @@ class _MemoryRuntime:
                 return request.respond(None)
             case StartStep():
                 self.unrecorded_steps += 1
+                return request.respond(tester._clock.now_ms)
+            case Now():
+                return request.respond(tester._clock.now_ms)
+            case Commit(changes, entries):
+                for entry in entries:
+                    self._append(entry)
+                tester._apply(user, changes)
+                self.reads, self.has_committed = {}, True
+                return request.respond(None)
+            case ForgetReads():
+                self.reads, self.has_polled = {}, True
+                return request.respond(None)
+            case Wait():
+                return request.respond(await self._wait(request))
+            case DropSignals(ids):
+                for each in ids:
+                    tester._clock.signals[self.item_id].pop(each, None)
+                return request.respond(None)
+            case SendSignal(task_id, signal):
+                tester._signal(task_id, TaskSignal(**vars(signal)), self._scope)
                 return request.respond(None)
             case ReserveTokens(tokens):
                 if tester.tokens_used[user] + tokens > tester.token_budgets.get(user, math.inf):
@@ -239,7 +397,7 @@ class _MemoryRuntime:
             case Result(task_id):
                 if not (known := tester.children.get(task_id)) or not self._scope.covers(known[2], known[0]):
                     raise TaskNotFound(f"task {task_id} not found")
-                return request.respond(await tester.result(task_id))
+                return request.respond(await tester._result(task_id))
             case _:
                 assert_never(request)
 
@@ -249,6 +407,8 @@ class _Rehearsal(_MemoryRuntime):
 
     async def compare(self, original: _MemoryRuntime, original_unused: list[str]) -> None:
         """Raise NonDeterministic if the replay makes other calls than the original."""
+        if original.has_polled:
+            return
         problem, cause = "", None
         try:
             *_, unused = await self.run()
@@ -275,8 +435,12 @@ class _Rehearsal(_MemoryRuntime):
             case StartStep():
                 self.unrecorded_steps += 1
                 raise TaskCancelled("a replay in AppTester runs no step")
-            case Append():
+            case Append() | DropSignals():
                 return request.respond(None)
+            case Wait("running"):
+                await asyncio.Event().wait()
+            case Commit() | Wait():
+                raise TaskCancelled("it began a new wait")
             case ReserveTokens():
                 return request.respond(("replay", 0, ""))
             case SettleTokens():

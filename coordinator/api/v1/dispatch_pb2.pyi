@@ -269,6 +269,8 @@ class AttemptResult(_message.Message):
     RETRY_AFTER_S_FIELD_NUMBER: _builtins.int
     THROTTLE_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
+    WAIT_FIELD_NUMBER: _builtins.int
+    CONSUMED_SIGNALS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
@@ -293,6 +295,14 @@ class AttemptResult(_message.Message):
     def unused_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """See Task."""
 
+    @_builtins.property
+    def wait(self) -> _task_pb2.WakeCondition:
+        """Set with SUSPENDED."""
+
+    @_builtins.property
+    def consumed_signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """On success: see JournalHead."""
+
     def __init__(
         self,
         *,
@@ -307,14 +317,98 @@ class AttemptResult(_message.Message):
         retry_after_s: _builtins.float = ...,
         throttle: Global___ThrottleScope.ValueType = ...,
         tokens: _builtins.float = ...,
+        wait: _task_pb2.WakeCondition | None = ...,
+        consumed_signals: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "outcome", b"outcome", "outputs", b"outputs", "result", b"result", "retry_after_s", b"retry_after_s", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens", "unused_steps", b"unused_steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "consumed_signals", b"consumed_signals", "error", b"error", "outcome", b"outcome", "outputs", b"outputs", "result", b"result", "retry_after_s", b"retry_after_s", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens", "unused_steps", b"unused_steps", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AttemptResult: _TypeAlias = AttemptResult  # noqa: Y015
+
+@_typing.final
+class AttemptPause(_message.Message):
+    """What an attempt's handler waits for. Each report replaces the previous one."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    WAIT_FIELD_NUMBER: _builtins.int
+    IS_IDLE_FIELD_NUMBER: _builtins.int
+    CONSUMED_FIELD_NUMBER: _builtins.int
+    HAS_PROGRESSED_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    """The task."""
+    attempt: _builtins.int
+    """The attempt number."""
+    is_idle: _builtins.bool
+    """All of its branches are blocked, so it uses no slot."""
+    has_progressed: _builtins.bool
+    """This attempt has made a commit point, so earlier failures no longer count."""
+    @_builtins.property
+    def wait(self) -> _task_pb2.WakeCondition:
+        """Unset if it has no wait."""
+
+    @_builtins.property
+    def consumed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The ids of pending signals that its journal has consumed."""
+
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        attempt: _builtins.int = ...,
+        wait: _task_pb2.WakeCondition | None = ...,
+        is_idle: _builtins.bool = ...,
+        consumed: _abc.Iterable[_builtins.str] | None = ...,
+        has_progressed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["wait", b"wait"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "consumed", b"consumed", "has_progressed", b"has_progressed", "is_idle", b"is_idle", "task_id", b"task_id", "wait", b"wait"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AttemptPause: _TypeAlias = AttemptPause  # noqa: Y015
+
+@_typing.final
+class AttemptNotice(_message.Message):
+    """News for a running attempt."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    SIGNALS_FIELD_NUMBER: _builtins.int
+    MUST_YIELD_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    """The task."""
+    attempt: _builtins.int
+    """The attempt number."""
+    must_yield: _builtins.bool
+    """Another serial task of its user is in line, so it should suspend at its next commit point."""
+    @_builtins.property
+    def signals(self) -> _containers.RepeatedCompositeFieldContainer[_task_pb2.TaskSignal]:
+        """Pending signals, oldest first. It may already have some of them."""
+
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        attempt: _builtins.int = ...,
+        signals: _abc.Iterable[_task_pb2.TaskSignal] | None = ...,
+        must_yield: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "must_yield", b"must_yield", "signals", b"signals", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AttemptNotice: _TypeAlias = AttemptNotice  # noqa: Y015
 
 @_typing.final
 class WaitReport(_message.Message):
@@ -350,6 +444,7 @@ class ExecutorFrame(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     HEARTBEAT_S_FIELD_NUMBER: _builtins.int
     EMITTED_FIELD_NUMBER: _builtins.int
+    PAUSES_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
     POOL_PAUSE_S_FIELD_NUMBER: _builtins.int
     WAITS_FIELD_NUMBER: _builtins.int
@@ -370,6 +465,10 @@ class ExecutorFrame(_message.Message):
         """Attempts whose journals have new output."""
 
     @_builtins.property
+    def pauses(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptPause]:
+        """Attempts whose waits have changed."""
+
+    @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptResult]:
         """Finished attempts."""
 
@@ -384,13 +483,14 @@ class ExecutorFrame(_message.Message):
         status: Global___InstanceStatus | None = ...,
         heartbeat_s: _builtins.float = ...,
         emitted: _abc.Iterable[Global___AttemptRef] | None = ...,
+        pauses: _abc.Iterable[Global___AttemptPause] | None = ...,
         results: _abc.Iterable[Global___AttemptResult] | None = ...,
         pool_pause_s: _builtins.float = ...,
         waits: Global___WaitReport | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "status", b"status", "waits", b"waits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["emitted", b"emitted", "heartbeat_s", b"heartbeat_s", "hello", b"hello", "pool_pause_s", b"pool_pause_s", "results", b"results", "status", b"status", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["emitted", b"emitted", "heartbeat_s", b"heartbeat_s", "hello", b"hello", "pauses", b"pauses", "pool_pause_s", b"pool_pause_s", "results", b"results", "status", b"status", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -441,6 +541,7 @@ class TaskAssignment(_message.Message):
     PIPELINE_FIELD_NUMBER: _builtins.int
     DEADLINE_UNIX_MS_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
+    SIGNALS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
@@ -483,6 +584,10 @@ class TaskAssignment(_message.Message):
     def pipeline(self) -> _task_pb2.PipelinePosition:
         """See Task."""
 
+    @_builtins.property
+    def signals(self) -> _containers.RepeatedCompositeFieldContainer[_task_pb2.TaskSignal]:
+        """Its pending signals. The journal does not store them."""
+
     def __init__(
         self,
         *,
@@ -505,10 +610,11 @@ class TaskAssignment(_message.Message):
         pipeline: _task_pb2.PipelinePosition | None = ...,
         deadline_unix_ms: _builtins.int = ...,
         grant: _builtins.bytes = ...,
+        signals: _abc.Iterable[_task_pb2.TaskSignal] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_unix_ms", b"deadline_unix_ms", "grant", b"grant", "is_keyed", b"is_keyed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "run_unix_ms", b"run_unix_ms", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_unix_ms", b"deadline_unix_ms", "grant", b"grant", "is_keyed", b"is_keyed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "run_unix_ms", b"run_unix_ms", "signals", b"signals", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -547,6 +653,7 @@ class DispatcherFrame(_message.Message):
     ASSIGNMENTS_FIELD_NUMBER: _builtins.int
     CANCELS_FIELD_NUMBER: _builtins.int
     GRANTS_FIELD_NUMBER: _builtins.int
+    NOTICES_FIELD_NUMBER: _builtins.int
     lease_s: _builtins.float
     """The lease length. Set in the first frame."""
     heartbeat_s: _builtins.float
@@ -571,6 +678,10 @@ class DispatcherFrame(_message.Message):
     def grants(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """Renewed grants of running attempts, by task id."""
 
+    @_builtins.property
+    def notices(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptNotice]:
+        """Signals and requests to suspend."""
+
     def __init__(
         self,
         *,
@@ -581,10 +692,11 @@ class DispatcherFrame(_message.Message):
         assignments: _abc.Iterable[Global___TaskAssignment] | None = ...,
         cancels: _abc.Iterable[Global___AttemptRef] | None = ...,
         grants: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        notices: _abc.Iterable[Global___AttemptNotice] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "cancels", b"cancels", "grants", b"grants", "heartbeat_s", b"heartbeat_s", "lease_s", b"lease_s", "result_acks", b"result_acks", "revoked", b"revoked"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "cancels", b"cancels", "grants", b"grants", "heartbeat_s", b"heartbeat_s", "lease_s", b"lease_s", "notices", b"notices", "result_acks", b"result_acks", "revoked", b"revoked"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

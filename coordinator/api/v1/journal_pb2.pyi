@@ -37,6 +37,7 @@ class JournalHead(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     FINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
     CALLER_ID_FIELD_NUMBER: _builtins.int
+    CONSUMED_SIGNALS_FIELD_NUMBER: _builtins.int
     token: _builtins.str
     """Names the journal's other rows. A hash of the task id, then a random part, so that a later journal shares none."""
     submitted_unix_ms: _builtins.int
@@ -61,6 +62,10 @@ class JournalHead(_message.Message):
     """When it got its outcome."""
     caller_id: _builtins.str
     """See TaskSubmission."""
+    @_builtins.property
+    def consumed_signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """On success: consumed signals that the record may still have. A pipeline item takes the others to its next stage."""
+
     def __init__(
         self,
         *,
@@ -76,10 +81,11 @@ class JournalHead(_message.Message):
         error: _builtins.str = ...,
         finished_unix_ms: _builtins.int = ...,
         caller_id: _builtins.str = ...,
+        consumed_signals: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "caller_id", b"caller_id", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "lines", b"lines", "outputs", b"outputs", "result", b"result", "run_unix_ms", b"run_unix_ms", "state", b"state", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "caller_id", b"caller_id", "consumed_signals", b"consumed_signals", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "lines", b"lines", "outputs", b"outputs", "result", b"result", "run_unix_ms", b"run_unix_ms", "state", b"state", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,7 +30,7 @@ class _TaskStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskState.V
     TASK_STATE_UNSPECIFIED: _TaskState.ValueType  # 0
     """Not a state."""
     TASK_STATE_WAITING: _TaskState.ValueType  # 1
-    """Queued, delayed or backing off."""
+    """Queued, delayed, backing off or suspended."""
     TASK_STATE_RUNNING: _TaskState.ValueType  # 2
     """Claimed by an instance."""
     TASK_STATE_SUCCEEDED: _TaskState.ValueType  # 3
@@ -54,7 +54,7 @@ class TaskState(_TaskState, metaclass=_TaskStateEnumTypeWrapper):
 TASK_STATE_UNSPECIFIED: TaskState.ValueType  # 0
 """Not a state."""
 TASK_STATE_WAITING: TaskState.ValueType  # 1
-"""Queued, delayed or backing off."""
+"""Queued, delayed, backing off or suspended."""
 TASK_STATE_RUNNING: TaskState.ValueType  # 2
 """Claimed by an instance."""
 TASK_STATE_SUCCEEDED: TaskState.ValueType  # 3
@@ -97,6 +97,8 @@ class _AttemptOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Attemp
     """Returned through no fault of the task, such as a shutdown, state conflict or throttle. Uses up no attempt."""
     ATTEMPT_OUTCOME_CRASHED: _AttemptOutcome.ValueType  # 8
     """The handler process died or was killed. Retried in a process of its own."""
+    ATTEMPT_OUTCOME_SUSPENDED: _AttemptOutcome.ValueType  # 600
+    """The handler left memory during a long wait. Uses up no attempt."""
 
 class AttemptOutcome(_AttemptOutcome, metaclass=_AttemptOutcomeEnumTypeWrapper):
     """How an attempt ended."""
@@ -119,6 +121,8 @@ ATTEMPT_OUTCOME_RELEASED: AttemptOutcome.ValueType  # 7
 """Returned through no fault of the task, such as a shutdown, state conflict or throttle. Uses up no attempt."""
 ATTEMPT_OUTCOME_CRASHED: AttemptOutcome.ValueType  # 8
 """The handler process died or was killed. Retried in a process of its own."""
+ATTEMPT_OUTCOME_SUSPENDED: AttemptOutcome.ValueType  # 600
+"""The handler left memory during a long wait. Uses up no attempt."""
 Global___AttemptOutcome: _TypeAlias = AttemptOutcome  # noqa: Y015
 
 @_typing.final
@@ -362,7 +366,9 @@ class JournalEntry(_message.Message):
     STARTED_UNIX_MS_FIELD_NUMBER: _builtins.int
     FINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """In the step log: step, failure or read. In the output log: output or retraction. In the line log: line."""
+    """In the output log: output or retraction. In the line log: line. In the step log: step, failure, wake (the end of
+    a wait), and others that only a replay needs.
+    """
     index: _builtins.int
     """Position within its log, starting at 1."""
     attempt: _builtins.int
@@ -434,6 +440,82 @@ class TaskOutput(_message.Message):
 Global___TaskOutput: _TypeAlias = TaskOutput  # noqa: Y015
 
 @_typing.final
+class TaskSignal(_message.Message):
+    """A message for a task's `ctx.wait_for`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    SENT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """24 hexadecimal digits. A task takes one signal with each id."""
+    name: _builtins.str
+    """The name that the handler waits for."""
+    value: _builtins.str
+    """JSON."""
+    sent_unix_ms: _builtins.int
+    """When the dispatcher accepted it."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        value: _builtins.str = ...,
+        sent_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "name", b"name", "sent_unix_ms", b"sent_unix_ms", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskSignal: _TypeAlias = TaskSignal  # noqa: Y015
+
+@_typing.final
+class WakeCondition(_message.Message):
+    """What a task waits for. The first of these wakes it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
+    SIGNALS_FIELD_NUMBER: _builtins.int
+    CHILDREN_FIELD_NUMBER: _builtins.int
+    IS_COMMITTED_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    until_unix_ms: _builtins.int
+    """0 for none."""
+    is_committed: _builtins.bool
+    """It is at a commit point, so its user's next serial task may run."""
+    steps: _builtins.int
+    """The length of its journal's step log. A longer one shows that a restore or a broker has rewound the record."""
+    @_builtins.property
+    def signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of signals."""
+
+    @_builtins.property
+    def children(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The ids of tasks that must finish."""
+
+    def __init__(
+        self,
+        *,
+        until_unix_ms: _builtins.int = ...,
+        signals: _abc.Iterable[_builtins.str] | None = ...,
+        children: _abc.Iterable[_builtins.str] | None = ...,
+        is_committed: _builtins.bool = ...,
+        steps: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["children", b"children", "is_committed", b"is_committed", "signals", b"signals", "steps", b"steps", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WakeCondition: _TypeAlias = WakeCondition  # noqa: Y015
+
+@_typing.final
 class Task(_message.Message):
     """A task record. Backends store this message."""
 
@@ -492,6 +574,11 @@ class Task(_message.Message):
     NEXT_TASK_ID_FIELD_NUMBER: _builtins.int
     WAITING_REASON_FIELD_NUMBER: _builtins.int
     PRIORITY_MAX_FIELD_NUMBER: _builtins.int
+    WAIT_FIELD_NUMBER: _builtins.int
+    SIGNALS_FIELD_NUMBER: _builtins.int
+    SIGNAL_IDS_FIELD_NUMBER: _builtins.int
+    HAS_WAITED_FIELD_NUMBER: _builtins.int
+    HAS_LEFT_LINE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Opaque and safe in URLs."""
     name: _builtins.str
@@ -550,6 +637,10 @@ class Task(_message.Message):
     """Why it is not running. Computed by GetTask and ListTasks."""
     priority_max: _catalog_pb2.TaskPriority.ValueType
     """See TaskSubmission."""
+    has_waited: _builtins.bool
+    """It has been suspended, so its time to live no longer applies."""
+    has_left_line: _builtins.bool
+    """It left its user's line at a commit point, and has not run since."""
     @_builtins.property
     def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskAttempt]:
         """The latest attempts, oldest first."""
@@ -565,6 +656,18 @@ class Task(_message.Message):
     @_builtins.property
     def pipeline(self) -> Global___PipelinePosition:
         """Set for pipeline items."""
+
+    @_builtins.property
+    def wait(self) -> Global___WakeCondition:
+        """Set while it is suspended. GetTask and ListTasks also set it for an attempt that waits in memory."""
+
+    @_builtins.property
+    def signals(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskSignal]:
+        """Signals that its journal is not known to have consumed, oldest first."""
+
+    @_builtins.property
+    def signal_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The ids of the latest signals that have left `signals`, so that a repeated request succeeds."""
 
     def __init__(
         self,
@@ -602,10 +705,15 @@ class Task(_message.Message):
         next_task_id: _builtins.str = ...,
         waiting_reason: _builtins.str = ...,
         priority_max: _catalog_pb2.TaskPriority.ValueType = ...,
+        wait: Global___WakeCondition | None = ...,
+        signals: _abc.Iterable[Global___TaskSignal] | None = ...,
+        signal_ids: _abc.Iterable[_builtins.str] | None = ...,
+        has_waited: _builtins.bool = ...,
+        has_left_line: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "is_keyed", b"is_keyed", "name", b"name", "next_task_id", b"next_task_id", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "result", b"result", "run_unix_ms", b"run_unix_ms", "sequence", b"sequence", "serial", b"serial", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_left_line", b"has_left_line", "has_waited", b"has_waited", "id", b"id", "is_keyed", b"is_keyed", "name", b"name", "next_task_id", b"next_task_id", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "result", b"result", "run_unix_ms", b"run_unix_ms", "sequence", b"sequence", "serial", b"serial", "signal_ids", b"signal_ids", "signals", b"signals", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1035,6 +1143,66 @@ class CancelTaskResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CancelTaskResponse: _TypeAlias = CancelTaskResponse  # noqa: Y015
+
+@_typing.final
+class SignalTaskRequest(_message.Message):
+    """Sends a signal."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    SIGNAL_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The task id."""
+    partition: _builtins.str
+    """See TaskService."""
+    @_builtins.property
+    def signal(self) -> Global___TaskSignal:
+        """Its time is ignored."""
+
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        partition: _builtins.str = ...,
+        signal: Global___TaskSignal | None = ...,
+        credential: Global___TaskCredential | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "signal", b"signal"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "id", b"id", "partition", b"partition", "signal", b"signal"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SignalTaskRequest: _TypeAlias = SignalTaskRequest  # noqa: Y015
+
+@_typing.final
+class SignalTaskResponse(_message.Message):
+    """The signal is durable, unless `next_task_id` is set."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NEXT_TASK_ID_FIELD_NUMBER: _builtins.int
+    next_task_id: _builtins.str
+    """The pipeline item has moved on. Send the signal to this task instead."""
+    def __init__(
+        self,
+        *,
+        next_task_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_task_id", b"next_task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SignalTaskResponse: _TypeAlias = SignalTaskResponse  # noqa: Y015
 
 @_typing.final
 class ListTasksRequest(_message.Message):

@@ -70,6 +70,11 @@ class TaskServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.CancelTaskRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.CancelTaskResponse.FromString,
                 _registered_method=True)
+        self.SignalTask = channel.unary_unary(
+                '/coordinator.api.v1.TaskService/SignalTask',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskResponse.FromString,
+                _registered_method=True)
         self.ListTasks = channel.unary_unary(
                 '/coordinator.api.v1.TaskService/ListTasks',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListTasksRequest.SerializeToString,
@@ -143,6 +148,13 @@ class TaskServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SignalTask(self, request, context):
+        """Durably buffers a signal for a task. Fails with TaskFinished or TooManySignals.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListTasks(self, request, context):
         """Lists tasks without their payloads, errors and logs.
         """
@@ -203,6 +215,11 @@ def add_TaskServiceServicer_to_server(servicer, server):
                     servicer.CancelTask,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.CancelTaskRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.CancelTaskResponse.SerializeToString,
+            ),
+            'SignalTask': grpc.unary_unary_rpc_method_handler(
+                    servicer.SignalTask,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskResponse.SerializeToString,
             ),
             'ListTasks': grpc.unary_unary_rpc_method_handler(
                     servicer.ListTasks,
@@ -393,6 +410,33 @@ class TaskService:
             '/coordinator.api.v1.TaskService/CancelTask',
             coordinator_dot_api_dot_v1_dot_task__pb2.CancelTaskRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.CancelTaskResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SignalTask(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.TaskService/SignalTask',
+            coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskResponse.FromString,
             options,
             channel_credentials,
             insecure,

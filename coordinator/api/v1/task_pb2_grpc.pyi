@@ -51,6 +51,8 @@ class TaskServiceStub:
     """Streams a task's output, then the finished task."""
     CancelTask: _grpc.UnaryUnaryMultiCallable[_task_pb2.CancelTaskRequest, _task_pb2.CancelTaskResponse]
     """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged."""
+    SignalTask: _grpc.UnaryUnaryMultiCallable[_task_pb2.SignalTaskRequest, _task_pb2.SignalTaskResponse]
+    """Durably buffers a signal for a task. Fails with TaskFinished or TooManySignals."""
     ListTasks: _grpc.UnaryUnaryMultiCallable[_task_pb2.ListTasksRequest, _task_pb2.ListTasksResponse]
     """Lists tasks without their payloads, errors and logs."""
     ResolveDeadLetters: _grpc.UnaryUnaryMultiCallable[_task_pb2.ResolveDeadLettersRequest, _task_pb2.ResolveDeadLettersResponse]
@@ -83,6 +85,8 @@ class TaskServiceAsyncStub(TaskServiceStub):
     """Streams a task's output, then the finished task."""
     CancelTask: _aio.UnaryUnaryMultiCallable[_task_pb2.CancelTaskRequest, _task_pb2.CancelTaskResponse]  # type: ignore[assignment]
     """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged."""
+    SignalTask: _aio.UnaryUnaryMultiCallable[_task_pb2.SignalTaskRequest, _task_pb2.SignalTaskResponse]  # type: ignore[assignment]
+    """Durably buffers a signal for a task. Fails with TaskFinished or TooManySignals."""
     ListTasks: _aio.UnaryUnaryMultiCallable[_task_pb2.ListTasksRequest, _task_pb2.ListTasksResponse]  # type: ignore[assignment]
     """Lists tasks without their payloads, errors and logs."""
     ResolveDeadLetters: _aio.UnaryUnaryMultiCallable[_task_pb2.ResolveDeadLettersRequest, _task_pb2.ResolveDeadLettersResponse]  # type: ignore[assignment]
@@ -148,6 +152,14 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_task_pb2.CancelTaskResponse, _abc.Awaitable[_task_pb2.CancelTaskResponse]]:
         """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged."""
+
+    @_abc_1.abstractmethod
+    def SignalTask(
+        self,
+        request: _task_pb2.SignalTaskRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_task_pb2.SignalTaskResponse, _abc.Awaitable[_task_pb2.SignalTaskResponse]]:
+        """Durably buffers a signal for a task. Fails with TaskFinished or TooManySignals."""
 
     @_abc_1.abstractmethod
     def ListTasks(

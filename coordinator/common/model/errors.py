@@ -10,7 +10,9 @@
     │   │   ├── WaitCycle         tasks wait for each other
     │   │   └── PayloadTooLarge   a task payload exceeds the limit
     │   ├── TaskNotFound          no such task id, or its record has expired
+    │   ├── TaskFinished          the task has finished, so it takes no signal
     │   ├── QueueFull             a task queue or pipeline buffer is full
+    │   │   └── TooManySignals    a task's buffer of signals is full
     │   ├── QuotaExceeded         a quota is used up for now; says when to retry
     │   ├── BackendUnavailable    a queue's broker is down
     │   ├── ConfigError           the configuration is invalid
@@ -135,10 +137,20 @@ class TaskNotFound(DefiniteError):
     GRPC_STATUS = "NOT_FOUND"
 
 
+class TaskFinished(DefiniteError):
+    """The task has finished, so it takes no signal."""
+
+    GRPC_STATUS = "FAILED_PRECONDITION"
+
+
 class QueueFull(DefiniteError):
     """A task queue or pipeline buffer is full. The client does not retry."""
 
     GRPC_STATUS = "RESOURCE_EXHAUSTED"
+
+
+class TooManySignals(QueueFull):
+    """A task has as many pending signals as it can hold."""
 
 
 class BackendUnavailable(DefiniteError):

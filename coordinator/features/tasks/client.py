@@ -19,6 +19,7 @@ from coordinator.features.tasks import model, router
 from coordinator.features.tasks.history import LogLine, OutputDecoder, Overview, Step
 from coordinator.features.tasks.payloads import to_json
 from coordinator.features.tasks.summary import PoolSummary, QueueSummary, summarize_pools, summarize_queues
+from coordinator.features.tasks.waits import new_signal
 
 
 class TaskOptions(TypedDict, total=False):
@@ -131,6 +132,19 @@ class AsyncTaskHandle:
         """Cancel the task and return its record. A running task is asked to stop and may still succeed."""
         return await self._router.cancel(self.id)
 
+    async def signal(self, name: str, value: Any = True, *, idempotency_key: str = "") -> None:
+        """Send a value to the task's `ctx.wait_for(name)`, and return once it is durable. It may precede the wait.
+
+        The task takes only one signal with the same name and `idempotency_key`.
+
+        Raises:
+            InvalidRequest: The name is invalid, or the value has no JSON form or exceeds 64 KiB.
+            TaskFinished: The task has finished.
+            TooManySignals: It has too many signals that it has not taken.
+            IndefiniteError: It may have been accepted. Sending again is safe with an idempotency key.
+        """
+        await self._router.signal(self.id, new_signal(name, value, idempotency_key))
+
     @asynccontextmanager
     async def _time_limit(self, timeout_s: float | None, started_s: float) -> AsyncGenerator[None, None]:
         try:
@@ -161,6 +175,7 @@ class TaskHandle(Blocking[AsyncTaskHandle]):
     overview = blocking(AsyncTaskHandle.overview)
     get = blocking(AsyncTaskHandle.get)
     cancel = blocking(AsyncTaskHandle.cancel)
+    signal = blocking(AsyncTaskHandle.signal)
 
 
 class AsyncTasksClient(Namespace):

@@ -10,6 +10,8 @@ from typing import Any, Self
 
 from coordinator.api.v1.task_pb2 import JournalEntry, TaskOutput
 
+SHOWN_KINDS = ("step", "failure", "wake", "line")
+"""The kinds of entries that callers see. The end of a wait appears as a step."""
 OVERVIEW_STEPS = 100
 OVERVIEW_LINES = 50
 """Per attempt."""
@@ -31,7 +33,7 @@ class Step:
 
     @classmethod
     def from_entry(cls, stage: int, entry: JournalEntry) -> Self:
-        """Convert an entry of kind step or failure."""
+        """Convert an entry of kind step, wake or failure."""
         result, error = json.loads(entry.value), ""
         if entry.kind == "failure":
             error = f"{result['type']}: {result['message']}".removesuffix(": ")

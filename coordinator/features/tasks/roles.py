@@ -18,6 +18,7 @@ ROLES = {
     _TASKS + "WaitTasks": _CALLERS,
     _TASKS + "StreamTask": _CALLERS,
     _TASKS + "CancelTask": _CALLERS,
+    _TASKS + "SignalTask": _CALLERS,
     _TASKS + "ListTasks": READERS | _WORKERS,
     _TASKS + "ResolveDeadLetters": OPERATORS | _WORKERS,
     _TASKS + "GetPoolStats": READERS,

@@ -239,7 +239,7 @@ class TaskRouter:
     async def journal(
         self, task_id: str, log: str, after: tuple[int, int] = (0, 0), *, follow: bool = False
     ) -> AsyncGenerator[tuple[int, list[task_pb2.JournalEntry]], None]:
-        """Yield the "steps" or "lines" of all stages as (stage, page), without recorded reads. Raises TaskNotFound.
+        """Yield the "steps" or "lines" of all stages as (stage, page), without internal entries. Raises TaskNotFound.
 
         Args:
             after: Start after this stage and index.
@@ -263,7 +263,7 @@ class TaskRouter:
             # The record was read first, so if it is final, these pages are complete.
             while after[0] == stage and (page := await call(partial(self.read_journal, task.id, log, after[1]))):
                 after = stage, page[-1].index
-                if entries := [entry for entry in page if entry.kind != "read"]:
+                if entries := [entry for entry in page if entry.kind in history.SHOWN_KINDS]:
                     yield stage, entries
             if not task.next_task_id:
                 if not follow or task.state in model.FINAL_STATES:
@@ -288,6 +288,12 @@ class TaskRouter:
         return await self._follow(
             task_id, lambda id_: self._task_call("CancelTask", task_pb2.CancelTaskRequest(id=id_))
         )
+
+    async def signal(self, task_id: str, signal: task_pb2.TaskSignal) -> None:
+        """Buffer a signal for a task. Raises TaskNotFound, TaskFinished or TooManySignals."""
+        while task_id:
+            request = task_pb2.SignalTaskRequest(id=task_id, signal=signal)
+            task_id = (await self._call(model.task_partition(task_id), "SignalTask", request)).next_task_id
 
     async def wait(self, task_id: str) -> Task:
         """Return a task's final record, waiting through outages without a time limit. Raises TaskNotFound."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
 from typing import TYPE_CHECKING, TypeVar, get_args
 
 from coordinator.common.config.sdk import ResourceType
@@ -21,7 +21,10 @@ T = TypeVar("T")
 class Browser:
     """Opens pages that share cookies, storage and cached resources only with the same user's other pages."""
 
-    def __init__(self, pool: BrowserPool, user: str, task_id: str) -> None:
+    def __init__(
+        self, pool: BrowserPool, user: str, task_id: str, hold: Callable[[], AbstractContextManager[None]]
+    ) -> None:
+        self._hold = hold
         self._pool = pool
         self._owner = f"user/{user}" if user else f"task/{task_id}"
 
@@ -30,7 +33,13 @@ class Browser:
         block = self._pool.settings.blocked_types if block is None else block
         if not set(block) <= set(known := get_args(ResourceType)):
             raise InvalidRequest(f"cannot block {block!r}; pass a list with any of {', '.join(known)}")
-        return self._pool.page(self._owner, block)
+        return self._page(block)
+
+    @asynccontextmanager
+    async def _page(self, block: Collection[ResourceType]) -> AsyncIterator[Page]:
+        with self._hold():  # A replay could not restore the page.
+            async with self._pool.page(self._owner, block) as page:
+                yield page
 
 
 class BlockingBrowser(BlockingView[Browser]):

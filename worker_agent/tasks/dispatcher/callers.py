@@ -29,10 +29,12 @@ from coordinator.features.tasks import model
 from coordinator.features.tasks.catalog_cache import CatalogCache
 from coordinator.features.tasks.settings import TaskSettings
 
-GRANT_METHODS = frozenset({"SubmitTasks", "GetTask", "WaitTasks", "CancelTask", "ResolveDeadLetters", "GetTaskWaits"})
+GRANT_METHODS = frozenset(
+    {"SubmitTasks", "GetTask", "WaitTasks", "CancelTask", "SignalTask", "ResolveDeadLetters", "GetTaskWaits"}
+)
 VERIFIED_TOGETHER = 50
 """Credentials per event loop iteration. Fifty new user tokens take about 10 ms."""
-_ABOUT_OTHERS = re.compile(r"; other tasks queued at .*|(?<=^it awaits the result) of task .*")
+_ABOUT_OTHERS = re.compile(r"; other tasks queued at .*|(?<=it awaits the result) of task .*")
 
 
 class Caller(NamedTuple):
@@ -92,6 +94,7 @@ class Caller(NamedTuple):
         """Return a task without what its wait reason tells about other users' tasks."""
         if self.scope.user is not None and (task.waiting_reason or task.state == TASK_STATE_EXPIRED):
             task = copy(task)
+            del task.wait.children[:]
             task.waiting_reason, task.error = (
                 _ABOUT_OTHERS.sub("", text) for text in (task.waiting_reason, task.error)
             )

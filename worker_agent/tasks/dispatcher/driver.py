@@ -27,7 +27,15 @@ from coordinator.api.v1.metrics_pb2 import PartitionSamples
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Clock
-from coordinator.common.model.errors import BackendUnavailable, CoordinatorError, NotPrimary, OutcomeUnknown, Overloaded
+from coordinator.common.model.errors import (
+    BackendUnavailable,
+    CoordinatorError,
+    NotPrimary,
+    OutcomeUnknown,
+    Overloaded,
+    TaskFinished,
+    TooManySignals,
+)
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.grpc_errors import encode_error, log_internal_error
@@ -41,7 +49,9 @@ from worker_agent.tasks.dispatcher.backlog import BacklogPump
 from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch, WatchedStore
 from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.tasks.dispatcher.machine import DispatchMachine
+from worker_agent.tasks.dispatcher.queues import Phase
 from worker_agent.tasks.dispatcher.records import DONE, EXPIRED_INDEX, OPEN, PAGE_ROWS, Records
+from worker_agent.tasks.dispatcher.suspended import Children, ChildWatch
 from worker_agent.tasks.dispatcher.table import Turn
 from worker_agent.tasks.journal.layout import Address
 from worker_agent.tasks.journal.store import Journals
@@ -58,6 +68,8 @@ SEALS_MAX = 200
 """Concurrent seals. A whole backlog can expire at once."""
 CANCEL_WAIT_S = 1.0
 """How long a cancellation waits for the seal, so that it normally returns the final state."""
+REWIND_CHECK_S = 1.0
+"""The pause after each page of suspended tasks whose journals a new dispatcher checks."""
 
 _log = logging.getLogger(__name__)
 
@@ -70,12 +82,14 @@ class HomeStore(RecordStore, Protocol):
     async def confirm(self) -> None: ...
 
 
-class NextStage(Protocol):
-    """The part of the router that forwards pipeline items."""
+class NextStage(Children, Protocol):
+    """The part of the router that forwards pipeline items, and follows children."""
 
     async def submit(self, submission: TaskSubmission) -> SubmitOutcome: ...
 
     async def cancel(self, task_id: str) -> Task: ...
+
+    async def signal(self, task_id: str, signal: task_pb2.TaskSignal) -> None: ...
 
 
 class _Event(NamedTuple):
@@ -205,6 +219,12 @@ class Dispatcher:
                 with suppress(TimeoutError):
                     return copy(await asyncio.wait_for(final.get(), CANCEL_WAIT_S))
         return task
+
+    async def signal(self, task_id: str, signal: task_pb2.TaskSignal) -> str:
+        """Durably buffer a valid signal. See `DispatchMachine.signal`."""
+        if len(self._inbox) >= INBOX_EVENTS_MAX:
+            raise Overloaded(f"dispatcher {self.partition} has {len(self._inbox)} requests waiting; try again later")
+        return await self._request(partial(self.machine.signal, task_id, signal), [task_id])
 
     async def resolve_dead(self, task_ids: Sequence[str], drop: bool) -> int:
         """Replay or drop dead letters and expired tasks, and return how many."""
@@ -368,6 +388,9 @@ class Dispatcher:
         self._started.set()
         _log.info("dispatcher %s started with %d unfinished tasks", self.partition, len(self.machine.table.entries))
         self._tasks.spawn(self._restore_replays())
+        self._tasks.spawn(self._wake_rewound())
+        self._children = ChildWatch(self.machine.table.parents, self._next_stage, self._wake_task)
+        self._tasks.spawn(self._children.run())
         loop, settings = asyncio.get_running_loop(), self._config.tasks
         remote = [store for store in self.records.stores if isinstance(store, WatchedStore)]
         sweep_s = min(PING_S if remote else SWEEP_S_MAX, settings.result_ttl_s / 2, settings.dead_letter_ttl_s / 2)
@@ -458,6 +481,7 @@ class Dispatcher:
             self._tasks.spawn(self._forward(task))
         for task in turn.seals:
             self._tasks.spawn(self._seal(task))
+        self._children.update(turn.parents)
         self._observe(turn)
         self._meter.observe(turn, self.clock.monotonic())
 
@@ -489,7 +513,10 @@ class Dispatcher:
                 accepted = await self._next_stage.submit(lifecycle.next_stage(task, self.clock.wall_ms()))
                 if is_cancelled := task.cancel_requested:
                     await self._next_stage.cancel(accepted.id)
-                report = partial(self.machine.on_forwarded, task.id, accepted.id, is_cancelled)
+                for signal in (signals := list(task.signals)):
+                    with suppress(TaskFinished, TooManySignals):  # The latter only if it was sent beyond the limit.
+                        await self._next_stage.signal(accepted.id, signal)
+                report = partial(self.machine.on_forwarded, task.id, accepted.id, is_cancelled, len(signals))
             except CoordinatorError as error:
                 report = partial(self.machine.on_forward_failed, task.id, error)
             if await self._request(report):
@@ -510,6 +537,20 @@ class Dispatcher:
                 if head.run_unix_ms > task.run_unix_ms:
                     self._post(_Event(partial(self.machine.restore_replay, task.id, head), [task.id]))
                 await asyncio.sleep(0)
+
+    async def _wake_rewound(self) -> None:
+        """Wake the tasks whose records wait for a signal that, by their journals, they have already had."""
+        task_ids = [entry.id for entry in self.machine.table.entries.values() if entry.phase is Phase.SUSPENDED]
+        for start in range(0, len(task_ids), PAGE_ROWS):
+            for task in (await self.records.find(task_ids[start : start + PAGE_ROWS])).values():
+                if task.wait.signals:
+                    head, _ = await self._call_journal(partial(self.journals.head, Address.of(task.id, task.user)))
+                    if head.steps != task.wait.steps or head.state:
+                        self._wake_task(task.id)
+            await asyncio.sleep(REWIND_CHECK_S)
+
+    def _wake_task(self, task_id: str) -> None:
+        self._post(_Event(partial(self.machine.wake, task_id), [task_id]))
 
     async def _call_journal(self, call: Callable[[], Awaitable[T]]) -> T:
         backoff = Backoff(0.05, 5.0)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+import math
 import random
+from collections.abc import Collection
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.runtime.backoff import backoff_s
-from coordinator.features.tasks.model import CLASSES, ERROR_CHARS_MAX, state_name
+from coordinator.features.tasks.model import CLASSES, ERROR_CHARS_MAX, REPLAYABLE_STATES, state_name
 from coordinator.features.tasks.settings import TaskSettings
+from coordinator.features.tasks.waits import WAIT_S_MAX
 
 WAITING = task_pb2.TASK_STATE_WAITING
 RUNNING = task_pb2.TASK_STATE_RUNNING
@@ -37,6 +40,8 @@ RETRIED_OUTCOMES = {
     task_pb2.ATTEMPT_OUTCOME_CRASHED,
 }
 ATTEMPTS_KEPT = 10
+SIGNAL_IDS_KEPT = 16
+NEVER_MS = 10**14
 CANCEL_REASON = "a caller cancelled it"
 
 
@@ -52,14 +57,27 @@ def finish(task: Task, state: task_pb2.TaskState.ValueType, now_ms: int, error: 
     task.finished_unix_ms, task.error = now_ms, error[:ERROR_CHARS_MAX]
     if state != SUCCEEDED:
         task.result = ""
+    task.ClearField("wait")
+    if state not in REPLAYABLE_STATES:
+        drop_signals(task, [each.id for each in task.signals])
     if state == FORWARDED:
         task.arguments = ""
+
+
+def drop_signals(task: Task, ids: Collection[str]) -> bool:
+    """Remove those of a task's pending signals that have one of the ids. Return whether there were any."""
+    dropped = [index for index, each in enumerate(task.signals) if each.id in ids] if ids else []
+    for index in reversed(dropped):
+        task.signal_ids.append(task.signals.pop(index).id)
+        del task.signal_ids[:-SIGNAL_IDS_KEPT]
+    return bool(dropped)
 
 
 def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -> dispatch_pb2.TaskAssignment:
     """Claim a waiting task for an instance and return the assignment."""
     _move(task, RUNNING)
-    number = 1
+    task.ClearField("wait")
+    task.has_left_line, number = False, 1
     if task.attempts:
         number += task.attempts[-1].number
         del task.attempts[: 1 - ATTEMPTS_KEPT]
@@ -83,6 +101,7 @@ def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -
         attempts_max=task.attempts_max,
         pipeline=task.pipeline if task.HasField("pipeline") else None,
         deadline_unix_ms=task.expires_unix_ms if task.has_deadline else 0,
+        signals=task.signals,
     )
 
 
@@ -98,6 +117,7 @@ def end_sealing(task: Task, head: JournalHead, now_ms: int) -> None:
     task.outputs, task.run_unix_ms = head.outputs, max(task.run_unix_ms, head.run_unix_ms)
     if head.state == SUCCEEDED:
         task.submitted_unix_ms, task.error = head.submitted_unix_ms, ""
+        drop_signals(task, head.consumed_signals)
         _succeed(task, head.result, now_ms)
     else:
         finish(task, head.state, now_ms, head.error)
@@ -124,9 +144,10 @@ def end_attempt(
         # The next stage's id derives from this time, so a stage that is submitted again finds the same successor.
         task.submitted_unix_ms = result.submitted_unix_ms or task.submitted_unix_ms
         task.unused_steps.extend(result.unused_steps)
+        drop_signals(task, result.consumed_signals)
         _succeed(task, result.result, now_ms)
         return
-    is_failure = result.outcome != task_pb2.ATTEMPT_OUTCOME_RELEASED
+    is_failure = result.outcome not in (task_pb2.ATTEMPT_OUTCOME_RELEASED, task_pb2.ATTEMPT_OUTCOME_SUSPENDED)
     task.failures += is_failure
     if task.cancel_requested:
         begin_sealing(task, CANCELLED, CANCEL_REASON)
@@ -134,23 +155,38 @@ def end_attempt(
         begin_sealing(task, EXPIRED, "the deadline passed while it was running")
     elif result.outcome == task_pb2.ATTEMPT_OUTCOME_REJECTED or task.failures >= task.attempts_max:
         begin_sealing(task, FAILED, attempt.error)
+    elif result.retry_after_s > WAIT_S_MAX:
+        begin_sealing(task, FAILED, f"it asked for a delay of {result.retry_after_s:g} s; use at most 366 days")
+    elif result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED:
+        _suspend(task, result.wait, now_ms)
     else:
         _move(task, WAITING)
         delay_s = backoff_s(task.failures, settings.backoff_s * rng.uniform(1, 1.25), settings.backoff_s_max)
         if result.retry_after_s > 0:
-            delay_s = min(result.retry_after_s, CLASSES[task.priority].ttl_s)
+            delay_s = result.retry_after_s
         elif not is_failure:
             delay_s = 0
-        task.due_unix_ms = now_ms + round(delay_s * 1000)
-        if not task.has_deadline:  # The time to live limits waiting, so a long attempt does not forfeit its retry.
-            task.expires_unix_ms += max(0, now_ms - attempt.started_unix_ms)
+        task.due_unix_ms = now_ms + math.ceil(round(delay_s * 1000, 3))
+        if not task.has_deadline:  # The time to live limits only the time for which it is due but does not run.
+            task.expires_unix_ms += max(0, task.due_unix_ms - attempt.started_unix_ms)
+
+
+def _suspend(task: Task, wait: task_pb2.WakeCondition, now_ms: int) -> None:
+    _move(task, WAITING)
+    task.has_waited, task.has_left_line, task.due_unix_ms = True, wait.is_committed, now_ms
+    if not task.has_deadline:
+        task.expires_unix_ms = NEVER_MS
+    # A signal may have arrived while the handler was leaving.
+    if (wait.until_unix_ms or wait.children) and not any(each.name in wait.signals for each in task.signals):
+        task.wait.CopyFrom(wait)
+        task.due_unix_ms = max(now_ms, wait.until_unix_ms or NEVER_MS)
 
 
 def replay(task: Task, now_ms: int) -> None:
     """Requeue a dead letter or an expired task with a new attempt budget and time to live."""
     _move(task, WAITING)
     task.failures = task.finished_unix_ms = 0
-    task.has_deadline = task.cancel_requested = False
+    task.has_deadline = task.cancel_requested = task.has_waited = False
     task.error = ""
     task.run_unix_ms = max(now_ms, task.run_unix_ms + 1)
     task.due_unix_ms, task.expires_unix_ms = now_ms, now_ms + round(CLASSES[task.priority].ttl_s * 1000)

@@ -42,7 +42,7 @@ class LoadMeter:
             self._users.add({entry.user for _, entry, _ in turn.observations}, now_s)
 
     def report(self, partition: str, machine: DispatchMachine, now_s: float, now_ms: int) -> PartitionSamples:
-        """Return the current samples. The cost does not depend on the number of tasks."""
+        """Return the current samples. The cost does not depend on the number of queued tasks."""
         samples = defaultdict[Subject, Sample](lambda: Sample(dict.fromkeys(_ZERO_WHEN_IDLE, 0)))
         table, pool = machine.table, samples[Subject("pool", machine.pool.name)]
 
@@ -61,6 +61,10 @@ class LoadMeter:
         for (stage, phase), count in table.stage_counts.items():
             if phase is not None:
                 samples[Subject("stage", stage)].add(metrics.get(phase, "tasks_delayed"), count)
+        for entry in (entry for entry, pause in table.pauses.items() if pause.is_idle):
+            for sample in affected(entry.priority, entry.stage):
+                sample.add("busy_slots", -1)
+                sample.add("tasks_delayed", 1)
         for lane in () if is_throttled else table.ready.lanes.values():
             # More instances would not start these tasks any sooner, so they are not demand.
             is_blocked, is_limited = machine.has_back_pressure(lane), machine.is_rate_limited(lane, now_s)

@@ -34,7 +34,7 @@ from coordinator.common.model.errors import (
 from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
 from coordinator.features.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Priority
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.tasks.dispatcher import lifecycle
+from worker_agent.tasks.dispatcher import lifecycle, waits
 from worker_agent.tasks.dispatcher.queues import WAITING_PHASES, Entry, Lane, Phase
 from worker_agent.tasks.dispatcher.table import TaskTable
 from worker_agent.tasks.dispatcher.throttles import Gate
@@ -53,7 +53,7 @@ ROOM_FACTOR = 9
 """A user may hold this many times the room that is left in a queue or buffer. One user alone can thus fill 90 %."""
 _ERROR_OUTCOMES = {*lifecycle.RETRIED_OUTCOMES, task_pb2.ATTEMPT_OUTCOME_REJECTED}
 
-Report = dispatch_pb2.AttemptRef | dispatch_pb2.AttemptResult
+Report = dispatch_pb2.AttemptRef | dispatch_pb2.AttemptPause | dispatch_pb2.AttemptResult
 
 
 @dataclass(slots=True)
@@ -181,11 +181,10 @@ class DispatchMachine:
 
         They do not use the buffer, because the awaited task may have to pass through it.
         """
+        running = (each.running.get(task_id) for each in self.instances.values() for task_id, _ in each.waits)
+        waiters = (*running, *map(self.table.entries.get, self.table.parents))
         return sum(
-            self.table.line_length(entry) - 1
-            for instance in self.instances.values()
-            for task_id, _ in instance.waits
-            if (entry := instance.running.get(task_id)) and entry.is_serial and entry.stage == stage
+            self.table.line_length(each) - 1 for each in waiters if each and each.is_serial and each.stage == stage
         )
 
     def cancel(self, task_id: str) -> Task:
@@ -195,7 +194,7 @@ class DispatchMachine:
                 return task
             raise self.not_found(task_id)
         task = entry.task
-        if entry.phase in WAITING_PHASES:
+        if task.state == lifecycle.WAITING:
             task.cancel_requested = True
             self._end_waiting(entry, lifecycle.CANCELLED, lifecycle.CANCEL_REASON)
         else:
@@ -204,6 +203,20 @@ class DispatchMachine:
             if entry.phase is Phase.RUNNING:
                 self._send_cancel(task)
         return task
+
+    def signal(self, task_id: str, signal: task_pb2.TaskSignal) -> str:
+        """Buffer a signal, or return the id of the pipeline stage to send it to. Raises like `waits.add_signal`."""
+        entry = self.table.entries.get(task_id)
+        if not (task := entry.task if entry else self.table.turn.changed.get(task_id) or self._finished.get(task_id)):
+            raise self.not_found(task_id)
+        if task.next_task_id and signal.id not in task.signal_ids:
+            return task.next_task_id
+        waits.add_signal(self.table, task, signal, self._now_ms)
+        return ""
+
+    def wake(self, task_id: str) -> None:
+        """Queue a task if it is suspended."""
+        waits.wake(self.table, task_id, self._now_ms)
 
     def resolve_dead(self, task_ids: Iterable[str], drop: bool) -> int:
         """Replay or drop those of the tasks that were dead letters or expired when the turn began. Return how many."""
@@ -245,10 +258,10 @@ class DispatchMachine:
 
     # Pipelines
 
-    def on_forwarded(self, task_id: str, next_id: str, was_cancelled: bool) -> bool:
-        """Record that the next stage has an item. Return False if a cancellation must be passed on first."""
+    def on_forwarded(self, task_id: str, next_id: str, was_cancelled: bool, signals: int = 0) -> bool:
+        """Record that the next stage has an item. Return False if a cancellation or signal must be passed on first."""
         entry = self.table.entries[task_id]
-        if entry.task.cancel_requested and not was_cancelled:
+        if (entry.task.cancel_requested and not was_cancelled) or len(entry.task.signals) > signals:
             return False
         entry.task.next_task_id = next_id
         self._finish(entry, lifecycle.FORWARDED)
@@ -287,6 +300,9 @@ class DispatchMachine:
         for ref in frame.emitted:
             if entry := self._check_attempt(instance, ref):
                 self._note_output(entry)
+        for pause in frame.pauses:
+            if entry := self._check_attempt(instance, pause):
+                waits.on_pause(self.table, entry, pause)
         for result in frame.results:
             if entry := self._check_attempt(instance, result):
                 if result.outputs > entry.task.outputs:
@@ -310,6 +326,9 @@ class DispatchMachine:
         held = {ref.task_id for ref in hello.held if self._check_attempt(instance, ref)}
         for entry in list(instance.running.values()):
             if entry.id in held:
+                self.table.pauses.pop(entry, None)  # It reports again, and may have missed a notice.
+                if entry.task.signals:
+                    self.table.turn.notice(entry.task).signals.extend(entry.task.signals)
                 if entry.task.cancel_requested:
                     self._send_cancel(entry.task)
             elif entry.task.attempts[-1].incarnation == hello.incarnation:
@@ -437,6 +456,8 @@ class DispatchMachine:
                 del self.instances[instance.id]
 
     def _expire(self, entry: Entry) -> None:
+        if self.table.postpone_expiry(entry, self._now_ms):
+            return
         self._observe("error_rate", entry, 100)
         if not entry.task.attempts:
             self._observe("sla_percent", entry, 0)
@@ -575,6 +596,8 @@ class DispatchMachine:
         """Return the tasks that a task waits for, or None if it is not known to wait for any."""
         if entry.phase is Phase.SERIAL and (head := self.table.line_head(entry)) is not entry:
             return task_pb2.TaskWaits(id=entry.id, name=entry.name, waits_for=[head.id], is_in_line=True)
+        if entry.id in self.table.parents:
+            return self.table.parents[entry.id]
         if entry.phase is Phase.RUNNING and not entry.task.cancel_requested:
             attempt = entry.task.attempts[-1]
             holder = self.instances[attempt.instance_id]
@@ -587,9 +610,12 @@ class DispatchMachine:
     def waiting_reason(self, entry: Entry, now_s: float, now_ms: int) -> str:
         """Explain why a task is not making progress, or return "" if it is."""
         match entry.phase:
-            case Phase.RUNNING if waits := self.waits(entry):
-                others = len(waits.waits_for) - 1
-                return f"it awaits the result of task {waits.waits_for[0]}" + (f" and {others} more" if others else "")
+            case Phase.SUSPENDED:
+                return waits.describe(entry.record.wait) if entry.record else "it is suspended"
+            case Phase.RUNNING if (pause := self.table.pauses.get(entry)) and pause.wait.until_unix_ms:
+                return waits.describe(pause.wait)
+            case Phase.RUNNING if awaited := self.waits(entry):
+                return waits.describe(task_pb2.WakeCondition(children=awaited.waits_for))
             case Phase.RUNNING:
                 holder = self.instances[entry.task.attempts[-1].instance_id]
                 return "" if holder.is_connected else f"instance {holder.id} is disconnected; its lease has not ended"
@@ -637,7 +663,7 @@ class DispatchMachine:
         dead = Counter(letter.priority for letter in self.table.dead.values())
         for row in stats.classes:
             row.ready = self._count(row.priority, Phase.READY, Phase.PUBLISHED)
-            row.delayed = self._count(row.priority, Phase.DELAYED)
+            row.delayed = self._count(row.priority, Phase.DELAYED, Phase.SUSPENDED)
             row.blocked = self._count(row.priority, Phase.SERIAL, Phase.THROTTLED, Phase.FORWARDING, Phase.SEALING)
             row.running = self._count(row.priority, Phase.RUNNING)
             row.dead = dead[row.priority]

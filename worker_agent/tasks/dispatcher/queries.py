@@ -20,8 +20,9 @@ from coordinator.common.tls import audit
 from coordinator.features.tasks import model
 from worker_agent.tasks.dispatcher import lifecycle
 from worker_agent.tasks.dispatcher.driver import Dispatcher
-from worker_agent.tasks.dispatcher.queues import Entry
+from worker_agent.tasks.dispatcher.queues import Entry, Phase
 from worker_agent.tasks.dispatcher.records import EXPIRED_INDEX, FINISHED_INDEX, FORWARDED_INDEX, PAGE_ROWS
+from worker_agent.tasks.dispatcher.waits import describe
 from worker_agent.tasks.journal.layout import LINES, STEPS, Address
 from worker_agent.tasks.journal.output import OutputReader
 
@@ -251,12 +252,18 @@ def _explain(dispatcher: Dispatcher, task: Task) -> Task:
     if entry := dispatcher.machine.table.entries.get(task.id):
         clock = dispatcher.clock
         task.waiting_reason = dispatcher.machine.waiting_reason(entry, clock.monotonic(), clock.wall_ms())
+        if pause := dispatcher.machine.table.pauses.get(entry):
+            task.wait.MergeFrom(pause.wait)
+        if entry.phase is Phase.SUSPENDED and task.HasField("wait"):
+            task.waiting_reason = describe(task.wait)
+        elif not pause or not pause.HasField("wait"):
+            task.ClearField("wait")
     return task
 
 
 def _summary(task: Task) -> Task:
     """Remove everything that the reader role must not see."""
-    for name in ("arguments", "result", "error", "unused_steps", "trace_context"):
+    for name in ("arguments", "result", "error", "unused_steps", "trace_context", "signals"):
         task.ClearField(name)
     for attempt in task.attempts:
         attempt.error = ""

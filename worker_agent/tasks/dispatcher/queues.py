@@ -27,7 +27,7 @@ AGEING_CLAIMS = 9
 
 
 class Phase(enum.IntEnum):
-    """Where an unfinished task is. The first five refine the WAITING state."""
+    """Where an unfinished task is. The first six refine the WAITING state."""
 
     DELAYED = enum.auto()
     SERIAL = enum.auto()
@@ -37,12 +37,15 @@ class Phase(enum.IntEnum):
     THROTTLED = enum.auto()
     """Parked behind its flow's gate; see throttles.py."""
     READY = enum.auto()
+    SUSPENDED = enum.auto()
+    """Waiting for a time, a signal or a child. It counts against no limit; see waits.py."""
     RUNNING = enum.auto()
     FORWARDING = enum.auto()
     SEALING = enum.auto()
 
 
 WAITING_PHASES = (Phase.DELAYED, Phase.SERIAL, Phase.PUBLISHED, Phase.THROTTLED, Phase.READY)
+"""The phases in which a task is queued."""
 
 
 class Entry:

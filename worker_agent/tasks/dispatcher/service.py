@@ -17,11 +17,15 @@ from coordinator.common.tls.certificates import Identity
 from coordinator.common.tls.interceptor import caller_of, terms_of_caller
 from coordinator.common.tls.terms import require_pools
 from coordinator.features.tasks import model
+from coordinator.features.tasks.waits import check_signal
 from worker_agent.tasks.dispatcher import queries
 from worker_agent.tasks.dispatcher.callers import Caller, Callers
 from worker_agent.tasks.dispatcher.host import Dispatchers
 from worker_agent.tasks.dispatcher.intake import Intake
 from worker_agent.tasks.dispatcher.terms import confine_frame
+
+PARSED_HERE_BYTES = 2 << 10
+"""A larger signal is checked off the loop that serves shards."""
 
 
 class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchServiceServicer):
@@ -87,6 +91,21 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         if caller.scope.is_limited:
             await queries.get_task(dispatcher, request.id, caller.scope)
         return task_pb2.CancelTaskResponse(task=caller.redact(await dispatcher.cancel(request.id)))
+
+    async def SignalTask(self, request: task_pb2.SignalTaskRequest, context: Context) -> task_pb2.SignalTaskResponse:
+        caller = await self._caller(request, context, "SignalTask")
+        if request.signal.ByteSize() > PARSED_HERE_BYTES:
+            await asyncio.to_thread(check_signal, request.signal)
+        else:
+            check_signal(request.signal)
+        if not request.partition:
+            await self._router.signal(request.id, request.signal)
+            return task_pb2.SignalTaskResponse()
+        dispatcher = await self._dispatchers.get(request.partition)
+        if caller.scope.is_limited:
+            await queries.get_task(dispatcher, request.id, caller.scope)
+        request.signal.DiscardUnknownFields()
+        return task_pb2.SignalTaskResponse(next_task_id=await dispatcher.signal(request.id, request.signal))
 
     async def WaitTasks(
         self, request: task_pb2.WaitTasksRequest, context: Context

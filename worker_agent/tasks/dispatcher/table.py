@@ -3,7 +3,8 @@
     submitted -> DELAYED -> SERIAL -> PUBLISHED -> THROTTLED -> READY -> RUNNING -> SEALING -> FORWARDING -> finished
 
 A task skips the phases that do not apply to it. A serial task joins its user's line when it is first due, and stays at
-the head through its retries. Finished tasks leave memory, except for the ids of dead letters.
+the head through its retries. A task that is SUSPENDED at a commit point leaves its line, and joins it again when it
+wakes. Finished tasks leave memory, except for the ids of dead letters.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from copy import copy
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from coordinator.api.v1.dispatch_pb2 import DispatcherFrame
-from coordinator.api.v1.task_pb2 import Task
-from coordinator.features.tasks.model import FINAL_STATES, Priority
+from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptPause, DispatcherFrame
+from coordinator.api.v1.task_pb2 import Task, TaskWaits
+from coordinator.features.tasks.model import CLASSES, FINAL_STATES, Priority
 from worker_agent.tasks.dispatcher import lifecycle
 from worker_agent.tasks.dispatcher.queues import WAITING_PHASES, Entry, Phase, ReadyQueues
 from worker_agent.tasks.dispatcher.throttles import FlowGates
@@ -27,6 +28,7 @@ CACHED_TASKS_MAX = 2_000
 CACHED_RECORD_BYTES_MAX = 8 << 10
 """A waiting task keeps its record in memory only within both limits: 16 MiB in all."""
 TIMERS_PER_TURN = 200
+_UNCOUNTED = (None, Phase.SUSPENDED)
 
 
 class DeadLetter(NamedTuple):
@@ -57,6 +59,13 @@ class Turn:
     """Tasks with new output."""
     observations: list[tuple[str, Entry, float]] = field(default_factory=list)
     """Metric name, task and value."""
+    parents: list[str] = field(default_factory=list)
+    """Tasks that have entered or left `TaskTable.parents`."""
+
+    def notice(self, task: Task) -> AttemptNotice:
+        """Add an empty notice for a running task, and return it."""
+        attempt = task.attempts[-1]
+        return self.frames[attempt.instance_id].notices.add(task_id=task.id, attempt=attempt.number)
 
 
 class TaskTable:
@@ -73,16 +82,22 @@ class TaskTable:
         self.stage_counts: Counter[tuple[str, Phase | None]] = Counter()
         self.queue_sizes: Counter[str] = Counter()
         self.user_sizes: Counter[tuple[str, str]] = Counter()
-        """By queue and user, the unfinished tasks; by stage and user, the waiting ones."""
+        """By queue and user, the unfinished tasks that are not suspended; by stage and user, the queued ones."""
+        self.pauses: dict[Entry, AttemptPause] = {}
+        """The last report of each running attempt that has waited."""
+        self.parents: dict[str, TaskWaits] = {}
+        """The suspended tasks that await children."""
         self.published_at_ms: dict[Priority, int] = {}
         self.turn = Turn()
         self._brokered_queues = brokered_queues
         self._unacked: set[Entry] = set()
         self._lines: dict[tuple[str, str], OrderedDict[Entry, None]] = {}
         """Serial tasks by user and stage. With a shared line, back pressure between stages could deadlock."""
+        self._held_until_ms: dict[tuple[str, str], int] = {}
+        """For a line whose head has asked to wait: when that wait ends."""
         self._timers: list[tuple[int, int, str]] = []
         """A heap of (time, sequence, task id). Obsolete items are skipped."""
-        self._recovered: list[tuple[bool, bool, int, str, bool]] = []
+        self._recovered: list[tuple[bool, bool, int, str, bool, bool, bool]] = []
         self._sequence = 0
 
     # Recovery
@@ -90,28 +105,30 @@ class TaskTable:
     def recover(self, task: Task) -> Entry:
         """Add a stored unfinished task. Call `place_recovered` after the last one."""
         entry = self.entries[task.id] = Entry(task)
-        self.queue_sizes[entry.queue] += 1
         self._sequence = max(self._sequence, entry.sequence)
         is_waiting = task.state == lifecycle.WAITING
         has_delay = task.due_unix_ms > task.submitted_unix_ms
         # Tasks that have started return to the head of their lines.
-        heapq.heappush(self._recovered, (is_waiting, not task.failures, entry.sequence, entry.id, has_delay))
-        if is_waiting and not task.attempts:
+        is_in_line, is_suspended = bool(task.attempts) and not task.has_left_line, task.HasField("wait")
+        is_head = is_in_line and (task.failures or task.has_waited)
+        place = (is_waiting, not is_head, entry.sequence, entry.id, has_delay, is_in_line, is_suspended)
+        heapq.heappush(self._recovered, place)
+        if is_waiting:
+            self._note_children(task)
             entry.record = None
         return entry
 
     def place_recovered(self, now_ms: int, count: int) -> None:
         """Queue up to `count` recovered tasks in their original order."""
         for _ in range(min(count, len(self._recovered))):
-            is_waiting, _, _, task_id, has_delay = heapq.heappop(self._recovered)
+            is_waiting, _, _, task_id, has_delay, is_in_line, is_suspended = heapq.heappop(self._recovered)
             entry = self.entries[task_id]
             if not has_delay:  # The previous dispatcher's clock may have been ahead.
                 entry.due_ms = min(entry.due_ms, now_ms)
-            if entry.is_serial and entry.record is not None and entry.record.attempts:
+            if entry.is_serial and is_in_line:
                 self._join_line(entry)
             if is_waiting:
-                entry.record = None
-                self._enqueue(entry, now_ms)
+                self._enqueue(entry, now_ms, is_suspended)
             else:
                 self._activate(entry)
 
@@ -122,7 +139,6 @@ class TaskTable:
         # The clock keeps the order across a store that is offline, whose sequences are unknown.
         self._sequence = entry.sequence = entry.task.sequence = max(self._sequence + 1, now_ms * 1000)
         self.entries[entry.id] = entry
-        self.queue_sizes[entry.queue] += 1
         self.update(entry, now_ms)
 
     def update(self, entry: Entry, now_ms: int) -> None:
@@ -130,11 +146,27 @@ class TaskTable:
         task = self.turn.changed[entry.id] = entry.task
         if task.state == lifecycle.WAITING:
             entry.due_ms, entry.expires_ms = task.due_unix_ms, task.expires_unix_ms
-            self._enqueue(entry, now_ms)
+            if task.has_left_line:
+                self._leave_line(entry, now_ms)
+            self._enqueue(entry, now_ms, task.HasField("wait"))
+            if entry.phase is Phase.SUSPENDED:
+                self._note_children(task)
         elif task.state in FINAL_STATES:
             self._remove(entry, now_ms)
         else:
             self._activate(entry)
+
+    def postpone_expiry(self, entry: Entry, now_ms: int) -> bool:
+        """Keep a task alive whose time to live ran out while the head of its line had asked to wait. Return whether."""
+        if entry.task.has_deadline or entry not in self._lines.get(key := (entry.user, entry.stage), ()):
+            return False
+        held_until_ms = now_ms if self.line_head(entry).phase is Phase.SUSPENDED else self._held_until_ms.get(key, 0)
+        if (expires_ms := held_until_ms + round(1000 * CLASSES[entry.priority].ttl_s)) <= now_ms:
+            return False
+        entry.expires_ms = entry.task.expires_unix_ms = expires_ms
+        self.turn.changed[entry.id] = entry.task
+        heapq.heappush(self._timers, (expires_ms, entry.sequence, entry.id))
+        return True
 
     def remove_replayable(self, task: Task) -> bool:
         """Delete a stored dead letter or expired task. Return False if the task is neither."""
@@ -176,11 +208,11 @@ class TaskTable:
             if not self._timers or self._timers[0][0] > now_ms:
                 break
             entry = self.entries.get(heapq.heappop(self._timers)[2])
-            if entry is None or entry.phase not in WAITING_PHASES:
+            if entry is None or (entry.phase not in WAITING_PHASES and entry.phase is not Phase.SUSPENDED):
                 continue
             if entry.expires_ms <= now_ms:
                 expired[entry] = None
-            elif entry.phase is Phase.DELAYED and entry.due_ms <= now_ms:
+            elif entry.phase in (Phase.DELAYED, Phase.SUSPENDED) and entry.due_ms <= now_ms:
                 self._release(entry, now_ms)
         for entry in self.gates.release_due(now_ms):
             self._set_phase(entry, Phase.READY)
@@ -204,7 +236,9 @@ class TaskTable:
         turn, self.turn = self.turn, Turn()
         is_crowded = len(self.entries) > CACHED_TASKS_MAX
         for task_id, task in turn.changed.items():
-            if task.state == lifecycle.WAITING and (is_crowded or task.ByteSize() > CACHED_RECORD_BYTES_MAX):
+            if task.state == lifecycle.WAITING and (
+                is_crowded or task.HasField("wait") or task.ByteSize() > CACHED_RECORD_BYTES_MAX
+            ):
                 self.entries[task_id].record = None
         if len(self._timers) > 4 * len(self.entries) + 1000 or not self.entries:
             live = ((timer, self.entries.get(timer[2])) for timer in set(self._timers))
@@ -212,22 +246,39 @@ class TaskTable:
             heapq.heapify(self._timers)
         return turn
 
-    def _enqueue(self, entry: Entry, now_ms: int) -> None:
-        heapq.heappush(self._timers, (entry.expires_ms, entry.sequence, entry.id))
+    def _note_children(self, task: Task) -> None:
+        if task.wait.children:
+            attempt = task.attempts[-1].number
+            self.parents[task.id] = TaskWaits(id=task.id, name=task.name, attempt=attempt, waits_for=task.wait.children)
+            self.turn.parents.append(task.id)
+
+    def _enqueue(self, entry: Entry, now_ms: int, is_suspended: bool) -> None:
+        if entry.expires_ms < lifecycle.NEVER_MS:
+            heapq.heappush(self._timers, (entry.expires_ms, entry.sequence, entry.id))
         if entry.due_ms > now_ms:
             heapq.heappush(self._timers, (entry.due_ms, entry.sequence, entry.id))
-            self._set_phase(entry, Phase.DELAYED)
+            self._set_phase(entry, Phase.SUSPENDED if is_suspended else Phase.DELAYED)
+            if not is_suspended:
+                self._hold_line(entry, entry.due_ms)
         else:
             self._release(entry, now_ms)
 
     def _join_line(self, entry: Entry) -> None:
         self._lines.setdefault((entry.user, entry.stage), OrderedDict())[entry] = None
 
+    def _hold_line(self, entry: Entry, until_ms: int) -> None:
+        if entry.is_serial and entry in self._lines.get(key := (entry.user, entry.stage), ()):
+            self._held_until_ms[key] = until_ms
+
     def _release(self, entry: Entry, now_ms: int) -> None:
+        if entry.phase is Phase.SUSPENDED:
+            self._hold_line(entry, now_ms)
         if entry.is_serial:
             self._join_line(entry)
         if entry.is_serial and (self.is_partial or self.line_head(entry) is not entry):
             self._set_phase(entry, Phase.SERIAL)
+            if (head := self.line_head(entry)) in self.pauses:
+                self.turn.notice(head.task).must_yield = True
         elif entry.queue in self._brokered_queues:
             self._set_phase(entry, Phase.PUBLISHED)
             self.published_at_ms[entry.priority] = now_ms
@@ -248,13 +299,16 @@ class TaskTable:
     def _remove(self, entry: Entry, now_ms: int) -> None:
         self._set_phase(entry, None)
         del self.entries[entry.id]
-        self.queue_sizes[entry.queue] -= 1
         if entry.task.state == lifecycle.FAILED:
             self.dead[entry.id] = DeadLetter(now_ms, entry.priority)
+        self._leave_line(entry, now_ms)
+
+    def _leave_line(self, entry: Entry, now_ms: int) -> None:
         if entry.is_serial and (line := self._lines.get((entry.user, entry.stage))):
             line.pop(entry, None)
             if not line:
                 del self._lines[entry.user, entry.stage]
+                self._held_until_ms.pop((entry.user, entry.stage), None)
             elif (head := self.line_head(entry)).phase is Phase.SERIAL:
                 self._release(head, now_ms)
 
@@ -269,7 +323,14 @@ class TaskTable:
             self.stage_counts[entry.stage, entry.phase] -= 1
             self.stage_counts[entry.stage, phase] += 1
             self._count_user(entry.stage, entry.user, (phase in WAITING_PHASES) - (entry.phase in WAITING_PHASES))
-        self._count_user(entry.queue, entry.user, (phase is not None) - (entry.phase is not None))
+        change = (phase not in _UNCOUNTED) - (entry.phase not in _UNCOUNTED)
+        self.queue_sizes[entry.queue] += change
+        self._count_user(entry.queue, entry.user, change)
+        if entry.phase is Phase.RUNNING:
+            self.pauses.pop(entry, None)
+        elif phase is not Phase.SUSPENDED and entry.id in self.parents:
+            del self.parents[entry.id]
+            self.turn.parents.append(entry.id)
         entry.phase = phase
         if phase is Phase.READY:
             self.ready.add(entry)

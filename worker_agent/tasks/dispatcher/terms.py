@@ -5,6 +5,7 @@ from __future__ import annotations
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.tasks.waits import CONDITION_BYTES_MAX
 
 
 def confine_frame(frame: ExecutorFrame, terms: WorkerTerms | None, weight: float) -> None:
@@ -22,5 +23,8 @@ def confine_frame(frame: ExecutorFrame, terms: WorkerTerms | None, weight: float
     for number in numbers:
         if not abs(number) < 1e15:
             raise InvalidRequest(f"the frame has the number {number:g}; send finite times and amounts")
+    for wait in (*(each.wait for each in frame.pauses), *(each.wait for each in frame.results)):
+        if not 0 <= wait.until_unix_ms < 10**13 or wait.ByteSize() > CONDITION_BYTES_MAX:
+            raise InvalidRequest("the frame has a wake condition that is too late or too large")
     if frame.HasField("status"):
         status.weight, status.is_dedicated = weight, terms.dedicated

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, Protocol, TypeAlias, assert_never, cast
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
-from coordinator.api.v1.dispatch_pb2 import AttemptRef, AttemptResult, TaskAssignment
+from coordinator.api.v1.dispatch_pb2 import AttemptPause, AttemptRef, AttemptResult, TaskAssignment
 from coordinator.api.v1.state_pb2 import Item, Mutation, ReadRequest, ScanRequest, WriteRequest
 from coordinator.common.model.errors import (
     CoordinatorError,
@@ -31,21 +31,29 @@ from worker_agent.sdk.runtime import (
     CacheInvalidate,
     CacheVersion,
     Changes,
+    Commit,
+    DropSignals,
+    ForgetReads,
     Invocation,
     JournalEntry,
+    Now,
     ReadJournal,
     ReadState,
     ReserveTokens,
     Response,
     Result,
     RuntimeRequest,
+    SendSignal,
     SettleTokens,
     StartStep,
     Submit,
+    Wait,
+    Wakeup,
 )
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.cycles import Waits
+from worker_agent.tasks.executor.pause import Pause, TimeLimit, resident_s
 from worker_agent.tasks.executor.supervisor import Supervisor
 from worker_agent.tasks.journal.layout import OUTPUTS, STEPS
 from worker_agent.tasks.journal.lines import LineLimiter
@@ -53,7 +61,7 @@ from worker_agent.tasks.journal.store import Journals
 from worker_agent.tasks.journal.writer import AlreadyEnded, Fenced, JournalWriter
 
 Outcome: TypeAlias = task_pb2.AttemptOutcome.ValueType
-Report = AttemptRef | AttemptResult
+Report = AttemptRef | AttemptPause | AttemptResult
 
 RELEASE_DELAY_S = 1.0
 """Delay before a task is tried again after this instance could not start it."""
@@ -68,6 +76,7 @@ class Stream(Protocol):
 
     pool: str
     waits: Waits
+    idle_attempts: set[Attempt]
 
     def holds(self, attempt: Attempt) -> bool: ...
     def send(self, attempt: Attempt, report: Report) -> None: ...
@@ -112,11 +121,20 @@ class Attempt:
         self._is_interruptible = False
         self._result: AttemptResult | None = None
         self._reads: dict[str, Item] = {}
+        self._older_reads: dict[str, Item] = {}
+        """Reads since the last commit point that are no longer answered from `_reads`."""
+        self._limit = TimeLimit(assignment, self._journals.clock, self._time_out)
+        self.pause = Pause(assignment, self._journals.clock, self._on_pause)
         self._calls: set[asyncio.Task[Any]] = set()
         self.key = (assignment.task_id, assignment.attempt)
         self.quotas = AttemptQuotas(services.quotas, assignment, lambda: self.grant)
         self.awaited_children = 0
         self.task = asyncio.create_task(self._run())
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether it has given up its slot."""
+        return bool(self.awaited_children) or self.pause.is_idle
 
     def stop(self, outcome: Outcome, reason: str) -> None:
         """Stop the handler and report this outcome. A commit in progress continues and decides the outcome itself."""
@@ -137,6 +155,8 @@ class Attempt:
         """Yield what must be sent again on a new stream."""
         if self._result is not None:
             yield self._result
+        elif pause := self.pause.report():
+            yield pause
 
     def write_log(self, unix_ms: int, text: str) -> None:
         """Add a line to the task's log."""
@@ -157,6 +177,10 @@ class Attempt:
             self._services.pause_pool(self._stream, result.retry_after_s)
         result.task_id, result.attempt = self.key
         result.outputs, result.submitted_unix_ms = self._journal.head.outputs, self._journal.head.submitted_unix_ms
+        result.consumed_signals.extend(self._journal.head.consumed_signals)
+        if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED and self.pause.condition:
+            result.wait.CopyFrom(self.pause.condition)
+            result.wait.steps = self._journal.head.steps
         result.tokens = self.quotas.tokens_charged
         self._result = result
         self._stream.send(self, result)
@@ -188,19 +212,21 @@ class Attempt:
         except CoordinatorError as error:
             outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
             return AttemptResult(outcome=outcome, error=str(error), retry_after_s=RELEASE_DELAY_S)
-        timer = asyncio.get_running_loop().call_later(assignment.timeout_s, self._time_out)
+        self._limit.start()
         try:
             handled, changes = await process.run(self, self._invocation())
         except ChannelClosed:
             return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_CRASHED, error=process.exit_reason)
         finally:
-            timer.cancel()
+            self._limit.close()
         self._is_interruptible = False
         result = AttemptResult(**vars(handled))
         if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
             self._cancel_calls()
             self._lines.close()
-            await self._journal.commit(result.result, await self._mutations(changes))
+            self._reads |= self._older_reads
+            mutations = await self._mutations(changes)
+            await self._journal.commit(result.result, mutations, list(self.pause.consumed))
         return result
 
     async def _mutations(self, changes: Changes) -> list[Mutation]:
@@ -223,8 +249,23 @@ class Attempt:
         assignment = self._assignment
         trace_context = dict(assignment.trace_context) if assignment.trace_context else {}
         return Invocation(
-            *self.key, assignment.name, assignment.user, assignment.arguments, self._idempotency_key, trace_context
+            *self.key,
+            assignment.name,
+            assignment.user,
+            assignment.arguments,
+            self._idempotency_key,
+            trace_context,
+            self._journal.may_have_steps,
         )
+
+    def _on_pause(self) -> None:
+        is_idle, idle_attempts = self.pause.is_idle, self._stream.idle_attempts
+        if is_idle != (self in idle_attempts):
+            (idle_attempts.add if is_idle else idle_attempts.remove)(self)
+            self._limit.update(is_idle)
+            self._stream.send_status()
+        if self._result is None and (report := self.pause.report()):
+            self._stream.send(self, report)
 
     def _time_out(self) -> None:
         self.stop(task_pb2.ATTEMPT_OUTCOME_TIMED_OUT, f"timed out after {self._assignment.timeout_s:g} s")
@@ -263,6 +304,22 @@ class Attempt:
                 return request.respond(None)
             case StartStep():
                 self._check_lease()
+                return request.respond(self._journals.clock.wall_ms())
+            case Now():
+                return request.respond(self._journals.clock.wall_ms() + 1)  # Rounded up, so that no wait is short.
+            case Commit(changes, entries):
+                await self._commit_point(changes, entries)
+                return request.respond(None)
+            case ForgetReads():
+                self._reads, self._older_reads = {}, self._reads | self._older_reads
+                return request.respond(None)
+            case Wait():
+                return request.respond(await self._wait(request))
+            case DropSignals(ids):
+                self.pause.drop_signals(ids)
+                return request.respond(None)
+            case SendSignal(task_id, signal):
+                await self._router.signal(task_id, task_pb2.TaskSignal(**vars(signal)))
                 return request.respond(None)
             case ReserveTokens(tokens):
                 return request.respond(await self._reserve_tokens(tokens))
@@ -275,6 +332,21 @@ class Attempt:
                 return request.respond(await self._wait_for_child(task_id))
             case _:
                 assert_never(request)
+
+    async def _commit_point(self, changes: Changes, entries: list[JournalEntry]) -> None:
+        self._reads |= self._older_reads
+        mutations = await self._mutations(changes)
+        await self._journal.commit_point([task_pb2.JournalEntry(**vars(entry)) for entry in entries], mutations)
+        self._reads, self._older_reads = {}, {}
+        self._lines.renew()
+        self._limit.update(is_idle=False, renews=True)
+        self.pause.note_commit()
+
+    async def _wait(self, request: Wait) -> Wakeup:
+        stay_s = resident_s(request, self._journal.head.steps, len(self._stream.idle_attempts))
+        if request.activity == "running":
+            return await self.pause.wait(request, stay_s)
+        return await self.quotas.wait_unallocated(self.pause.wait(request, stay_s), lambda each: not each.must_suspend)
 
     async def _read_state(self, key: str) -> str | None:
         if key not in self._reads:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
@@ -56,6 +56,19 @@ def describe_cycle(cycle: list[TaskWaits]) -> str:
     """Name the members of a cycle in order."""
     links = (f"{each.name} ({each.id}) {'is in line behind' if each.is_in_line else 'waits for'}" for each in cycle)
     return f"{' '.join(links)} {cycle[0].name}; remove one of these waits, for example with ctx.submit"
+
+
+async def explore(
+    read: Callable[[Iterable[str]], Awaitable[dict[str, TaskWaits]]], roots: Iterable[str]
+) -> dict[str, TaskWaits]:
+    """Return the waits that can be reached from some tasks, by task id."""
+    graph: dict[str, TaskWaits] = {}
+    seen, unread = set[str](), set(roots)
+    while unread:
+        seen |= unread
+        graph |= (found := await read(unread))
+        unread = {task_id for each in found.values() for task_id in each.waits_for} - seen
+    return graph
 
 
 @dataclass(eq=False)
@@ -134,7 +147,7 @@ class Waits:
 
     async def _check(self, waits: list[_Wait]) -> None:
         router = waits[0].router  # Any attempt's grant can read the graph.
-        graph = await self._explore(router, (wait.awaited for wait in waits))
+        graph = await explore(router.waits, (wait.awaited for wait in waits))
         with suppress(CycleError):
             TopologicalSorter({task_id: each.waits_for for task_id, each in graph.items()}).prepare()
             return
@@ -149,15 +162,6 @@ class Waits:
             if is_confirmed and wait in self._waits and wait.cycle is None and wait.attempt == cycle[0].attempt:
                 wait.cycle = cycle
                 wait.interrupt.reschedule(0)
-
-    async def _explore(self, router: TaskRouter, roots: Iterable[str]) -> dict[str, TaskWaits]:
-        graph: dict[str, TaskWaits] = {}
-        seen, unread = set[str](), set(roots)
-        while unread:
-            seen |= unread
-            graph |= (found := await router.waits(unread))
-            unread = {task_id for each in found.values() for task_id in each.waits_for} - seen
-        return graph
 
     async def _withdraw(self, wait: _Wait, cycle: list[TaskWaits]) -> None:
         """Cancel the waiter's own child if it cannot start. Run later, it could build the same cycle again."""

@@ -22,12 +22,12 @@ from coordinator.common.model.errors import ConfigError, Forbidden, InvalidReque
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk import metrics
 from worker_agent.sdk.app import App
-from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled
+from worker_agent.sdk.errors import PermanentError, RetryAfter, StateChanged, Suspended, Throttled
 from worker_agent.sdk.loader import load_app, locate_error
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
-from worker_agent.sdk.runtime import Changes, Invocation, R, Request, Response, Result
+from worker_agent.sdk.runtime import Changes, Invocation, R, Request, Response, Result, Wait
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, RequestDecoder
 from worker_agent.tasks.executor.commands import (
     Cancel,
@@ -46,7 +46,7 @@ from worker_agent.tasks.executor.log_pipe import LogWriter
 from worker_agent.tasks.executor.shared_loop import new_shared_loop, run_to_end
 
 DELAY_S_MAX = 1e9
-"""Beyond every time to live, and small enough for any arithmetic."""
+"""Beyond every delay that the dispatcher accepts, and small enough for any arithmetic."""
 
 _COMMANDS = RequestDecoder[Command](Command)
 
@@ -59,7 +59,7 @@ class _RemoteRuntime(NamedTuple):
 
     def call(self, request: Request[R]) -> asyncio.Future[R]:
         # A wait that the handler has given up must not count as part of a cycle. Effects always run to their end.
-        return self.channel.call(request, self.number, is_interruptible=isinstance(request, Result))
+        return self.channel.call(request, self.number, is_interruptible=isinstance(request, Result | Wait))
 
 
 class _Service:
@@ -137,6 +137,10 @@ class _Service:
         metrics.current_pool.set(self._pools.get(invocation.name, ""))
         try:
             result, changes, unused = await self._runner.run(invocation, _RemoteRuntime(self.channel, number))
+        except StateChanged as error:
+            return HandlerResult(task_pb2.ATTEMPT_OUTCOME_RELEASED, error=_valid_unicode(str(error))), Changes()
+        except Suspended:
+            return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUSPENDED), Changes()
         except BaseException as error:
             if isinstance(error, Throttled):
                 outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED

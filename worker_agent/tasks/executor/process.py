@@ -62,7 +62,8 @@ _log = logging.getLogger(__name__)
 class RunningAttempt(Protocol):
     """The part of `Attempt` that its process and the supervisor use."""
 
-    awaited_children: int
+    @property
+    def is_waiting(self) -> bool: ...
 
     async def serve(self, request: RuntimeRequest) -> Response: ...
 

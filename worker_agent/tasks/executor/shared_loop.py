@@ -6,7 +6,7 @@ import asyncio
 import traceback
 from collections.abc import Coroutine
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from worker_agent.sdk.logs import AttemptLog, current_logs
 
@@ -24,6 +24,7 @@ def new_shared_loop() -> asyncio.AbstractEventLoop:
     else:
         loop = new_event_loop()
     owners: WeakKeyDictionary[asyncio.Task[Any], tuple[AttemptLog, ...]] = WeakKeyDictionary()
+    by_log: WeakKeyDictionary[AttemptLog, WeakSet[asyncio.Task[Any]]] = WeakKeyDictionary()
     shared, all_tasks = loop, asyncio.all_tasks
 
     def create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
@@ -31,13 +32,13 @@ def new_shared_loop() -> asyncio.AbstractEventLoop:
         context = options.get("context")
         if owner := current_logs.get() if context is None else context.get(current_logs):
             owners[task] = owner
+            by_log.setdefault(owner[0], WeakSet()).add(task)
         return task
 
     def own_tasks(loop: asyncio.AbstractEventLoop | None = None) -> set[asyncio.Task[Any]]:
-        tasks, owner = all_tasks(loop), current_logs.get()
-        if not owner or (loop or asyncio.get_running_loop()) is not shared:
-            return tasks
-        return {task for task in tasks if owners.get(task) == owner}
+        if not (owner := current_logs.get()) or (loop or asyncio.get_running_loop()) is not shared:
+            return all_tasks(loop)
+        return {task for task in by_log.get(owner[0], ()) if owners[task] == owner and not task.done()}
 
     loop.set_task_factory(create_task)
     asyncio.all_tasks = asyncio.tasks.all_tasks = own_tasks

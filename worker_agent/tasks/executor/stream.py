@@ -26,7 +26,11 @@ HEARTBEAT_S_MAX = 2.5
 SILENCE_S_MIN = 1.0
 """Reconnect when the dispatcher has been silent for two heartbeats, but not sooner than this."""
 RECONNECT_S_MAX = 5.0
-_FIELDS = {dispatch_pb2.AttemptRef: "emitted", dispatch_pb2.AttemptResult: "results"}
+_FIELDS = {
+    dispatch_pb2.AttemptRef: "emitted",
+    dispatch_pb2.AttemptPause: "pauses",
+    dispatch_pb2.AttemptResult: "results",
+}
 
 _log = logging.getLogger(__name__)
 
@@ -66,6 +70,7 @@ class DispatcherStream:
         self._revoked = BackgroundTasks()
         self.pool = model.split_partition(hello.partition)[0]
         self.held: dict[tuple[str, int], Attempt] = {}
+        self.idle_attempts: set[Attempt] = set()
         self.waits = Waits(self._wake.set)
         self.detached_since_s: float | None = -math.inf
         """None while attached."""
@@ -186,8 +191,10 @@ class DispatcherStream:
                 if (spare := self._services.quotas.spare_slots) is not None:
                     allocated = sum(attempt.quotas.is_allocated for attempt in self.held.values())
                     frame.status.slots = min(frame.status.slots, allocated + spare)
-                # A parent gives up its slot while it waits, or parents could fill the pool and deadlock.
-                frame.status.slots += sum(bool(attempt.awaited_children) for attempt in self.held.values())
+                # A task gives up its slot while it waits, or parents could fill the pool and deadlock.
+                frame.status.slots += sum(attempt.is_waiting for attempt in self.held.values())
+                for attempt in self.held.values() if frame.status.is_draining else ():
+                    attempt.pause.leave()
             self.waits.report(frame)
             frame.pool_pause_s, self._pool_pause_s = self._pool_pause_s, 0
             size = 0
@@ -227,6 +234,9 @@ class DispatcherStream:
         if frame.grants:
             for (task_id, _), held in self.held.items():
                 held.grant = frame.grants.get(task_id, held.grant)
+        for notice in frame.notices:
+            if attempt := self.held.get((notice.task_id, notice.attempt)):
+                attempt.pause.notify(notice)
         for ref in frame.cancels:
             if attempt := self.held.get((ref.task_id, ref.attempt)):
                 attempt.stop(task_pb2.ATTEMPT_OUTCOME_CANCELLED, "cancelled by a caller")

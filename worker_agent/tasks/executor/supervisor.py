@@ -22,7 +22,7 @@ from worker_agent.telemetry.recorded import RecordedMetrics
 SHARED = ""
 """The process group of the pools that have no processes of their own."""
 ISOLATED_MAX = 4
-"""Processes that run one attempt each. Those that wait for a child task do not count, which prevents a deadlock."""
+"""Processes that run one attempt each. Those whose attempt waits do not count, which prevents a deadlock."""
 ISOLATED_POLL_S = 0.05
 RETIRED_MAX = 4
 """Retired processes that may still be finishing attempts. Beyond this, replacements wait."""
@@ -109,7 +109,7 @@ class Supervisor:
                 if idle := next((process for process in self._isolated if not process.attempts), None):
                     return idle
                 attempts = (attempt for process in self._isolated for attempt in process.attempts.values())
-                if sum(not attempt.awaited_children for attempt in attempts) < ISOLATED_MAX:
+                if sum(not attempt.is_waiting for attempt in attempts) < ISOLATED_MAX:
                     break
             process = await self._start_process()
             self._isolated.append(process)

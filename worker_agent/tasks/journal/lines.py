@@ -33,6 +33,11 @@ class LineLimiter:
             self._tail_chars -= len(self._tail.popleft()[1]) + LINE_OVERHEAD_CHARS
             self._omitted += 1
 
+    def renew(self) -> None:
+        """Start again with the whole limit, so that a handler that runs for months keeps its log."""
+        self.close()
+        self._room_chars, self._tail_chars, self._omitted = HEAD_CHARS, 0, 0
+
     def close(self) -> None:
         """Pass on the last lines. Idempotent."""
         if self._tail:

@@ -101,6 +101,11 @@ class JournalWriter:
         if not self._is_open:
             await self._exclusively(self._open)
 
+    @property
+    def may_have_steps(self) -> bool:
+        """False if earlier attempts are known to have left the step log empty."""
+        return not self._is_open or self._earlier.steps > 0
+
     async def read(self, log: str, after: int) -> list[JournalEntry]:
         """Return a page of what earlier attempts wrote. Call `open` first."""
         if after >= (count := getattr(self._earlier, log)):
@@ -129,8 +134,8 @@ class JournalWriter:
         if self._written < self._appended:
             await self._exclusively(partial(self._write_through, self._appended))
 
-    async def commit(self, result: str, changes: Sequence[Mutation] = ()) -> None:
-        """Write the outcome and the state changes.
+    async def commit(self, result: str, changes: Sequence[Mutation] = (), signals: Sequence[str] = ()) -> None:
+        """Write the outcome, the state changes, and the ids of the latest consumed signals.
 
         Raises:
             VersionConflict: A written key has changed since it was read. The journal stays open.
@@ -142,8 +147,22 @@ class JournalWriter:
             await self.flush()
         async with self._lock:
             await self._open()
+            self.head.consumed_signals.extend(signals)
             await self._write(result, changes)
             self._is_closed = True
+
+    async def commit_point(self, entries: Sequence[JournalEntry], changes: Sequence[Mutation]) -> None:
+        """Add entries, and write the last one atomically with the state changes. A VersionConflict is final."""
+
+        async def write() -> None:
+            await self._open()
+            self._add(entries[:-1])
+            while self._backlog_bytes > BACKLOG_BYTES_MAX:
+                await self._write()
+            self._add(entries[-1:])
+            await self._write(None, changes)
+
+        await self._exclusively(write)
 
     def _add(self, entries: Sequence[JournalEntry]) -> None:
         for entry in entries:
@@ -215,7 +234,7 @@ class JournalWriter:
         elif new.bytes + size_bytes > self._bytes_max:
             raise PayloadTooLarge(
                 f"the task's steps, output and log exceed tasks.history_bytes_max ({self._bytes_max} bytes); "
-                "record less, or split the task"
+                "record less, split the task, or replace an endless loop with ctx.schedule"
             )
         request = self._journals.prepare(
             self._address, self.head, self._fence, new, assignment=self._assignment, entries=entries, changes=changes

@@ -1,0 +1,88 @@
+"""The limits of waits and signals, which the SDK, the client and the dispatcher all check. Pure."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import secrets
+from collections.abc import Sequence
+
+from coordinator.api.v1.task_pb2 import TaskSignal
+from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, TooManySignals
+from coordinator.common.model.keys import check_key
+from coordinator.common.model.options import DAY_S
+from coordinator.features.tasks.payloads import to_json
+
+WAIT_S_MAX = 366 * DAY_S
+SIGNAL_BYTES_MAX = 64 << 10
+SIGNALS_MAX = 100
+SIGNALS_BYTES_MAX = 256 << 10
+"""A task's pending signals are part of its queue record."""
+WAITS_MAX = 1000
+"""The signal names that a handler can wait for at once. With more children than this, it stays in memory."""
+CONDITION_BYTES_MAX = 1 << 20
+
+_NAME = re.compile(r"\w[\w.:@-]{0,127}")
+
+
+def check_duration(seconds: object, what: str) -> float:
+    """Return a duration in seconds. Raises InvalidRequest unless it is a number from 0 to a year."""
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds <= WAIT_S_MAX:
+        raise InvalidRequest(f"{what} is {seconds!r:.100}; use 0 to {WAIT_S_MAX} seconds (366 days)")
+    return float(seconds)
+
+
+def check_signal_name(name: object) -> None:
+    """Raise InvalidRequest unless a name is safe in a URL and a terminal."""
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        raise InvalidRequest(f"invalid signal name {name!r:.150}; use 1 to 128 letters, digits and . _ - : @")
+
+
+def new_signal(name: str, value: object, idempotency_key: str = "") -> TaskSignal:
+    """Encode a signal. Raises InvalidRequest."""
+    try:
+        text = to_json(value)
+    except ValueError as error:
+        raise InvalidRequest(f"cannot encode the value of signal {name!r:.150} as JSON: {error}") from None
+    check_signal_name(name)
+    key = check_key(secrets.token_hex(12) if idempotency_key == "" else idempotency_key, "idempotency key")
+    signal = TaskSignal(id=hashlib.blake2b(b"%s %s" % (name.encode(), key), digest_size=12).hexdigest(), name=name)
+    signal.value = text
+    _check_size(signal)
+    return signal
+
+
+def check_signal(signal: TaskSignal) -> None:
+    """Raise InvalidRequest unless `new_signal` could have made a signal."""
+    check_signal_name(signal.name)
+    _check_size(signal)
+    if not re.fullmatch("[0-9a-f]{24}", signal.id):
+        raise InvalidRequest(f"invalid signal id {signal.id[:100]!r}; use 24 hexadecimal digits")
+    try:
+        to_json(json.loads(signal.value))
+    except (ValueError, RecursionError) as error:
+        raise InvalidRequest(f"the value of signal {signal.name!r} is not valid JSON: {error}") from None
+
+
+def check_room(task_id: str, pending: Sequence[TaskSignal], signal: TaskSignal, is_awaited: bool) -> None:
+    """Raise TooManySignals if a task cannot buffer another signal.
+
+    One that the task waits for always fits, or others that it never takes could keep it waiting.
+    """
+    size_bytes = sum(len(each.value.encode()) for each in (*pending, signal))
+    if is_awaited and all(each.name != signal.name for each in pending):
+        return
+    if len(pending) >= SIGNALS_MAX or size_bytes > SIGNALS_BYTES_MAX:
+        raise TooManySignals(
+            f"task {task_id} has {len(pending)} signals that it has not taken yet, and can hold {SIGNALS_MAX} or "
+            f"{SIGNALS_BYTES_MAX} bytes; try again when it has called ctx.wait_for"
+        )
+
+
+def _check_size(signal: TaskSignal) -> None:
+    if (size := len(signal.value.encode())) > SIGNAL_BYTES_MAX:
+        raise PayloadTooLarge(
+            f"the value of signal {signal.name!r} has {size} bytes, over the limit of {SIGNAL_BYTES_MAX}; "
+            "store it in the user's state and send its key"
+        )

@@ -1,0 +1,340 @@
+"""Sleeps, signals and commit points, through AppTester, which replays a handler after each wait."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import Any
+
+import pytest
+
+from coordinator.common.model.errors import (
+    InvalidRequest,
+    PayloadTooLarge,
+    TaskFailed,
+    TaskFinished,
+    TaskNotFound,
+    TooManySignals,
+)
+from coordinator.features.tasks.waits import SIGNALS_MAX
+from worker_agent import App, BlockingContext, Context
+from worker_agent.sdk.errors import NonDeterministic
+from worker_agent.sdk.testing import AppTester
+
+DAY_S = 86_400
+
+
+def make_tester(*handlers: Callable[..., Any]) -> AppTester:
+    app = App()
+    for handler in handlers:
+        app.task(handler)
+    return AppTester(app)
+
+
+async def add(ctx: Context, key: str = "count") -> int:
+    await ctx.state.put(key, count := await ctx.state.get(key, 0) + 1)
+    return int(count)
+
+
+async def test_a_sleep_commits_and_ends_on_time() -> None:
+    async def work(ctx: Context) -> list[int]:
+        before = await add(ctx)
+        await ctx.emit("before")
+        await ctx.sleep(DAY_S)
+        await ctx.emit("after")
+        return [before, await add(ctx)]
+
+    tester = make_tester(work)
+    task_id = await tester.start("work", user="ann")
+    await tester.advance(DAY_S - 0.001)
+    assert (tester.state["ann"], tester.output) == ({"count": 1}, ["before"])
+    tester.state["ann"]["count"] = 10
+    await tester.advance(0.001)
+    assert (tester.state["ann"], tester.output) == ({"count": 11}, ["before", "after"])
+    assert await tester.result(task_id) == [1, 11]
+
+
+async def test_run_skips_ahead_also_for_a_child_and_a_random_duration() -> None:
+    async def child(ctx: Context) -> None:
+        await ctx.sleep(until=await ctx.now() + timedelta(days=300))
+
+    async def parent(ctx: Context) -> None:
+        await ctx.sleep(1 + random.random())
+        await ctx.call("child")
+
+    tester = make_tester(parent, child)
+    start = tester.now()
+    await tester.run("parent")
+    assert timedelta(days=300, seconds=1) <= tester.now() - start <= timedelta(days=300, seconds=2)
+
+
+async def test_a_blocking_handler_waits_and_cannot_swallow_its_suspension() -> None:
+    def work(ctx: BlockingContext) -> Any:
+        ctx.state.put("count", ctx.state.get("count", 0) + 1)
+        with suppress(BaseException):
+            ctx.sleep(60)
+        ctx.state.put("late", ctx.state.get("late", 0) + 1)
+        return ctx.wait_for("approval")
+
+    tester = make_tester(work)
+    task_id = await tester.start("work", user="ann")
+    await tester.advance(60)
+    assert tester.waits_for(task_id) == ["approval"]
+    await tester.signal(task_id, "approval", {"by": "bob"})
+    assert await tester.result(task_id) == {"by": "bob"}
+    assert tester.state["ann"] == {"count": 1, "late": 1}
+
+
+async def with_gather(*branches: Awaitable[Any]) -> None:
+    await asyncio.gather(*branches)
+
+
+async def with_wait(*branches: Any) -> None:
+    await asyncio.wait([asyncio.create_task(each) for each in branches])
+
+
+async def with_group(*branches: Any) -> None:
+    async with asyncio.TaskGroup() as group:
+        for each in branches:
+            group.create_task(each)
+
+
+async def with_as_completed(*branches: Any) -> None:
+    for each in asyncio.as_completed([asyncio.create_task(each) for each in branches]):
+        await each
+
+
+async def with_background(*branches: Any) -> None:
+    for each in [asyncio.create_task(each) for each in branches]:
+        await each
+
+
+@pytest.mark.parametrize("combine", [with_gather, with_wait, with_group, with_as_completed, with_background])
+async def test_a_commit_point_needs_every_branch(combine: Callable[..., Awaitable[None]]) -> None:
+    async def work(ctx: Context) -> list[Any]:
+        ends = []
+
+        async def branch(name: str, real_s: float, sleep_s: float) -> None:
+            await asyncio.sleep(real_s)
+            await add(ctx, name)
+            await ctx.sleep(sleep_s)
+            ends.append([name, await add(ctx, name)])
+
+        await combine(branch("a", 0, 20), branch("b", 0.01, 10))
+        return ends
+
+    tester = make_tester(work)
+    task_id = await tester.start("work", user="ann")
+    assert tester.state["ann"] == {"a": 1, "b": 1}
+    assert await tester.result(task_id) == [["b", 2], ["a", 2]]
+    assert tester.state["ann"] == {"a": 2, "b": 2}
+
+
+async def test_the_loser_of_a_race_leaves_its_signal() -> None:
+    async def work(ctx: Context) -> list[Any]:
+        await ctx.sleep(5)
+        done, pending = await asyncio.wait(
+            [asyncio.create_task(ctx.wait_for(name)) for name in "ab"], return_when=asyncio.FIRST_COMPLETED
+        )
+        for each in pending:
+            each.cancel()
+        await ctx.sleep(5)
+        return [[each.result() for each in done], await ctx.wait_for("a", timeout_s=0)]
+
+    tester = make_tester(work)
+    task_id = await tester.start("work")
+    await tester.signal(task_id, "b", "first")
+    await tester.advance(1)
+    await tester.signal(task_id, "a", "second")
+    assert await tester.result(task_id) == [["first"], "second"]
+
+
+async def test_signals_are_taken_in_order_and_once() -> None:
+    async def work(ctx: Context) -> list[Any]:
+        return [await ctx.wait_for("x", timeout_s=10, default="late") for _ in range(3)]
+
+    tester = make_tester(work)
+    task_id = await tester.start("work")
+    for value, key in [(1, "k"), (1, "k"), (None, "")]:
+        await tester.signal(task_id, "x", value, idempotency_key=key)
+    assert await tester.result(task_id) == [1, None, "late"]
+    with pytest.raises(TaskFinished):
+        await tester.signal(task_id, "x")
+
+
+async def test_a_full_buffer_still_takes_the_awaited_signal() -> None:
+    async def work(ctx: Context) -> Any:
+        return await ctx.wait_for("x")
+
+    tester = make_tester(work)
+    task_id = await tester.start("work")
+    for _ in range(SIGNALS_MAX):
+        await tester.signal(task_id, "other")
+    for error, name, value in [
+        (TooManySignals, "other", 1),
+        (PayloadTooLarge, "x", "x" * 70_000),
+        (InvalidRequest, "a/b", 1),
+        (InvalidRequest, "x", math.nan),
+    ]:
+        with pytest.raises(error):
+            await tester.signal(task_id, name, value)
+    await tester.signal(task_id, "x", 7)
+    assert await tester.result(task_id) == 7
+
+
+async def test_a_task_signals_once_and_only_its_own_user() -> None:
+    async def receiver(ctx: Context) -> list[Any]:
+        return [await ctx.wait_for("x", timeout_s=DAY_S) for _ in range(2)]
+
+    async def sender(ctx: Context, target: str) -> None:
+        await ctx.signal(target, "x", 1)
+        await ctx.sleep(1)
+
+    tester = make_tester(receiver, sender)
+    task_id = await tester.start("receiver", user="ann")
+    with pytest.raises(TaskNotFound):
+        await tester.run("sender", {"target": task_id}, user="bob")
+    await tester.run("sender", {"target": task_id}, user="ann")
+    assert await tester.result(task_id) == [1, None]
+
+
+@pytest.mark.parametrize("place", ["alone", "beside a step", "in a step"])
+async def test_a_polling_handler_sees_a_change(place: str) -> None:
+    async def work(ctx: Context) -> None:
+        async def poll() -> None:
+            while not await ctx.state.get("stop"):
+                await ctx.sleep(0.01)
+
+        if place == "beside a step":
+            busy = asyncio.create_task(ctx.step("busy", asyncio.sleep, 60))
+            await poll()
+            busy.cancel()
+        else:
+            await (poll() if place == "alone" else ctx.step("poll", poll))
+
+    tester = make_tester(work)
+    run = asyncio.create_task(tester.start("work", user="ann", task_id="t"))
+    await asyncio.sleep(0.03)
+    tester.state["ann"]["stop"] = True
+    await run
+    start = tester.now()
+    await asyncio.wait_for(tester.result("t"), 10)
+    assert tester.now() - start < timedelta(seconds=1)
+
+
+@pytest.mark.parametrize("changes", [False, True])
+async def test_a_write_that_rests_on_a_read_before_a_wait(changes: bool) -> None:
+    async def work(ctx: Context) -> None:
+        count = await ctx.state.get("count", 0)
+        await ctx.sleep(10)
+        await ctx.state.put("count", count + 1)
+
+    tester = make_tester(work)
+    task_id = await tester.start("work", user="ann")
+    if changes:
+        tester.state["ann"]["count"] = 5
+        with pytest.raises(TaskFailed, match="read it again after the wait"):
+            await tester.result(task_id)
+    else:
+        await tester.result(task_id)
+    assert tester.state["ann"] == {"count": 5 if changes else 1}
+
+
+async def test_a_wait_in_a_step_or_beside_a_child_commits_nothing() -> None:
+    async def child(ctx: Context) -> None:
+        await ctx.sleep(100)
+
+    async def work(ctx: Context) -> None:
+        await add(ctx)
+        await ctx.step("nap", ctx.sleep, 10)
+        await asyncio.gather(ctx.call("child"), ctx.sleep(50))
+
+    tester = make_tester(work, child)
+    task_id = await tester.start("work", user="ann")
+    await tester.advance(109)
+    assert not tester.state["ann"]
+    await tester.result(task_id)
+    assert tester.state["ann"] == {"count": 1}
+
+
+async def test_a_timeout_of_asyncio_still_ends_a_wait() -> None:
+    async def work(ctx: Context) -> Any:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0.02):
+                await ctx.wait_for("x")
+        with suppress(TimeoutError):
+            await asyncio.wait_for(ctx.wait_for("x"), 0.02)
+        return await ctx.wait_for("x")
+
+    tester = make_tester(work)
+    start, task_id = tester.now(), await tester.start("work")
+    await tester.signal(task_id, "x", 1)
+    assert (await tester.result(task_id), tester.now()) == (1, start)
+
+
+async def test_a_failure_before_a_sleep_is_not_tried_again_by_a_replay() -> None:
+    calls: list[int] = []
+
+    def flaky() -> int:
+        calls.append(len(calls))
+        if len(calls) < 3:
+            raise ConnectionError
+        return len(calls)
+
+    async def work(ctx: Context) -> int:
+        while True:
+            with suppress(ConnectionError):
+                return await ctx.step("flaky", flaky)
+            await ctx.sleep(60)
+
+    tester = make_tester(work)
+    start = tester.now()
+    assert await tester.run("work") == 3
+    assert tester.now() - start == timedelta(seconds=120)
+
+
+@pytest.mark.parametrize("change", ["removed", "inserted"])
+async def test_a_deployment_that_changes_passed_waits_fails_loudly(change: str) -> None:
+    version = "old"
+
+    async def work(ctx: Context) -> None:
+        await add(ctx)
+        if version == "inserted":
+            await ctx.wait_for("new")
+        if version != "removed":
+            await ctx.sleep(10)
+        if version == "old":
+            raise ConnectionError
+
+    tester = make_tester(work)
+    with pytest.raises(ConnectionError):
+        await tester.run("work", user="ann", task_id="t")
+    version = change
+    with pytest.raises(NonDeterministic, match="under another name"):
+        await tester.run("work", user="ann", task_id="t")
+    assert tester.state["ann"] == {"count": 1}
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        *(lambda ctx, each=each: ctx.sleep(each) for each in (-1, math.nan, math.inf, 400 * DAY_S, "1", True, None)),
+        lambda ctx: ctx.sleep(until=datetime(2030, 1, 1)),
+        lambda ctx: ctx.sleep(until=datetime(2999, 1, 1).astimezone()),
+        lambda ctx: ctx.wait_for("x", timeout_s=-1),
+        lambda ctx: ctx.wait_for(""),
+    ],
+)
+async def test_a_bad_wait_changes_nothing(call: Callable[[Context], Awaitable[None]]) -> None:
+    async def work(ctx: Context) -> None:
+        await add(ctx)
+        await call(ctx)
+
+    tester = make_tester(work)
+    with pytest.raises(InvalidRequest):
+        await tester.run("work", user="ann")
+    assert not tester.state["ann"]

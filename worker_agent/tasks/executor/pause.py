@@ -1,0 +1,191 @@
+"""The executor's side of an attempt's waits: its signals, its time limit, and when it should leave memory."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+
+from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptPause, TaskAssignment
+from coordinator.api.v1.task_pb2 import WakeCondition
+from coordinator.common.model import Clock
+from coordinator.features.tasks.waits import SIGNALS_MAX
+from worker_agent.sdk.runtime import Signal, Wait, Wakeup
+
+RESIDENT_S = 5.0
+"""How long a wait stays in memory. A sleep that is known to be longer leaves at once."""
+FREE_ENTRIES = 100
+RESIDENT_S_PER_ENTRY = 1.0
+"""Each further journal entry adds this, because resuming replays them all. A loop that sleeps for ever therefore ends
+up in memory, and replays take a bounded share of its time instead of growing with every turn."""
+CROWDED, FULL = 200, 2000
+"""Idle attempts on one stream at which only long journals stay, and at which none does."""
+
+
+def resident_s(request: Wait, entries: int, idle_attempts: int) -> float:
+    """Return how long an idle attempt whose step log has `entries` should stay in memory."""
+    if request.activity in ("running", "held"):
+        return math.inf
+    if idle_attempts >= FULL and not request.children:
+        return 0
+    # The search for cycles starts while a parent is in memory.
+    base_s = RESIDENT_S if request.children or idle_attempts < CROWDED else 0
+    return base_s + RESIDENT_S_PER_ENTRY * max(0, entries - FREE_ENTRIES)
+
+
+class TimeLimit:
+    """Limits an attempt's running time between commit points. The task's deadline holds even while it is idle."""
+
+    def __init__(self, assignment: TaskAssignment, clock: Clock, on_expiry: Callable[[], None]) -> None:
+        self._assignment = assignment
+        self._clock = clock
+        self._on_expiry = on_expiry
+        self._loop = asyncio.get_running_loop()
+        self._left_s = assignment.timeout_s
+        self._running_since_s: float | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self) -> None:
+        """Start counting. The assignment's limit is already within the deadline."""
+        self._running_since_s = self._loop.time()
+        self._timer = self._loop.call_later(self._left_s, self._on_expiry)
+
+    def update(self, is_idle: bool, *, renews: bool = False) -> None:
+        """Pause or continue, with the whole limit again if it `renews`."""
+        if self._timer is None:
+            return
+        self._timer.cancel()
+        now_s = self._loop.time()
+        if self._running_since_s is not None:
+            self._left_s -= now_s - self._running_since_s
+        if renews:
+            self._left_s = self._assignment.timeout_s
+        self._running_since_s = None if is_idle else now_s
+        deadline_ms = self._assignment.deadline_unix_ms or 10**14
+        delay_s = min(math.inf if is_idle else self._left_s, (deadline_ms - self._clock.wall_ms()) / 1000)
+        self._timer = self._loop.call_later(delay_s, self._on_expiry)
+
+    def close(self) -> None:
+        """Stop for good."""
+        if self._timer:
+            self._timer.cancel()
+            self._timer = None
+
+
+class Pause:
+    """Serves the `Wait` requests of one attempt."""
+
+    def __init__(self, assignment: TaskAssignment, clock: Clock, on_change: Callable[[], None]) -> None:
+        """Take the assignment's signals. `on_change` is called when `report` has changed."""
+        self.condition: WakeCondition | None = None
+        """Set once the handler has been told to suspend."""
+        self.consumed: dict[str, None] = {}
+        """The latest signals that were dropped. Every report repeats them, because reports are not acked."""
+        self._assignment = assignment
+        self._clock = clock
+        self._on_change = on_change
+        self._signals: dict[str, Signal] = {}
+        self._request: Wait | None = None
+        self._changed: asyncio.Future[None] | None = None
+        self._has_progressed = self._must_yield = self._must_leave = self._is_used = False
+        if assignment.signals:
+            self.notify(AttemptNotice(signals=assignment.signals))
+            assignment.ClearField("signals")  # The journal stores the assignment.
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all branches of the handler are blocked."""
+        return self._request is not None and self._request.activity != "running"
+
+    def report(self) -> AttemptPause | None:
+        """Return what the dispatcher should know, or None if the handler has never waited."""
+        if not self._is_used:
+            return None
+        return AttemptPause(
+            task_id=self._assignment.task_id,
+            attempt=self._assignment.attempt,
+            wait=_condition(self._request) if self._request else None,
+            is_idle=self.is_idle,
+            consumed=self.consumed,
+            has_progressed=self._has_progressed,
+        )
+
+    def notify(self, notice: AttemptNotice) -> None:
+        """Take signals, or a request to yield, from the dispatcher."""
+        for each in notice.signals:
+            self.consumed.pop(each.id, None)  # If it was sent again, the handler drops it again.
+            self._signals.setdefault(each.id, Signal(each.id, each.name, each.value, each.sent_unix_ms))
+        self._must_yield |= notice.must_yield
+        self._wake()
+
+    def leave(self) -> None:
+        """Suspend as soon as possible, because the worker is being drained."""
+        self._must_leave = True
+        self._wake()
+
+    def drop_signals(self, ids: Iterable[str]) -> None:
+        """Forget signals that the journal has consumed."""
+        if dropped := [each for each in ids if self._signals.pop(each, None)]:
+            self.consumed = dict.fromkeys([*self.consumed, *dropped][-2 * SIGNALS_MAX :])
+            self._report()
+
+    def note_commit(self) -> None:
+        """Note that this attempt has made a commit point."""
+        if not self._has_progressed:
+            self._has_progressed = True
+            self._report()
+
+    async def wait(self, request: Wait, stay_s: float) -> Wakeup:
+        """Serve a request, and advise to suspend after `stay_s`."""
+        self.condition, loop = None, asyncio.get_running_loop()
+        leave_at_s = loop.time() + stay_s
+        try:
+            while not (wakeup := self._outcome(request, leave_at_s - loop.time())):
+                if self._request is not request:
+                    self._request = request
+                    self._report()
+                left_s = (request.until_unix_ms or 10**14) / 1000 - self._clock.wall_ms() / 1000
+                self._changed = loop.create_future()
+                with suppress(TimeoutError):
+                    # The cluster's clock can jump.
+                    await asyncio.wait_for(self._changed, min(left_s, leave_at_s - loop.time(), 60) + 0.001)
+        finally:
+            if self._request is request:
+                self._request = None
+                self._report()
+        if wakeup.must_suspend:
+            self.condition = _condition(request)
+        return wakeup
+
+    def _outcome(self, request: Wait, stay_s: float) -> Wakeup | None:
+        now_ms = self._clock.wall_ms()
+        is_committed = request.activity == "committed"
+        if is_committed and self._has_progressed and (self._must_yield or self._must_leave):
+            return Wakeup(now_ms, [], must_suspend=True)  # Even if it could go on, or a busy loop would never yield.
+        oldest = {each.name: each for each in reversed(self._signals.values()) if each.name in request.signals}
+        if oldest or 0 < request.until_unix_ms <= now_ms:
+            return Wakeup(now_ms, list(oldest.values()))
+        if stay_s == math.inf:
+            return None
+        is_long_sleep = not request.signals and not request.children and request.until_unix_ms > now_ms + 1000 * stay_s
+        if stay_s <= 0 or is_long_sleep or self._must_leave or (is_committed and self._must_yield):
+            return Wakeup(now_ms, [], must_suspend=True)
+        return None
+
+    def _report(self) -> None:
+        self._is_used = True
+        self._on_change()
+
+    def _wake(self) -> None:
+        if self._changed and not self._changed.done():
+            self._changed.set_result(None)
+
+
+def _condition(request: Wait) -> WakeCondition:
+    return WakeCondition(
+        until_unix_ms=request.until_unix_ms,
+        signals=request.signals,
+        children=request.children,
+        is_committed=request.activity == "committed",
+    )
