@@ -22,6 +22,8 @@ SCENARIOS = {
     "replay": Scenario(fails_once=True, attempts_max=1, is_keyed=True, is_replayed=True),
     "replay_on_redis": Scenario(fails_once=True, attempts_max=1, is_replayed=True, is_on_redis=True),
     "cancel": Scenario(first_event="cancel", is_on_redis=True),
+    "short_waits": Scenario(wait_s=1),
+    "long_waits_on_redis": Scenario(wait_s=8, is_on_redis=True),
     "requeue": Scenario(first_event="lose record", fails_once=True, is_on_redis=True),
 }
 SAMPLED_RUNS = 20
@@ -52,7 +54,7 @@ def all_faults(scenario: Scenario) -> list[Fault]:
 def test_the_scenarios_contain_every_exchange() -> None:
     """Otherwise the sweeps would prove less than they claim."""
     seen = {label for scenario in SCENARIOS.values() for label in play(scenario).messages}
-    for label in ("record", "open", "append", "commit", "report", "seal", "states", "collect", "requeue"):
+    for label in ("record", "open", "append", "commit", "report", "seal", "states", "collect", "requeue", "signal"):
         assert {label, f"{label} reply"} <= seen
 
 

@@ -53,6 +53,16 @@ def new_signal(name: str, value: object, idempotency_key: str = "") -> TaskSigna
     return signal
 
 
+def parse_value(text: str | bytes) -> object:
+    """Decode a signal's value from JSON. Without any text, it is True. Raises InvalidRequest."""
+    if len(text) > SIGNAL_BYTES_MAX:
+        raise PayloadTooLarge(f"the signal's value exceeds {SIGNAL_BYTES_MAX} bytes; store it elsewhere and send a key")
+    try:
+        return json.loads(text) if text else True
+    except (ValueError, RecursionError) as error:
+        raise InvalidRequest(f"the signal's value is not valid JSON ({error}); put a string in double quotes") from None
+
+
 def check_signal(signal: TaskSignal) -> None:
     """Raise InvalidRequest unless `new_signal` could have made a signal."""
     check_signal_name(signal.name)

@@ -9,6 +9,7 @@ from coordinator.dev.app import example_arguments
 from coordinator.features.tasks.history import Overview
 from coordinator.features.tasks.model import find_definition, state_name
 from coordinator.features.tasks.summary import QueueSummary
+from coordinator.features.tasks.waits import parse_value
 from coordinator.ui.routing import Action, Context, Done, Page, View, gather
 
 SUBMIT = "TaskService/SubmitTasks"
@@ -71,6 +72,13 @@ async def _cancel(view: View) -> Done:
     return Done(f"Task {state_name(task.state)}." if task.finished_unix_ms else "Asked the task to stop.")
 
 
+async def _signal(view: View) -> Done:
+    handle, name = view.cluster.tasks.handle(view.text("id")), view.text("name")
+    # The key names the wait that the page showed, so that a second click cannot answer the next one.
+    await handle.signal(name, parse_value(view.text("value")), idempotency_key=view.text("key"))
+    return Done(f"Sent signal {name}.")
+
+
 async def _replay(view: View) -> Done:
     if not await view.cluster.queues.replay([view.text("id")]):
         raise Refused(RefusalReason.PRECONDITION, "the task is not a dead letter; it may have been replayed already")
@@ -85,5 +93,6 @@ PAGES = [
 ACTIONS = [
     Action("submit", SUBMIT, _submit),
     Action("cancel", "TaskService/CancelTask", _cancel),
+    Action("signal", "TaskService/SignalTask", _signal),
     Action("replay", "TaskService/ResolveDeadLetters", _replay),
 ]

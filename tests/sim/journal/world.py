@@ -6,6 +6,7 @@ Only the network, the record store, the shard's log and the handler's process bo
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import logging
 import math
@@ -23,15 +24,17 @@ from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.journal_pb2 import JournalBatch, JournalHead
 from coordinator.api.v1.state_pb2 import ScanRequest, WriteRequest
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.model.errors import CoordinatorError, NotPrimary, Unreachable
+from coordinator.common.model.errors import CoordinatorError, NotPrimary, TaskFinished, TaskNotFound, Unreachable
 from coordinator.common.model.keys import JOURNAL_PREFIX
 from coordinator.features.tasks.model import FINAL_STATES
 from coordinator.features.tasks.settings import QueueSettings, TaskSettings
+from coordinator.features.tasks.waits import new_signal
 from tests.sim.journal.network import AttachCall, Network, Process
 from tests.support.drivers.dispatcher import PARTITION, POOL, hello, submission
 from tests.support.fakes.grants import make_grants
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent import App, Context
+from worker_agent.sdk.errors import Suspended
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner
 from worker_agent.sdk.runtime import Changes, Invocation, StartStep
@@ -70,6 +73,8 @@ class Scenario:
     is_keyed: bool = False
     is_replayed: bool = False
     """An operator replays its first dead letter."""
+    wait_s: float = 0
+    """If set, one branch sleeps this long and another waits for a signal, which is sent after twice that time."""
     first_event: str = ""
     """Happens after the first step."""
 
@@ -173,6 +178,8 @@ class World(logging.Handler):
                 self._start_executor()
                 self.storage.spawn(self._collect)
                 self._request(lambda: self._ask("", lambda each: each.submit([self._task], CATALOG)))
+                if self.scenario.wait_s:
+                    self.storage.spawn(self._keep_signalling)
                 self._run_until(self._has_ended, "the task did not end")
                 self._check()
                 self._expire()
@@ -204,6 +211,8 @@ class World(logging.Handler):
                 assert await ctx.step("plan", effect, "plan") == "plan"
             if self.scenario.first_event and run == 1:
                 self.network.after(0, partial(self._happen, self.scenario.first_event))
+            if self.scenario.wait_s:
+                await asyncio.gather(self._nap(ctx), self._await_signal(ctx))
             if self.scenario.fails_once and not self._has_failed:
                 self._has_failed = True
                 raise ConnectionError("try again")
@@ -215,6 +224,32 @@ class World(logging.Handler):
             return run
 
         return work
+
+    async def _nap(self, ctx: Context) -> None:
+        await ctx.state.put("naps", await ctx.state.get("naps", 0) + 1)
+        started = await ctx.now("started")
+        await ctx.sleep(self.scenario.wait_s)
+        if (await ctx.now("ended") - started).total_seconds() < self.scenario.wait_s:
+            self.network.errors.append("the sleep was shortened")
+
+    async def _await_signal(self, ctx: Context) -> None:
+        values = [await ctx.wait_for("go")]
+        await ctx.state.put("signals", await ctx.state.get("signals", 0) + 1)
+        values.append(await ctx.wait_for("go", timeout_s=1))
+        if values != [7, None]:
+            self.network.errors.append(f"the signal was lost or taken twice: {values}")
+
+    async def _signal(self, dispatcher: Dispatcher) -> None:
+        with suppress(TaskFinished, TaskNotFound):
+            await dispatcher.signal(self._task.id, new_signal("go", 7, "key"))
+
+    async def _keep_signalling(self) -> None:
+        """Send the same signal twice, and again whenever a broker may have lost it."""
+        await asyncio.sleep(2 * self.scenario.wait_s)
+        for number in itertools.count():
+            if number < 2 or (set(self.events) & set(BROKER_EVENTS) and not self._rows("signals") and self._rows(OPEN)):
+                self._request(partial(self._ask, "signal", self._signal))
+            await asyncio.sleep(0.5 if number < 2 else COLLECT_S)
 
     def _rows(self, prefix: str) -> list[bytes]:
         return [item.value for item in self._shard.rows.scan(USER, "", prefix, 1000)]
@@ -233,7 +268,8 @@ class World(logging.Handler):
         for _ in range(400):
             self.network.run(1)
             assert not self.network.errors, self.network.errors
-            assert self._rows("count") in ([], [b"1"]), "the state changes were applied twice"
+            for key in ("count", "naps", "signals"):
+                assert self._rows(key) in ([], [b"1"]), "the state changes were applied twice"
             if self._clock.monotonic() > self._quiet_at_s and not self._requests and is_done():
                 return
         raise AssertionError(f"{problem}: {self._record()}")
@@ -251,7 +287,10 @@ class World(logging.Handler):
         task = self.outcome = self._record()
         head = JournalHead.FromString(b"".join(self._rows(HEAD)))
         assert self._rows("count") == [b"1"] * (head.state == SUCCEEDED), "the state and the journal disagree"
-        assert self._recorded_steps() == ["plan", "send"][: len(self._recorded_steps())]
+        steps = [name for name in self._recorded_steps() if name not in ("started", "ended")]
+        assert steps == ["plan", "send"][: len(steps)]
+        if head.state == SUCCEEDED and self.scenario.wait_s:
+            assert self._rows("naps") == self._rows("signals") == [b"1"], "a commit point was lost"
         if task is None:  # A broker can lose a task that has no journal yet, or one that has ended.
             return
         assert (task.state == SUCCEEDED) == (head.state == SUCCEEDED), "the record and the journal disagree"
@@ -459,6 +498,8 @@ async def _run_handler(runner: Runner, attempt: Attempt, invocation: Invocation)
 
     try:
         result, changes, _ = await runner.run(invocation, SimpleNamespace(call=call))
+    except Suspended:
+        return SimpleNamespace(outcome=task_pb2.ATTEMPT_OUTCOME_SUSPENDED), Changes()
     except (ConnectionError, CoordinatorError) as error:
         return SimpleNamespace(outcome=task_pb2.ATTEMPT_OUTCOME_FAILED, error=str(error)), Changes()
     return SimpleNamespace(outcome=task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result=result), changes

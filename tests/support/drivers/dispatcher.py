@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
+from collections.abc import Iterable
 from typing import Any, Self
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
@@ -148,6 +149,12 @@ class LocalPool:
 
     async def cancel(self, task_id: str) -> Task:
         return await (await self.dispatcher()).cancel(task_id)
+
+    async def signal(self, task_id: str, signal: task_pb2.TaskSignal) -> None:
+        await (await self.dispatcher()).signal(task_id, signal)
+
+    async def waits(self, task_ids: Iterable[str]) -> dict[str, task_pb2.TaskWaits]:
+        return {each.id: each for each in await queries.task_waits(await self.dispatcher(), list(task_ids))}
 
     async def get(self, task_id: str) -> Task:
         return await queries.get_task(await self.dispatcher(), task_id)

@@ -32,7 +32,15 @@ _EVENTS = {"text/event-stream": {"schema": _EVENT}}
 def openapi_document(catalog: Catalog, scope: Scope) -> Json:
     """Describe the gateway's API, with only the tasks in a token's scope."""
     bodies = TypeAdapter(
-        tuple[schema.Accepted, schema.TaskList, schema.StepPage, schema.LogPage, schema.UserToken, schema.Error]
+        tuple[
+            schema.Accepted,
+            schema.TaskList,
+            schema.StepPage,
+            schema.LogPage,
+            schema.UserToken,
+            schema.SignalAccepted,
+            schema.Error,
+        ]
     )
     schemas = bodies.json_schema(ref_template=_SCHEMAS + "{model}")["$defs"]
     options = [*_query(schema.SubmitQuery), _header("Idempotency-Key", "Repeated submissions return the same task.")]
@@ -71,11 +79,18 @@ def _common_paths() -> Json:
     }
     page, steps, lines = [task_id, *_query(schema.PageQuery)], _response(schema.StepPage), _response(schema.LogPage)
     limits = [{**each, "required": each["name"] == "user"} for each in _query(schema.MintQuery)]
+    signal = _operation(
+        "signal_task",
+        "Send a value to the task's `ctx.wait_for(name)`. Without a body, the value is true.",
+        [task_id, {**task_id, "name": "name"}, _header("Idempotency-Key", "The task takes one signal with each key.")],
+        _response(schema.SignalAccepted),
+    )
     return {
         "/v1/tokens": {"post": _operation("mint_token", "Create a user token.", limits, _response(schema.UserToken))},
         "/v1/tasks": {"get": _operation("list_tasks", "List tasks.", _query(schema.ListQuery), tasks)},
         "/v1/tasks/{id}": {"get": _operation("get_task", "Get a task.", [task_id, *_query(schema.WaitQuery)], task)},
         "/v1/tasks/{id}/cancel": {"post": _operation("cancel_task", "Ask a task to stop.", [task_id], task)},
+        "/v1/tasks/{id}/signals/{name}": {"post": signal | {"requestBody": {"content": _content({})}}},
         "/v1/tasks/{id}/steps": {"get": _operation("get_task_steps", "Get a page of its steps.", page, steps)},
         "/v1/tasks/{id}/logs": {"get": _operation("get_task_logs", "Get a page of its log.", page, lines)},
         "/v1/tasks/{id}/events": {"get": _operation("stream_task", "Stream its output.", [task_id, resume], events)},

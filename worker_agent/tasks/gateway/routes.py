@@ -34,6 +34,7 @@ from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.tasks.history import LogLine, Step
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.router import TaskRouter
+from coordinator.features.tasks.waits import new_signal, parse_value
 from worker_agent.tasks.gateway import schema
 from worker_agent.tasks.gateway.openapi import openapi_document
 from worker_agent.tasks.gateway.responses import describe_error, encode_event, encode_output, json_response
@@ -63,6 +64,7 @@ class TaskRoutes:
             web.post("/v1/tasks/{name}", self._submit),
             web.get("/v1/tasks/{id}", self._get),
             web.post("/v1/tasks/{id}/cancel", self._cancel),
+            web.post("/v1/tasks/{id}/signals/{name}", self._signal),
             web.get("/v1/tasks/{id}/steps", self._steps),
             web.get("/v1/tasks/{id}/logs", self._logs),
             web.get("/v1/tasks/{id}/events", self._events, allow_head=False),
@@ -135,6 +137,19 @@ class TaskRoutes:
     async def _cancel(self, request: web.Request) -> web.Response:
         _, router = await self._authorize(request, "CancelTask")
         return json_response(schema.Task.from_proto(await router.cancel(request.match_info["id"])))
+
+    async def _signal(self, request: web.Request) -> web.Response:
+        _, router = await self._authorize(request, "SignalTask")
+        _parse_query(request, schema.Query)
+        task_id, name = request.match_info["id"], request.match_info["name"]
+        try:
+            value = parse_value(await request.read())
+        except web.HTTPRequestEntityTooLarge:
+            raise PayloadTooLarge("the request body exceeds the limit of a signal; send less") from None
+        except web.RequestPayloadError:
+            raise InvalidRequest("cannot read the request body; send uncompressed JSON") from None
+        await router.signal(task_id, new_signal(name, value, request.headers.get("Idempotency-Key", "")))
+        return json_response(schema.SignalAccepted(task_id, name))
 
     async def _steps(self, request: web.Request) -> web.Response:
         stage, entries, end = await self._read_page(request, "steps")
@@ -275,7 +290,8 @@ def _parse_query(request: web.Request, query: type[Query]) -> Query:
         if first["type"] == "missing":
             raise InvalidRequest(f"query parameter {name!r} is missing; add it") from None
         if first["type"] == "extra_forbidden":
-            raise InvalidRequest(f"unknown query parameter {name!r}; use {', '.join(query.model_fields)}") from None
+            known = ", ".join(query.model_fields) or "none"
+            raise InvalidRequest(f"unknown query parameter {name!r}; use {known}") from None
         raise InvalidRequest(f"invalid query parameter {name}={first['input'][:100]!r}: {first['msg']}") from None
 
 

@@ -79,6 +79,14 @@ class Accepted:
 
 
 @dataclass(frozen=True)
+class SignalAccepted:
+    """The signal is durable. The task takes it when it waits for this name."""
+
+    id: str
+    name: str
+
+
+@dataclass(frozen=True)
 class UserToken:
     """A bearer token for one user."""
 
@@ -110,6 +118,7 @@ class Task:
     result: Any
     error: str
     waiting_reason: str
+    awaited_signals: list[str]
     name: str
     user: str
     pool: str
@@ -128,6 +137,7 @@ class Task:
             result=json.loads(task.result or "null"),
             error=task.error,
             waiting_reason=task.waiting_reason,
+            awaited_signals=list(task.wait.signals),
             name=task.name,
             user=task.user,
             pool=task.pool,

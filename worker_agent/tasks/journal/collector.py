@@ -5,6 +5,9 @@ A journal goes once it is older than `result_ttl_s` and its record has expired. 
 start new journals. A journal always stays while its task, or the task that called it, can run again, and the budget
 takes none within `LEASES_KEPT` leases of its end.
 
+Tasks that wait for months keep their journals open. A shard with many of them is therefore passed over while it has
+few writes, unless a sample shows that records are lost.
+
 The collector reads the local rows without a lease. Deleting a head is conditional, and other rows go only after it.
 """
 
@@ -12,8 +15,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol, TypeAlias
 
 from coordinator.api.v1 import task_pb2
@@ -42,6 +46,10 @@ LEASES_KEPT = 6
 """Until then a journal must fence a first attempt whose write is late, or whose record a broker brings back."""
 JOURNAL_OVERHEAD_BYTES = 200
 """The keys of a journal's head and index row."""
+OPEN_JOURNALS_PER_PASS = 50
+"""An idle shard sits out one pass for each this many open journals, up to `IDLE_PASSES_MAX`."""
+IDLE_PASSES_MAX = 240
+SAMPLE_TASKS = 50
 NO_RECORD = task_pb2.TASK_STATE_UNSPECIFIED
 SETTLED_STATES = {NO_RECORD} | (FINAL_STATES - REPLAYABLE_STATES)
 """A task in one of these states does not run again."""
@@ -73,6 +81,28 @@ class _Finished(NamedTuple):
         return cls(item.key, task_id, int(finished_ms), token, int(size_bytes) + JOURNAL_OVERHEAD_BYTES)
 
 
+@dataclass
+class _Pass:
+    """What the last pass over a shard found."""
+
+    epoch: int
+    applied: int
+    """The shard's log position when it began."""
+    open_journals: int = 0
+    sample: list[str] = field(default_factory=list)
+    """A random sample of their tasks."""
+    skipped: int = 0
+    over_budget: set[str] = field(default_factory=set)
+
+    def add(self, task_ids: Iterable[str]) -> None:
+        for task_id in task_ids:
+            self.open_journals += 1
+            if len(self.sample) < SAMPLE_TASKS:
+                self.sample.append(task_id)
+            elif (index := random.randrange(self.open_journals)) < SAMPLE_TASKS:
+                self.sample[index] = task_id
+
+
 class Collector:
     """The journal collector of one worker."""
 
@@ -89,6 +119,7 @@ class Collector:
         self._journals = journals
         self._queues = queues
         self._settings = settings
+        self._passes: dict[int, _Pass] = {}
 
     async def run(self) -> None:
         """Collect periodically until cancelled."""
@@ -102,10 +133,29 @@ class Collector:
     async def collect(self) -> None:
         """Make one pass over the shards. What fails is left for the next pass."""
         over_budget: set[str] = set()
+        previous, self._passes = self._passes, {}
         for shard in self._shards():
-            with suppress(CoordinatorError):
-                over_budget |= await self._collect_shard(shard)
+            try:
+                if (last := previous.get(shard.shard_id)) and await self._may_skip(shard, last):
+                    self._passes[shard.shard_id] = last
+                    last.skipped += 1
+                    continue
+                current = self._passes[shard.shard_id] = _Pass(shard.epoch, _reader(shard).applied())
+                current.over_budget = await self._collect_shard(shard)
+                over_budget |= current.over_budget
+            except CoordinatorError:
+                self._passes.pop(shard.shard_id, None)
         self._core.over_journal_budget = over_budget
+
+    async def _may_skip(self, shard: HostedShard, last: _Pass) -> bool:
+        if (
+            last.skipped >= min(last.open_journals // OPEN_JOURNALS_PER_PASS, IDLE_PASSES_MAX)
+            or last.over_budget
+            or last.epoch != shard.epoch
+            or not 0 <= _reader(shard).applied() - last.applied < last.open_journals // 10
+        ):
+            return False
+        return NO_RECORD not in (await self._queues.states(last.sample)).values()
 
     async def _collect_shard(self, shard: HostedShard) -> set[str]:
         """Collect one shard, and return the users who must not start new journals."""
@@ -173,6 +223,7 @@ class Collector:
     async def _reconcile(self, shard: HostedShard, owner: str) -> None:
         """Bring a user's open journals and their records together again after a restore or a broker's data loss."""
         task_ids = [key.removeprefix(OPEN) for key in _reader(shard).keys(owner, 1 << 31, OPEN)]
+        self._passes[shard.shard_id].add(task_ids)
         for task_id, state in (await self._queues.states(task_ids)).items() if task_ids else ():
             if state != NO_RECORD and state not in FINAL_STATES:
                 continue

@@ -21,6 +21,7 @@ from coordinator.features.tasks.client import TaskHandle, TaskOptions, TasksClie
 from coordinator.features.tasks.history import Overview, Retraction
 from coordinator.features.tasks.model import FINAL_STATES, STATES, state_name
 from coordinator.features.tasks.router import task_result
+from coordinator.features.tasks.waits import parse_value
 
 NOTICE_AFTER_S = 3.0
 """How long to wait before saying why a task has not finished."""
@@ -35,7 +36,7 @@ _follow_option = click.option(
 
 @click.group(cls=Group)
 def tasks() -> None:
-    """Submit, inspect and cancel tasks."""
+    """Submit, inspect, signal and cancel tasks."""
 
 
 def _read_arguments(text: str) -> dict[str, Any]:
@@ -258,6 +259,26 @@ def cancel(session: Session, task_id: str) -> int:
         text, exit_status = "was asked to stop", 0
     session.show(formatting.task_to_plain(task), lambda: f"task {task.id} {text}")
     return exit_status
+
+
+@tasks.command()
+@click.argument("task_id", metavar="ID")
+@click.argument("name")
+@click.argument("value", metavar="[JSON]", default="true")
+@click.option("--idempotency-key", default="", help="The task takes only one signal with this name and key.")
+@pass_session
+def signal(session: Session, task_id: str, name: str, value: str, idempotency_key: str) -> None:
+    """Send a value to a task's `ctx.wait_for(NAME)`.
+
+    The value defaults to true. It is kept if the task is not waiting yet. `tasks show` says what a task waits for.
+
+    \b
+    Examples:
+      clusterctl tasks signal "$id" approval
+      clusterctl tasks signal "$id" reply '{"text":"Friday"}' --idempotency-key mail-17
+    """
+    session.client(TasksClient).handle(task_id).signal(name, parse_value(value), idempotency_key=idempotency_key)
+    session.show({"id": task_id, "name": name}, lambda: f"sent signal {name} to task {task_id}")
 
 
 @tasks.command()

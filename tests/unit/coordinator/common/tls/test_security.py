@@ -250,6 +250,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                 "WaitTasks",
                 "StreamTask",
                 "CancelTask",
+                "SignalTask",
                 "ApplyQuota",
             ):
                 expected = role is not Role.READER
