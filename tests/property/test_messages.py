@@ -105,14 +105,14 @@ async def check(program: Program, endings: list[tuple[int, str]], random: Random
 
     for number, (calls, ending) in enumerate([*endings, (10**9, "")], 1):
         store, world.seen = MessageStore(journal, calls, random, queue=queue), []
-        invocation = Invocation("t", number, "handler", "ann", '{"text": ""}', "t", {}, interruptions)
+        invocation = Invocation("t", number, "handler", "ann", '{"text": ""}', "t", {}, restarts=interruptions)
         try:
             _, changes, _ = await Runner(app, SETTINGS).run(invocation, store)
         except TaskCancelled:
             pass
         else:
             assert len(set(world.seen)) == len(world.seen), "a message was taken twice"
-            assert sorted(changes.taken or ()) == sorted(world.seen), "the commit and the handler disagree"
+            assert sorted(changes.taken) == sorted(world.seen), "the commit and the handler disagree"
             assert set(world.seen) <= set(queue.waiting), "it took a message that has run by itself"
         store.calls_left = 0
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)

@@ -1,6 +1,6 @@
 """Faults at every message while a turn takes other tasks, gives them back, or is interrupted.
 
-In every run each task ends, it is in the user's history exactly once if it succeeded and otherwise not at all, its
+In every run each task ends, it is in the user's history exactly once if its turn committed and otherwise not at all, its
 caller gets the result and output of the turn that answered it, and all journals are collected at last.
 """
 
@@ -21,6 +21,7 @@ SCENARIOS = {
     "give_back_on_redis": (Conversation(fails_once=True, attempts_max=1, is_on_redis=True), ["bc"]),
     "cancel_taker": (Conversation(first_event="cancel", is_on_redis=True), ["bc"]),
     "cancel_message": (Conversation(first_event="cancel", cancels="b"), ["ab", "c"]),
+    "wait": (Conversation(sleep_s=8, is_on_redis=True), ["ab", "c"]),
     "interrupt": (Conversation(on_busy="interrupt", is_on_redis=True), ["abc"]),
 }
 SAMPLED_RUNS = 8

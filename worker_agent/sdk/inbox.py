@@ -30,6 +30,7 @@ START_GRACE_S = 1.0
 
 Before that, it is unknown whether the task can start again or must step aside.
 """
+REPLAY_POLL_S = 0.05
 
 Function = Callable[[], Any]
 
@@ -63,6 +64,8 @@ class Inbox:
         self._grace_until_s = self._loop.time() + START_GRACE_S
         self._taking = asyncio.Lock()
         self._known_ids: list[str] = []
+        self._taken_at = -1
+        """How many commit points preceded the last take."""
         self._holds: set[object] = set()
         """The calls that must end before the attempt may stop."""
         self._is_replaying = True
@@ -87,7 +90,7 @@ class Inbox:
 
     async def _take(self, identity: Identity) -> list[PendingMessage]:
         replay, restarts = self._replay, self._invocation.restarts
-        room = TAKEN_MAX - len(replay.changes.taken or ())
+        room = TAKEN_MAX - len(replay.changes.taken)
         revised: dict[str, Any] | None = None
 
         async def reserve(recorded_ids: list[str], count: int) -> dict[str, Any]:
@@ -100,7 +103,8 @@ class Inbox:
             return revised or await reserve([], room)
 
         self._is_replaying = True
-        if entry := await replay.peek(identity):
+        # Before a commit point, the messages are this task's for good.
+        if (entry := await replay.peek(identity)) and not replay.reads.is_behind:
             recorded = json.loads(entry.value)
             ids = list(recorded["messages"])
             is_reopened = recorded["restarts"] < restarts and replay.count_unused(STEP_NAME) == 1
@@ -115,7 +119,8 @@ class Inbox:
                 taken.append(PendingMessage(message_id, await self._decode(arguments, self._invocation.user)))
         self._known_ids += messages
         self._may_restart = True
-        replay.changes.taken = [*(replay.changes.taken or ()), *(each.id for each in taken)]
+        replay.changes.taken += [each.id for each in taken]
+        self._taken_at = replay.reads.passed
         return taken
 
     @asynccontextmanager
@@ -162,6 +167,8 @@ class Inbox:
 
     def _end_grace(self) -> None:
         self._grace_until_s = 0  # A timer can fire a little early.
+        if self._replay.reads.is_behind and not self._replay.is_closed:
+            self._loop.call_later(REPLAY_POLL_S, self._end_grace)
         self._stop_if_due()
 
     def _release(self, hold: object) -> None:
@@ -169,9 +176,9 @@ class Inbox:
         self._stop_if_due()
 
     def _stop_if_due(self) -> None:
-        if self._interruption is None or self._holds or self._stopping:
+        if self._interruption is None or self._holds or self._stopping or self._replay.reads.is_behind:
             return
-        (message_id, may_take), has_taken = self._interruption, self._replay.changes.taken is not None
+        (message_id, may_take), has_taken = self._interruption, self._taken_at == self._replay.reads.passed
         is_starting = may_take and self._is_replaying and self._loop.time() < self._grace_until_s
         if message_id not in self._known_ids and not is_starting:
             request = StopForMessage(message_id, steps_aside=not (has_taken and may_take and self._may_restart))

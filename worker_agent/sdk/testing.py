@@ -12,19 +12,28 @@ import tempfile
 import weakref
 from collections import defaultdict
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Self, assert_never, cast
 
+from coordinator.api.v1.task_pb2 import TaskSignal
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed, TaskNotFound, UnknownTask
+from coordinator.common.model.errors import (
+    InvalidRequest,
+    TaskCancelled,
+    TaskFailed,
+    TaskFinished,
+    TaskNotFound,
+    UnknownTask,
+)
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks import model
 from coordinator.features.tasks.children import Child
+from coordinator.features.tasks.waits import check_room, new_signal
 from worker_agent.sdk.app import App
 from worker_agent.sdk.cache.tuning import CacheTuning
-from worker_agent.sdk.errors import NonDeterministic, Throttled
+from worker_agent.sdk.errors import NonDeterministic, Suspended, Throttled
 from worker_agent.sdk.failures import restore_failure
 from worker_agent.sdk.identity import digest
 from worker_agent.sdk.payloads import encode
@@ -35,8 +44,12 @@ from worker_agent.sdk.runtime import (
     CacheInvalidate,
     CacheVersion,
     Changes,
+    Commit,
+    DropSignals,
+    ForgetReads,
     Invocation,
     JournalEntry,
+    Now,
     R,
     ReadJournal,
     ReadState,
@@ -45,15 +58,22 @@ from worker_agent.sdk.runtime import (
     Response,
     Result,
     RuntimeRequest,
+    SendSignal,
     SettleTokens,
+    Signal,
     StartStep,
     StopForMessage,
     Submit,
     TakePending,
+    Wait,
+    Wakeup,
 )
 from worker_agent.sdk.testing_line import Line, Message
+from worker_agent.sdk.virtual_time import VirtualClock
 
 PAGE_ENTRIES = 100
+REPLAYED_ENTRIES_MAX = 100
+"""A task with a longer journal is no longer replayed after each wait."""
 
 
 @dataclass
@@ -65,10 +85,10 @@ class _Task:
     output: list[JournalEntry] = field(default_factory=list)
     interruptions: int = 0
     restarts: int = 0
+    offered: set[str] = field(default_factory=set)
+    """The messages that it was given."""
     runtime: _MemoryRuntime | None = None
     """Its latest attempt."""
-    has_succeeded: bool = False
-    is_cancelled: bool = False
 
 
 class _Interrupted(Exception):
@@ -78,11 +98,24 @@ class _Interrupted(Exception):
         self.steps_aside = steps_aside
 
 
+@dataclass
+class _Item:
+    """What the stages of a pipeline item share. A plain task has one too."""
+
+    name: str
+    user: str
+    signal_ids: set[str] = field(default_factory=set)
+    has_finished: bool = False
+
+
 class AppTester:
     """Runs tasks with the same validation, encoding, steps and batching as a worker. `async with` runs the hooks.
 
     There are no queues, so priorities, delays, timeouts, serial order and write conflicts do not apply. A child task
     runs when its parent asks for the result. `send` queues a message for a turn to take.
+
+    Time is virtual. `run` and `result` skip ahead whenever all tasks wait. To act during a wait, `start` the task, and
+    then `signal` it or `advance` the clock. A handler is replayed after each wait, as after a long one in a cluster.
 
     A handler that succeeds after it used steps or children is replayed once from its journal, and `run` raises
     NonDeterministic if it then makes other calls. The replay runs no step and changes nothing in the tester, but it
@@ -97,10 +130,13 @@ class AppTester:
         self._settings = SdkSettings.from_config(config or ClusterConfig(), directory)
         self._runner = Runner(app, self._settings)
         self._tasks: defaultdict[str, _Task] = defaultdict(_Task)
-        self._line = Line()
-        self._sent: dict[str, tuple[str, dict[str, Any], str]] = {}
         self._output: dict[tuple[str, int], Any] = {}
         self._child_runs: dict[str, asyncio.Task[Any]] = {}
+        self._clock = VirtualClock()
+        self._items: dict[str, _Item] = {}
+        self._line = Line()
+        self._sent: dict[str, tuple[str, dict[str, Any], str]] = {}
+        self._cancelled: set[str] = set()
         self.state: defaultdict[str, dict[str, Any]] = defaultdict(dict)
         """Committed values by user and key. Tests may change them."""
         self.cache_versions: dict[str, int] = {}
@@ -125,6 +161,9 @@ class AppTester:
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
+        for run in self._child_runs.values():
+            run.cancel()
+        await asyncio.gather(*self._child_runs.values(), return_exceptions=True)
         await self._runner.close()
 
     async def run(
@@ -135,60 +174,52 @@ class AppTester:
         Repeat a `task_id` to test a retry, which reuses completed steps and children.
         """
         task_id = task_id or secrets.token_hex(12)
-        if pipeline := self._app.pipelines.get(name):
-            value: Any = arguments
-            for index, stage in enumerate(pipeline.stages):
-                arguments = {stage.parameter: value} if stage.parameter else value
-                value = await self.run(stage.task, arguments, user=user, task_id=f"{task_id}.{index}")
-            return value
-        if name not in self._app.handlers:
-            raise UnknownTask(f"unknown task {name!r}; the app has {', '.join(self._app.handlers)}")
-        if self._app.handlers[name].definition.serial and not user:
-            raise InvalidRequest(f"task {name!r} is serial; submit it with a user")
-        text = encode(arguments or {}, "the arguments", self._settings.payload_bytes_max)
-        with self._line.turn(task_id, name, user) as turn:
-            while not turn.result:
-                try:
-                    turn.result = await self._attempt(task_id, name, user, text)
-                except _Interrupted as interruption:
-                    self._tasks[task_id].interruptions += 1
-                    self._tasks[task_id].restarts += not interruption.steps_aside
-                    for message_id in self._line.waiting(name, user) if interruption.steps_aside else ():
-                        with suppress(Exception, Throttled):  # `result` raises it for the message's own caller.
-                            await self._run_message(message_id)
-        return json.loads(turn.result)
+        self._begin(task_id, name, user)
+        try:
+            with self._clock.skipping(task_id):
+                return await self._run_item(name, arguments, user, task_id)
+        finally:
+            self._clock.end(task_id)
 
-    async def _attempt(self, task_id: str, name: str, user: str, arguments: str) -> str:
-        task = self._tasks[task_id]
-        if task.is_cancelled:
-            raise TaskCancelled(f"task {task_id} ({name}) cancelled")
-        task.attempt += 1
-        invocation = Invocation(task_id, task.attempt, name, user, arguments, task_id, {}, task.restarts)
-        runtime = task.runtime = _MemoryRuntime(self, invocation, task)
-        result, changes, unused = await runtime.run()
-        if self._replays and (task.steps or runtime.children) and not self._app.handlers[name].batch_size:
-            await _Rehearsal(self, runtime.invocation, task, dict(runtime.reads)).compare(runtime, unused)
-        self.unused_steps, task.has_succeeded = unused, True
-        self._line.commit(task_id, changes.taken)
-        for key, written in changes.writes.items():
-            if written is None:
-                self.state[user].pop(key, None)
-            else:
-                self.state[user][key] = json.loads(written)
-        return result
+    async def start(
+        self, name: str, arguments: Mapping[str, Any] | None = None, *, user: str = "", task_id: str = ""
+    ) -> str:
+        """Run a task until it waits or ends, and return its id, for `signal` and `result`."""
+        task_id = task_id or secrets.token_hex(12)
+        if name not in self._app.pipelines:
+            self._check(name, user)
+        self._spawn(name, arguments, user, task_id)
+        await self._clock.settle()
+        return task_id
+
+    def now(self) -> datetime:
+        """Return the virtual time, which `ctx.now` also shows. It starts at the real time."""
+        return datetime.fromtimestamp(self._clock.now_ms / 1000, UTC)
+
+    async def advance(self, seconds: float) -> None:
+        """Move the clock on, and run what becomes due in order. Return when all tasks wait or have ended."""
+        if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds < 1e10:
+            raise InvalidRequest(f"cannot advance by {seconds!r}; pass a number of seconds that is not negative")
+        await self._clock.advance(math.ceil(seconds * 1000))
+
+    async def signal(self, task_id: str, name: str, value: Any = True, *, idempotency_key: str = "") -> None:
+        """Send a signal like `TaskHandle.signal`. Return when all tasks wait or have ended."""
+        self._signal(task_id, new_signal(name, value, idempotency_key), Scope())
+        await self._clock.settle()
 
     def send(self, name: str, arguments: Mapping[str, Any] | None = None, *, user: str, on_busy: str = "") -> str:
         """Queue a message for a serial task, and return its id.
 
         A running or later turn can take it, and `on_busy` applies as in a cluster. `result` runs it if no turn does.
         """
-        if name not in self._app.handlers or not self._app.handlers[name].definition.serial or not user:
-            raise InvalidRequest(f"cannot queue {name!r} for user {user!r}; name a serial task and a user")
-        mode = model.parse_on_busy(on_busy) or self._app.handlers[name].definition.on_busy
+        self._check(name, user)
+        if not (definition := self._app.handlers[name].definition).serial:
+            raise InvalidRequest(f"task {name!r} has no line to wait in; declare it serial=True, or use `start`")
+        interrupts = (model.parse_on_busy(on_busy) or definition.on_busy) == model.ON_BUSY["interrupt"]
         text = encode(arguments or {}, "the arguments", self._settings.payload_bytes_max)
         self._line.messages[task_id := secrets.token_hex(12)] = Message(name, user, text)
-        self._sent[task_id] = name, json.loads(text), user
-        if mode == model.ON_BUSY["interrupt"] and (turn := self._line.running(name, user)):
+        self._sent[task_id], self._items[task_id] = (name, json.loads(text), user), _Item(name, user)
+        if interrupts and (turn := self._line.running(name, user)) and turn.task_id in self._items:
             task = self._tasks[turn.task_id]
             if task.interruptions < model.INTERRUPTIONS_MAX:
                 self._runner.interrupt(turn.task_id, task.attempt, task_id, may_take=True)
@@ -196,52 +227,158 @@ class AppTester:
 
     def cancel(self, task_id: str) -> None:
         """Cancel a task and its descendants, except for detached ones. `run` and `result` then raise TaskCancelled."""
-        pending = [] if self._tasks[task_id].has_succeeded else [task_id]
+        pending = [] if self._has_finished(task_id) else [task_id]
         while pending:
-            task = self._tasks[current := pending.pop()]
-            children = (child for entry in task.steps if (child := Child.of(entry)) and not child.is_detached)
-            pending += [digest([current, child.key]) for child in children]
-            task.is_cancelled = not task.has_succeeded
-            if task.runtime:
-                task.runtime.stop(TaskCancelled(f"task {current} ({task.runtime.invocation.name}) cancelled"))
-            elif not self._is_taken(current):
-                self._line.messages.pop(current, None)
+            if not self._has_finished(item_id := pending.pop()):
+                self._cancelled.add(item_id)
+            if not self._taker_id(item_id):
+                self._line.messages.pop(item_id, None)
+            for stage_id, task in self._tasks.items():
+                if task.runtime and task.runtime.item_id == item_id:
+                    children = (child for entry in task.steps if (child := Child.of(entry)) and not child.is_detached)
+                    pending += [digest([stage_id, child.key]) for child in children]
+                    task.runtime.stop(TaskCancelled(f"task {item_id} was cancelled"))
 
-    def _is_taken(self, message_id: str) -> bool:
-        runtimes = (self._tasks[task_id].runtime for task_id in self._line.turns)
-        is_committed = message_id in self._line.messages and self._line.messages[message_id].taker is not None
-        return is_committed or any(each and message_id in each.offered for each in runtimes)
+    def _has_finished(self, task_id: str) -> bool:
+        return task_id in self._items and self._items[task_id].has_finished
+
+    def _taker_id(self, task_id: str) -> str:
+        """Return the turn that has taken a message, for good or for now, or ""."""
+        if (message := self._line.messages.get(task_id)) and message.taker:
+            return message.taker.task_id
+        return next((each for each in self._line.turns if task_id in self._tasks[each].offered), "")
+
+    def waits_for(self, task_id: str) -> list[str]:
+        """Return the names of the signals that a task is waiting for."""
+        return list(wait.signals) if (wait := self._clock.waits.get(task_id)) else []
+
+    def _signal(self, task_id: str, signal: TaskSignal, scope: Scope) -> None:
+        task_id = self._taker_id(task_id) or task_id
+        if child := self.children.get(task_id):
+            self._items.setdefault(task_id, _Item(child[0], child[2]))
+        if not (item := self._items.get(task_id)) or not scope.covers(item.user, item.name):
+            raise TaskNotFound(f"task {task_id} not found")
+        if signal.id in item.signal_ids:
+            return
+        if item.has_finished:
+            raise TaskFinished(f"task {task_id} has already ended, so it cannot take signal {signal.name!r}")
+        pending = self._clock.signals.setdefault(task_id, {})
+        buffered = [TaskSignal(**vars(each)) for each in pending.values()]
+        check_room(task_id, buffered, signal, signal.name in self.waits_for(task_id))
+        item.signal_ids.add(signal.id)
+        pending[signal.id] = Signal(signal.id, signal.name, signal.value, self._clock.now_ms)
+        self._clock.notify()
+
+    def _begin(self, task_id: str, name: str, user: str) -> None:
+        self._items.setdefault(task_id, _Item(name, user)).has_finished = False
+        self._clock.begin(task_id)
+
+    def _spawn(self, name: str, arguments: Mapping[str, Any] | None, user: str, task_id: str) -> None:
+        """Run a task in the background, for `result`."""
+        self._begin(task_id, name, user)
+        run = asyncio.create_task(self._run_item(name, arguments, user, task_id), context=contextvars.Context())
+        run.add_done_callback(lambda _: self._clock.end(task_id))
+        self._child_runs[task_id] = run
+
+    async def _run_item(self, name: str, arguments: Mapping[str, Any] | None, user: str, task_id: str) -> Any:
+        result = await self._run_stage(name, arguments, user, task_id, task_id)
+        self._items[task_id].has_finished = True  # After an error, the test may still retry it.
+        return result
+
+    def _check(self, name: str, user: str) -> None:
+        if name not in self._app.handlers:
+            raise UnknownTask(f"unknown task {name!r}; the app has {', '.join(self._app.handlers)}")
+        if self._app.handlers[name].definition.serial and not user:
+            raise InvalidRequest(f"task {name!r} is serial; submit it with a user")
+
+    async def _run_stage(
+        self, name: str, arguments: Mapping[str, Any] | None, user: str, task_id: str, item_id: str
+    ) -> Any:
+        if pipeline := self._app.pipelines.get(name):
+            value: Any = arguments
+            for index, stage in enumerate(pipeline.stages):
+                arguments = {stage.parameter: value} if stage.parameter else value
+                value = await self._run_stage(stage.task, arguments, user, f"{task_id}.{index}", item_id)
+            return value
+        self._check(name, user)
+        text = encode(arguments or {}, "the arguments", self._settings.payload_bytes_max)
+        with self._line.turn(task_id, name, user) as turn:
+            turn.result = await self._run_turn(name, text, user, task_id, item_id)
+        return json.loads(turn.result)
+
+    async def _run_turn(self, name: str, text: str, user: str, task_id: str, item_id: str) -> str:
+        task = self._tasks[task_id]
+        task.attempt += 1
+        while True:
+            if item_id in self._cancelled:
+                raise TaskCancelled(f"task {item_id} was cancelled")
+            invocation = Invocation(task_id, task.attempt, name, user, text, task_id, {}, True, task.restarts)
+            runtime = task.runtime = _MemoryRuntime(self, invocation, task, item_id)
+            try:
+                result, changes, unused = await runtime.run()
+                break
+            except Suspended:
+                task.attempt += 1
+            except _Interrupted as interruption:
+                task.attempt += 1
+                task.interruptions += 1
+                task.restarts += not interruption.steps_aside
+                if interruption.steps_aside:
+                    await self._step_aside(task_id, name, user)
+        if self._replays and (task.steps or runtime.children) and not self._app.handlers[name].batch_size:
+            await _Rehearsal(self, runtime.invocation, task, item_id, dict(runtime.reads)).compare(runtime, unused)
+        self.unused_steps = unused
+        self._apply(user, changes)
+        self._line.commit(task_id, changes.taken)
+        return result
+
+    async def _step_aside(self, task_id: str, name: str, user: str) -> None:
+        """Run the queued messages in order, each until it ends or waits."""
+        self._clock.end(task_id)
+        try:
+            for message_id in self._line.waiting(name, user):
+                if message_id in self._line.waiting(name, user):
+                    self._spawn(*self._sent[message_id], message_id)
+                    await asyncio.sleep(0)
+                    if turn := self._line.turns.get(message_id):
+                        with self._clock.skipping(message_id):
+                            await turn.released.wait()
+        finally:
+            self._clock.begin(task_id)
+
+    def _apply(self, user: str, changes: Changes) -> None:
+        for key, written in changes.writes.items():
+            if written is None:
+                self.state[user].pop(key, None)
+            else:
+                self.state[user][key] = json.loads(written)
 
     async def result(self, task_id: str) -> Any:
-        """Run a child task or a message unless it has run or was taken, and return its result. Raises TaskError."""
-        while (message := self._line.messages.get(task_id)) and (
-            turn := message.taker or self._line.running(message.name, message.user)
-        ):
-            await turn.ended.wait()
-            if message.taker is turn and turn.error:
-                raise TaskFailed(f"task {turn.task_id}, which took {task_id}, failed: {describe_error(turn.error)}")
-            if message.taker is turn:
-                return json.loads(turn.result)
-        return await self._run_once(task_id)
+        """Return the result of a started task, or of a child, which runs unless it has. Raises TaskFailed."""
+        while message := self._line.messages.get(task_id):
+            if not (turn := message.taker or self._line.running(message.name, message.user)):
+                break
+            with self._clock.skipping(turn.task_id):
+                await (turn.ended if message.taker else turn.released).wait()
+            if message.taker is turn and turn.ended.is_set():
+                return turn.outcome()
+        if task_id not in self.children and task_id not in self._child_runs and task_id not in self._sent:
+            raise TaskNotFound(f"task {task_id} not found; use an id from `start`, `send` or `children`")
+        with self._clock.skipping(task_id):
+            return await self._result(task_id)
 
-    async def _run_message(self, task_id: str) -> None:
-        if task_id in self._line.messages and not self._line.messages[task_id].taker:
-            await self._run_once(task_id)
-
-    async def _run_once(self, task_id: str) -> Any:
-        name, arguments, user = self._sent.get(task_id) or self.children[task_id]
+    async def _result(self, task_id: str) -> Any:
         if task_id not in self._child_runs:
-            run = self.run(name, arguments, user=user, task_id=task_id)
-            self._child_runs[task_id] = asyncio.create_task(run, context=contextvars.Context())
+            self._spawn(*(self._sent.get(task_id) or self.children[task_id]), task_id)
         try:
             return await asyncio.shield(self._child_runs[task_id])
         except Throttled:
             self._child_runs.pop(task_id, None)  # It runs again when its parent does.
             raise
         except Exception as error:
-            if self._tasks[task_id].is_cancelled:
+            if task_id in self._cancelled:
                 raise
-            raise TaskFailed(f"task {task_id} ({name}) failed: {describe_error(error)}") from error
+            raise TaskFailed(f"task {task_id} ({self._items[task_id].name}) failed: {describe_error(error)}") from error
 
     async def check_dependencies(self, timeout_s: float = 30) -> dict[str, str]:
         """Run the health checks. Return each one's error, or "" if it passed."""
@@ -253,14 +390,16 @@ class _MemoryRuntime:
     tester: AppTester
     invocation: Invocation
     task: _Task
+    item_id: str
     reads: dict[str, str | None] = field(default_factory=dict)
     estimates: dict[str, float] = field(default_factory=dict)
     children: set[str] = field(default_factory=set)
     unrecorded_steps: int = 0
     """How many steps started but left nothing to replay."""
     has_ended: bool = False
-    offered: set[str] = field(default_factory=set)
-    """The messages that it was given."""
+    has_polled: bool = False
+    """Whether it has read a key again without a commit point, which a rehearsal cannot repeat."""
+    has_committed: bool = False
     stop_scope: asyncio.Timeout = field(default_factory=lambda: asyncio.timeout(None))
     stopped_by: Exception | None = None
 
@@ -304,6 +443,17 @@ class _MemoryRuntime:
         elif entry.kind == "step" or (entry.kind == "failure" and restore_failure(entry.value) is not None):
             self.unrecorded_steps -= 1
 
+    async def _wait(self, request: Wait) -> Wakeup:
+        released = self.tester._line.turns[self.invocation.task_id].released
+        if request.activity == "committed":
+            released.set()
+        wakeup = await self.tester._clock.wait(self.item_id, request)
+        released.clear()
+        is_replayed = self.tester._replays and len(self.task.steps) <= REPLAYED_ENTRIES_MAX
+        if is_replayed and self.has_committed and request.activity == "committed":
+            return Wakeup(0, [], must_suspend=True)
+        return wakeup
+
     async def _serve(self, request: RuntimeRequest) -> Response:
         tester, user = self.tester, self.invocation.user
         match request:
@@ -324,6 +474,28 @@ class _MemoryRuntime:
                 return request.respond(None)
             case StartStep():
                 self.unrecorded_steps += 1
+                return request.respond(tester._clock.now_ms)
+            case Now():
+                return request.respond(tester._clock.now_ms)
+            case Commit(changes, entries):
+                for entry in entries:
+                    self._append(entry)
+                tester._apply(user, changes)
+                tester._line.commit(self.invocation.task_id, changes.taken)
+                self.task.interruptions = 0
+                self.reads, self.has_committed = {}, True
+                return request.respond(None)
+            case ForgetReads():
+                self.reads, self.has_polled = {}, True
+                return request.respond(None)
+            case Wait():
+                return request.respond(await self._wait(request))
+            case DropSignals(ids):
+                for each in ids:
+                    tester._clock.signals[self.item_id].pop(each, None)
+                return request.respond(None)
+            case SendSignal(task_id, signal):
+                tester._signal(task_id, TaskSignal(**vars(signal)), self._scope)
                 return request.respond(None)
             case ReserveTokens(tokens):
                 if tester.tokens_used[user] + tokens > tester.token_budgets.get(user, math.inf):
@@ -342,10 +514,11 @@ class _MemoryRuntime:
             case Result(task_id):
                 if not (known := tester.children.get(task_id)) or not self._scope.covers(known[2], known[0]):
                     raise TaskNotFound(f"task {task_id} not found")
-                return request.respond(await tester.result(task_id))
+                return request.respond(await tester._result(task_id))
             case TakePending():
-                found = tester._line.take(self.invocation.name, user, request)
-                self.offered.update(message_id for message_id, _ in found)
+                is_stage = self.item_id != self.invocation.task_id
+                found = [] if is_stage else tester._line.take(self.invocation.name, user, request)
+                self.task.offered.update(message_id for message_id, _ in found)
                 return request.respond(found)
             case StopForMessage(_, steps_aside):
                 self.stop(_Interrupted(steps_aside))
@@ -359,6 +532,8 @@ class _Rehearsal(_MemoryRuntime):
 
     async def compare(self, original: _MemoryRuntime, original_unused: list[str]) -> None:
         """Raise NonDeterministic if the replay makes other calls than the original."""
+        if original.has_polled:
+            return
         problem, cause = "", None
         try:
             *_, unused = await self.run()
@@ -385,8 +560,12 @@ class _Rehearsal(_MemoryRuntime):
             case StartStep():
                 self.unrecorded_steps += 1
                 raise TaskCancelled("a replay in AppTester runs no step")
-            case Append():
+            case Append() | DropSignals():
                 return request.respond(None)
+            case Wait("running"):
+                await asyncio.Event().wait()
+            case Commit() | Wait():
+                raise TaskCancelled("it began a new wait")
             case ReserveTokens():
                 return request.respond(("replay", 0, ""))
             case SettleTokens():

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from typing import Any
 
+from coordinator.common.model.errors import TaskCancelled, TaskFailed
+from worker_agent.sdk.runner import describe_error
 from worker_agent.sdk.runtime import TakePending
 
 
@@ -23,15 +27,25 @@ class Message:
 
 @dataclass
 class Turn:
-    """One call of `AppTester.run` for a serial task."""
+    """One run of a task, through its waits and interruptions."""
 
     task_id: str
     name: str
     user: str
     ended: asyncio.Event = field(default_factory=asyncio.Event)
+    released: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set while the next message may run: at a commit point, and after the end."""
     result: str = ""
     """JSON; empty unless it has succeeded."""
     error: BaseException | None = None
+
+    def outcome(self) -> Any:
+        """Return the result for the caller of a message that this ended turn has taken. Raises TaskError."""
+        if isinstance(self.error, TaskCancelled):
+            raise self.error
+        if self.error:
+            raise TaskFailed(f"task {self.task_id}, which took it, failed: {describe_error(self.error)}")
+        return json.loads(self.result)
 
 
 class Line:
@@ -58,10 +72,12 @@ class Line:
         finally:
             self.turns.pop(task_id, None)
             turn.ended.set()
+            turn.released.set()
 
     def running(self, name: str, user: str) -> Turn | None:
-        """Return the user's latest running turn of a task."""
-        return next((each for each in reversed(self.turns.values()) if (each.name, each.user) == (name, user)), None)
+        """Return the user's latest turn of a task that holds up the line."""
+        busy = (each for each in reversed(self.turns.values()) if not each.released.is_set())
+        return next((each for each in busy if (each.name, each.user) == (name, user)), None)
 
     def waiting(self, name: str, user: str) -> list[str]:
         """Return the ids of the messages that a turn could take."""
@@ -73,7 +89,7 @@ class Line:
         new = [each for each in free if each not in request.recorded_ids][: request.room]
         return [(each, self.messages[each].arguments) for each in free if each in new or each in request.recorded_ids]
 
-    def commit(self, task_id: str, message_ids: list[str] | None) -> None:
+    def commit(self, task_id: str, message_ids: list[str]) -> None:
         """Let a turn keep the messages that it has taken."""
-        for message_id in message_ids or ():
+        for message_id in message_ids:
             self.messages[message_id].taker = self.turns[task_id]

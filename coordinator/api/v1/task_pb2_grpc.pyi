@@ -53,6 +53,8 @@ class TaskServiceStub:
     """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged.
     A cancelled task's descendants are cancelled first, except for detached ones.
     """
+    SignalTask: _grpc.UnaryUnaryMultiCallable[_task_pb2.SignalTaskRequest, _task_pb2.SignalTaskResponse]
+    """Durably buffers a signal for a task. Fails with TaskFinished or TooManySignals."""
     ListTasks: _grpc.UnaryUnaryMultiCallable[_task_pb2.ListTasksRequest, _task_pb2.ListTasksResponse]
     """Lists tasks without their payloads, errors and logs."""
     ResolveDeadLetters: _grpc.UnaryUnaryMultiCallable[_task_pb2.ResolveDeadLettersRequest, _task_pb2.ResolveDeadLettersResponse]
@@ -89,6 +91,8 @@ class TaskServiceAsyncStub(TaskServiceStub):
     """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged.
     A cancelled task's descendants are cancelled first, except for detached ones.
     """
+    SignalTask: _aio.UnaryUnaryMultiCallable[_task_pb2.SignalTaskRequest, _task_pb2.SignalTaskResponse]  # type: ignore[assignment]
+    """Durably buffers a signal for a task. Fails with TaskFinished or TooManySignals."""
     ListTasks: _aio.UnaryUnaryMultiCallable[_task_pb2.ListTasksRequest, _task_pb2.ListTasksResponse]  # type: ignore[assignment]
     """Lists tasks without their payloads, errors and logs."""
     ResolveDeadLetters: _aio.UnaryUnaryMultiCallable[_task_pb2.ResolveDeadLettersRequest, _task_pb2.ResolveDeadLettersResponse]  # type: ignore[assignment]
@@ -158,6 +162,14 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged.
         A cancelled task's descendants are cancelled first, except for detached ones.
         """
+
+    @_abc_1.abstractmethod
+    def SignalTask(
+        self,
+        request: _task_pb2.SignalTaskRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_task_pb2.SignalTaskResponse, _abc.Awaitable[_task_pb2.SignalTaskResponse]]:
+        """Durably buffers a signal for a task. Fails with TaskFinished or TooManySignals."""
 
     @_abc_1.abstractmethod
     def ListTasks(

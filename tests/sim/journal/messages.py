@@ -27,6 +27,8 @@ class Conversation(Scenario):
     """Message "b" is queued with the first turn, "a". Message "c" arrives during a turn's first step."""
 
     on_busy: str = "queue"
+    sleep_s: float = 0
+    """Every turn sleeps after it has written the history, which is a commit point."""
     cancels: str = "a"
     """The message that a cancellation is for."""
 
@@ -49,6 +51,7 @@ class MessageWorld(World):
         self._task, self._submissions = self._sent["a"], [self._sent["a"], self._sent["b"]]
         self._cancelled = self._sent[scenario.cancels].id
         self._has_sent_last = False
+        self._sleep_s = scenario.sleep_s
 
     def _handler(self) -> Callable[..., Awaitable[object]]:
         async def work(ctx: Context, text: str) -> list[str]:
@@ -68,6 +71,8 @@ class MessageWorld(World):
                 self._has_failed = True
                 raise ConnectionError("try again")
             await ctx.state.put("history", [*history, texts])
+            if self._sleep_s:
+                await ctx.sleep(self._sleep_s)
             return texts
 
         return work
@@ -91,9 +96,12 @@ class MessageWorld(World):
         answered, tasks = [text for turn in self.history for text in turn], self._records()
         assert len(answered) == len(set(answered)), f"a message was answered twice: {self.history}"
         for text, task in tasks.items():
-            assert (task.state == SUCCEEDED) == (text in answered), f"{text}: the record and the history disagree"
+            turn = next((turn for turn in self.history if text in turn), None)
             if task.state == SUCCEEDED:
-                assert json.loads(task.result) == next(turn for turn in self.history if text in turn)
+                assert json.loads(task.result) == turn
+            elif turn:
+                assert self._sleep_s, f"{text} is in the history but has not succeeded"
+                assert tasks.get(turn[0], task).state == task.state, f"{text} did not share its taker's outcome"
             elif not set(self.events) & set(BROKER_EVENTS):
                 assert task.failures >= task.attempts_max or task.id == self._cancelled, f"{text} was dropped"
         if not set(self.events) & set(BROKER_EVENTS):

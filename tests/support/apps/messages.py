@@ -31,6 +31,25 @@ async def chat(ctx: Context, text: str, gate: str = "", takes: bool = True) -> s
 
 
 @app.task(serial=True)
+async def approve(ctx: Context, text: str) -> str:
+    texts = text + "".join(each.arguments["text"] for each in await ctx.take_pending())
+    await ctx.state.put("history", [*await ctx.state.get("history", []), texts])
+    if text == "a":
+        await ctx.emit(await ctx.submit("leaf", {"gate": "never"}))
+        await ctx.wait_for("first", timeout_s=600)
+        await ctx.emit("woken")
+        await ctx.wait_for("second", timeout_s=600)
+    return texts
+
+
+@app.task(serial=True, on_busy="interrupt")
+async def delegate(ctx: Context, gate: str) -> int:
+    gates = [gate, *(each.arguments["gate"] for each in await ctx.take_pending())]
+    await ctx.call("leaf", {"gate": gates[-1]})
+    return len(gates)
+
+
+@app.task(serial=True)
 async def pause(gate: str) -> None:
     await hold(gate)
 

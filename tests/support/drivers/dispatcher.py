@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
+from collections.abc import Iterable
 from types import SimpleNamespace
 from typing import Any, Self
 
@@ -159,6 +160,12 @@ class LocalPool:
             return CATALOG
 
         return SimpleNamespace(get=get)
+
+    async def signal(self, task_id: str, signal: task_pb2.TaskSignal) -> None:
+        await (await self.dispatcher()).signal(task_id, signal)
+
+    async def waits(self, task_ids: Iterable[str]) -> dict[str, task_pb2.TaskWaits]:
+        return {each.id: each for each in await queries.task_waits(await self.dispatcher(), list(task_ids))}
 
     async def get(self, task_id: str) -> Task:
         return await queries.get_task(await self.dispatcher(), task_id)

@@ -69,8 +69,8 @@ def admit(
 
 
 def interrupts(submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog) -> bool:
-    """Return whether an admitted submission interrupts its user's running task. A pipeline item never does."""
-    if submission.name in catalog.pipelines or submission.HasField("pipeline"):
+    """Return whether a submission interrupts its user's running task. A pipeline item never does."""
+    if submission.name not in catalog.tasks or submission.HasField("pipeline"):
         return False
     return (submission.on_busy or catalog.tasks[submission.name].on_busy) == catalog_pb2.ON_BUSY_INTERRUPT
 

@@ -34,7 +34,7 @@ from coordinator.common.model.errors import (
 from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
 from coordinator.features.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Priority
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.tasks.dispatcher import lifecycle, messages
+from worker_agent.tasks.dispatcher import lifecycle, messages, waits
 from worker_agent.tasks.dispatcher.queues import WAITING_PHASES, Entry, Lane, Phase
 from worker_agent.tasks.dispatcher.table import TaskTable
 from worker_agent.tasks.dispatcher.throttles import Gate
@@ -53,7 +53,7 @@ ROOM_FACTOR = 9
 """A user may hold this many times the room that is left in a queue or buffer. One user alone can thus fill 90 %."""
 _ERROR_OUTCOMES = {*lifecycle.RETRIED_OUTCOMES, task_pb2.ATTEMPT_OUTCOME_REJECTED}
 
-Report = dispatch_pb2.AttemptRef | dispatch_pb2.AttemptResult
+Report = dispatch_pb2.AttemptRef | dispatch_pb2.AttemptPause | dispatch_pb2.AttemptResult
 
 
 @dataclass(slots=True)
@@ -151,7 +151,7 @@ class DispatchMachine:
         self._check_room(entry)
         table.add(entry, self._now_ms)
         if interrupts:
-            messages.interrupt(table, entry)
+            messages.interrupt(table, entry, self._now_ms)
         self._totals[entry.priority].submitted_total += 1
         self._observe("request_rate", entry, 1)
         return True
@@ -183,11 +183,10 @@ class DispatchMachine:
 
         They do not use the buffer, because the awaited task may have to pass through it.
         """
+        running = (each.running.get(task_id) for each in self.instances.values() for task_id, _ in each.waits)
+        waiters = (*running, *map(self.table.entries.get, self.table.parents))
         return sum(
-            self.table.line_length(entry) - 1
-            for instance in self.instances.values()
-            for task_id, _ in instance.waits
-            if (entry := instance.running.get(task_id)) and entry.is_serial and entry.stage == stage
+            self.table.line_length(each) - 1 for each in waiters if each and each.is_serial and each.stage == stage
         )
 
     def cancel(self, task_id: str) -> Task:
@@ -197,7 +196,7 @@ class DispatchMachine:
                 return task
             raise self.not_found(task_id)
         task = entry.task
-        if entry.phase in WAITING_PHASES:
+        if task.state == lifecycle.WAITING:
             task.cancel_requested = True
             self._end_waiting(entry, lifecycle.CANCELLED, lifecycle.CANCEL_REASON)
         else:
@@ -206,6 +205,22 @@ class DispatchMachine:
             if entry.phase is Phase.RUNNING:
                 self._send_cancel(task)
         return task
+
+    def signal(self, task_id: str, signal: task_pb2.TaskSignal) -> str:
+        """Buffer a signal, or return the pipeline stage or taker to send it to. Raises like `waits.add_signal`."""
+        entry = self.table.entries.get(task_id)
+        if not (task := entry.task if entry else self.table.turn.changed.get(task_id) or self._finished.get(task_id)):
+            raise self.not_found(task_id)
+        if task.next_task_id and signal.id not in task.signal_ids:
+            return task.next_task_id
+        if task.state == lifecycle.TAKEN:
+            return task.taker_id
+        waits.add_signal(self.table, task, signal, self._now_ms)
+        return ""
+
+    def wake(self, task_id: str) -> None:
+        """Queue a task if it is suspended."""
+        waits.wake(self.table, task_id, self._now_ms)
 
     def resolve_dead(self, task_ids: Iterable[str], drop: bool) -> int:
         """Replay or drop those of the tasks that were dead letters or expired when the turn began. Return how many."""
@@ -247,10 +262,10 @@ class DispatchMachine:
 
     # Pipelines
 
-    def on_forwarded(self, task_id: str, next_id: str, was_cancelled: bool) -> bool:
-        """Record that the next stage has an item. Return False if a cancellation must be passed on first."""
+    def on_forwarded(self, task_id: str, next_id: str, was_cancelled: bool, signals: int = 0) -> bool:
+        """Record that the next stage has an item. Return False if a cancellation or signal must be passed on first."""
         entry = self.table.entries[task_id]
-        if entry.task.cancel_requested and not was_cancelled:
+        if (entry.task.cancel_requested and not was_cancelled) or len(entry.task.signals) > signals:
             return False
         entry.task.next_task_id = next_id
         self._finish(entry, lifecycle.FORWARDED)
@@ -289,6 +304,9 @@ class DispatchMachine:
         for ref in frame.emitted:
             if entry := self._check_attempt(instance, ref):
                 self._note_output(entry)
+        for pause in frame.pauses:
+            if entry := self._check_attempt(instance, pause):
+                waits.on_pause(self.table, entry, pause)
         for result in frame.results:
             if entry := self._check_attempt(instance, result):
                 if result.outputs > entry.task.outputs:
@@ -312,6 +330,9 @@ class DispatchMachine:
         held = {ref.task_id for ref in hello.held if self._check_attempt(instance, ref)}
         for entry in list(instance.running.values()):
             if entry.id in held:
+                self.table.pauses.pop(entry, None)  # It reports again, and may have missed a notice.
+                if entry.task.signals:
+                    self.table.turn.notice(entry.task).signals.extend(entry.task.signals)
                 if entry.task.cancel_requested:
                     self._send_cancel(entry.task)
                 messages.send_interruption(entry.task, self.table.turn.frames[instance.id])
@@ -443,6 +464,8 @@ class DispatchMachine:
                 del self.instances[instance.id]
 
     def _expire(self, entry: Entry) -> None:
+        if self.table.postpone_expiry(entry, self._now_ms):
+            return
         self._observe("error_rate", entry, 100)
         if not entry.task.attempts:
             self._observe("sla_percent", entry, 0)
@@ -541,6 +564,7 @@ class DispatchMachine:
         assignment = lifecycle.start_attempt(entry.task, instance.id, instance.incarnation, self._now_ms)
         self.table.update(entry, self._now_ms)
         self.table.turn.frames[instance.id].assignments.append(assignment)
+        messages.send_interruption(entry.task, self.table.turn.frames[instance.id])
         if entry.priority == BACKGROUND:
             earliest_s = self._now_s - BACKGROUND_BURST_S
             self._background_at_s = max(self._background_at_s, earliest_s) + self._background_interval_s
@@ -581,6 +605,8 @@ class DispatchMachine:
         """Return the tasks that a task waits for, or None if it is not known to wait for any."""
         if entry.phase is Phase.SERIAL and (head := self.table.line_head(entry)) is not entry:
             return task_pb2.TaskWaits(id=entry.id, name=entry.name, waits_for=[head.id], is_in_line=True)
+        if entry.id in self.table.parents:
+            return self.table.parents[entry.id]
         if entry.phase is Phase.TAKEN:
             return task_pb2.TaskWaits(id=entry.id, name=entry.name, waits_for=[entry.task.taker_id], is_in_line=True)
         if entry.phase is Phase.RUNNING and not entry.task.cancel_requested:
@@ -595,9 +621,12 @@ class DispatchMachine:
     def waiting_reason(self, entry: Entry, now_s: float, now_ms: int) -> str:
         """Explain why a task is not making progress, or return "" if it is."""
         match entry.phase:
-            case Phase.RUNNING if waits := self.waits(entry):
-                others = len(waits.waits_for) - 1
-                return f"it awaits the result of task {waits.waits_for[0]}" + (f" and {others} more" if others else "")
+            case Phase.SUSPENDED:
+                return waits.describe(entry.record.wait) if entry.record else "it is suspended"
+            case Phase.RUNNING if (pause := self.table.pauses.get(entry)) and pause.wait.until_unix_ms:
+                return waits.describe(pause.wait)
+            case Phase.RUNNING if awaited := self.waits(entry):
+                return waits.describe(task_pb2.WakeCondition(children=awaited.waits_for))
             case Phase.RUNNING:
                 holder = self.instances[entry.task.attempts[-1].instance_id]
                 return "" if holder.is_connected else f"instance {holder.id} is disconnected; its lease has not ended"
@@ -649,7 +678,7 @@ class DispatchMachine:
         dead = Counter(letter.priority for letter in self.table.dead.values())
         for row in stats.classes:
             row.ready = self._count(row.priority, Phase.READY, Phase.PUBLISHED)
-            row.delayed = self._count(row.priority, Phase.DELAYED)
+            row.delayed = self._count(row.priority, Phase.DELAYED, Phase.SUSPENDED)
             row.blocked = self._count(row.priority, Phase.SERIAL, Phase.THROTTLED, Phase.FORWARDING, Phase.SEALING)
             row.blocked += self._count(row.priority, Phase.TAKEN)
             row.running = self._count(row.priority, Phase.RUNNING)

@@ -15,7 +15,7 @@ from coordinator.api.v1.dispatch_pb2 import DispatcherFrame
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.task_pb2 import PendingTask, TakePendingRequest, Task
 from coordinator.features.tasks.model import CLASSES, INTERRUPTIONS_MAX, TAKEN_MAX, state_name
-from worker_agent.tasks.dispatcher import lifecycle
+from worker_agent.tasks.dispatcher import lifecycle, waits
 from worker_agent.tasks.dispatcher.queues import Entry, Phase
 from worker_agent.tasks.dispatcher.table import TaskTable
 
@@ -72,9 +72,12 @@ def take(table: TaskTable, taker_id: str, request: TakePendingRequest) -> list[P
 
 
 def _may_take(taker: Task, message: Task) -> bool:
-    """A taken message ends with its taker, so its deadline holds only if the taker's comes first."""
+    """A taken message ends with its taker, so its deadline holds only if the taker's comes first.
+
+    One that has signals needs a turn of its own to consume them.
+    """
     ends_in_time = taker.has_deadline and taker.expires_unix_ms <= message.expires_unix_ms
-    return not message.attempts and (ends_in_time or not message.has_deadline)
+    return not message.attempts and not message.signals and (ends_in_time or not message.has_deadline)
 
 
 def on_checked(table: TaskTable, task_id: str, head: JournalHead, taker: JournalHead, now_ms: int) -> bool:
@@ -121,18 +124,24 @@ def _give_back(table: TaskTable, entry: Entry, taker_outputs: int, now_ms: int) 
     table.update(entry, now_ms)
 
 
-def interrupt(table: TaskTable, message: Entry) -> None:
-    """Ask the running turn to stop for a message that has just been submitted."""
+def interrupt(table: TaskTable, message: Entry, now_ms: int) -> None:
+    """Ask the turn in progress to stop for a message that has just been submitted.
+
+    A turn that waits for a retry or a child is asked in its next attempt. Its record must be in memory.
+    """
     if message.phase is not Phase.SERIAL:
         return
     turn = table.line_head(message)
-    if turn.phase is not Phase.RUNNING or turn.name != message.name or turn.id == message.task.caller_id:
+    if turn.record is None or turn.name != message.name or turn.id == message.task.caller_id:
         return
     task = turn.task
-    if task.interruptions < INTERRUPTIONS_MAX:
+    is_in_progress = task.attempts and task.state in (lifecycle.WAITING, lifecycle.RUNNING)
+    if is_in_progress and task.interruptions < INTERRUPTIONS_MAX:
         task.interruption.message_id, task.interruption.may_take = message.id, _may_take(task, message.task)
         table.turn.changed[task.id] = task
-        send_interruption(task, table.turn.frames[task.attempts[-1].instance_id])
+        if turn.phase is Phase.RUNNING:
+            send_interruption(task, table.turn.frames[task.attempts[-1].instance_id])
+        waits.wake(table, task.id, now_ms)
 
 
 def send_interruption(task: Task, frame: DispatcherFrame) -> None:

@@ -55,7 +55,7 @@ class Cancel(Request[None]):
 
 
 @dataclass(frozen=True)
-class Interrupt(Request[None]):
+class AnnounceMessage(Request[None]):
     """Tell an attempt about a newer message; see `Inbox.interrupt`."""
 
     task_id: str
@@ -86,4 +86,4 @@ class Close(Request[None]):
     """Run the shutdown hooks."""
 
 
-Command: TypeAlias = Load | Start | Run | Cancel | Interrupt | CollectMetrics | Ping | CheckDependencies | Close
+Command: TypeAlias = Load | Start | Run | Cancel | AnnounceMessage | CollectMetrics | Ping | CheckDependencies | Close

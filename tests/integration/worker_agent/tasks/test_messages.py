@@ -22,7 +22,7 @@ from coordinator.features.tasks.model import state_name
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import unique_name
 from tests.support.gateway import gateway_address
-from tests.support.waiting import WAIT_S
+from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full
 
@@ -141,3 +141,30 @@ def test_a_cancelled_parents_descendants_have_ended_when_it_has(user: User) -> N
     assert {state_name(tasks.handle(each).get().state) for each in attached + attached_below} == {"cancelled"}
     user.gate.touch()
     assert [tasks.handle(each).result(WAIT_S) for each in (detached, detached_below)] == [None, None]
+
+
+def test_messages_stay_taken_through_a_wait_and_share_a_cancellation(user: User) -> None:
+    """The waiting turn holds up nobody, gets their signals, and cancels its child although it is suspended."""
+    tasks = user.client.tasks
+    tasks.submit("pause", {"gate": str(user.gate)}, user=user.name)
+    taker, taken = (tasks.submit("approve", {"text": text}, user=user.name) for text in "ab")
+    user.gate.touch()
+    with closing(taken.stream(WAIT_S)) as stream:
+        child = tasks.handle(next(stream))
+        wait_until(lambda: "signal" in taker.get().waiting_reason, "the turn waits")
+        assert tasks.submit("approve", {"text": "c"}, user=user.name).result(WAIT_S) == "c"
+        taken.signal("first", True)
+        assert next(stream) == "woken"
+    wait_until(lambda: taker.get().wait.signals == ["second"], "the turn waits again")
+    assert tasks.submit("approve", {"text": "d"}, user=user.name).result(WAIT_S) == "d"
+    taker.cancel()
+    assert {state_name(each.wait(WAIT_S).state) for each in (taker, taken, child)} == {"cancelled"}
+    assert user.history() == ["ab", "c", "d"]
+
+
+def test_a_turn_that_is_suspended_for_a_child_is_interrupted(user: User) -> None:
+    """It still holds its user's line."""
+    turn = user.client.tasks.submit("delegate", {"gate": str(user.gate)}, user=user.name)
+    wait_until(lambda: (task := turn.get()).wait.children and state_name(task.state) == "waiting", "it is suspended")
+    assert user.client.tasks.submit("delegate", {"gate": ""}, user=user.name).result(WAIT_S) == 2
+    user.gate.touch()

@@ -12,7 +12,7 @@ from pydantic import AfterValidator
 
 from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed
 from coordinator.features.tasks.model import INTERRUPTIONS_MAX, TAKEN_MAX
-from worker_agent import App, BlockingContext, Context
+from worker_agent import App, BlockingContext, Context, PermanentError
 from worker_agent.sdk.testing import AppTester
 
 
@@ -166,6 +166,33 @@ async def test_a_finished_closure_does_not_answer_a_message_that_it_has_not_seen
     await speaking.get()
     may_finish.set()
     assert (await turn, await tester.result(message)) == ("A", "B")
+
+
+@pytest.mark.parametrize("approves", [True, False])
+async def test_messages_stay_taken_after_a_commit_point(approves: bool) -> None:
+    """The replay after the wait sees them again. One that arrives during the wait does not wait for it."""
+    app = App()
+
+    @app.task(serial=True, on_busy="interrupt")
+    async def chat(ctx: Context, text: str) -> str:
+        texts = text + "".join(each.arguments["text"] for each in await ctx.take_pending())
+        await ctx.state.put("history", [*await ctx.state.get("history", []), texts])
+        if text == "a" and not await ctx.wait_for("approval", timeout_s=3600):
+            raise PermanentError("refused")
+        return texts + "".join(each.arguments["text"] for each in await ctx.take_pending())
+
+    tester = AppTester(app)
+    early = tester.send("chat", {"text": "b"}, user="ann")
+    await tester.start("chat", {"text": "a"}, user="ann")
+    assert await tester.result(tester.send("chat", {"text": "c"}, user="ann")) == "c"
+    late = tester.send("chat", {"text": "d"}, user="ann")
+    await tester.signal(early, "approval", approves)
+    if approves:
+        assert [await tester.result(each) for each in (early, late)] == ["abd", "abd"]
+    else:
+        with pytest.raises(TaskFailed, match="refused"):
+            await tester.result(early)
+    assert tester.state["ann"]["history"] == ["ab", "c"]
 
 
 async def test_misuse_is_refused() -> None:
