@@ -1,6 +1,6 @@
 """Faults at every message while a turn takes other tasks, gives them back, or is interrupted.
 
-In every run each task ends, it is in the user's history exactly once if its turn committed and otherwise not at all, its
+In every run each task ends, it is in the user's history once if its turn committed and otherwise not at all, its
 caller gets the result and output of the turn that answered it, and all journals are collected at last.
 """
 

@@ -50,7 +50,7 @@ class MessageWorld(World):
         self._sent["c"].on_busy = ON_BUSY[scenario.on_busy]
         self._task, self._submissions = self._sent["a"], [self._sent["a"], self._sent["b"]]
         self._cancelled = self._sent[scenario.cancels].id
-        self._has_sent_last = False
+        self._has_sent_last = self._has_streamed = False
         self._sleep_s = scenario.sleep_s
 
     def _handler(self) -> Callable[..., Awaitable[object]]:
@@ -89,6 +89,8 @@ class MessageWorld(World):
         tasks = self._records()
         if "a" in tasks and tasks["a"].state == FAILED and self.scenario.is_replayed and not self._is_replayed:
             return super()._has_ended()
+        if not self._has_streamed and not set(self.events) & set(BROKER_EVENTS):
+            return False
         return all(task.state in FINAL_STATES for task in tasks.values()) and not self._rows(OPEN)
 
     def _check(self) -> None:
@@ -121,6 +123,7 @@ class MessageWorld(World):
                 async for response in queries.stream_task(dispatcher, self._sent["b"].id, self._position):
                     if self._dispatcher is not dispatcher:
                         return
+                    self._has_streamed |= response.HasField("task")
                     for output in response.output:
                         assert output.index > self._position.index
                         self._position = output
