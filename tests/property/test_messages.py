@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 from unittest import mock
 
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from coordinator.common.model.errors import TaskCancelled
@@ -125,6 +125,9 @@ async def check(program: Program, endings: list[tuple[int, str]], random: Random
 
 
 @settings(max_examples=100)
+@example(
+    [("loop", [("gather", [[("take", None), ("take", None)], [("take", None), ("step", None)]])])], [(7, "crash")], -798
+)
 @given(blocks(STATEMENTS), ENDINGS, st.integers())
 def test_a_turn_commits_exactly_the_messages_that_it_saw(
     program: Program, endings: list[tuple[int, str]], seed: int

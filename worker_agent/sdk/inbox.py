@@ -94,8 +94,11 @@ class Inbox:
         revised: dict[str, Any] | None = None
 
         async def reserve(recorded_ids: list[str], count: int) -> dict[str, Any]:
+            # Another branch may not have replayed its take yet.
+            recorded = (key for each in replay.unused(STEP_NAME) for key in json.loads(each.value)["messages"])
+            known_ids = [*self._known_ids, *(key for key in recorded if key not in recorded_ids)]
             # Older ids have been committed, and the dispatcher finds their journals.
-            found = await self._runtime.call(TakePending(recorded_ids, max(0, count), self._known_ids[-500:]))
+            found = await self._runtime.call(TakePending(recorded_ids, max(0, count), known_ids[-500:]))
             return {"messages": dict(found), "restarts": restarts}
 
         async def fetch() -> dict[str, Any]:
@@ -107,7 +110,7 @@ class Inbox:
         if (entry := await replay.peek(identity)) and not replay.reads.is_behind:
             recorded = json.loads(entry.value)
             ids = list(recorded["messages"])
-            is_reopened = recorded["restarts"] < restarts and replay.count_unused(STEP_NAME) == 1
+            is_reopened = recorded["restarts"] < restarts and all(each is entry for each in replay.unused(STEP_NAME))
             if ids or is_reopened:
                 revised = await reserve(ids[:room], room - len(ids) if is_reopened else 0)
                 if is_reopened or set(revised["messages"]) != set(ids):

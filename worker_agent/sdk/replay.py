@@ -301,9 +301,10 @@ class Replay:
         """Make the next `step` run again. Its entry replaces the one that `peek` has returned."""
         del self._unused[self._scope.peek_path(identity.digest)]
 
-    def count_unused(self, name_prefix: str) -> int:
-        """Count the recorded calls with such a name that this attempt has not made yet."""
-        return sum(each.entry.name.startswith(name_prefix) for each in self._unused.values())
+    def unused(self, name_prefix: str) -> Iterator[JournalEntry]:
+        """Yield the results with such a name that this attempt has not asked for yet, newest first."""
+        entries = (each.entry for each in reversed(self._unused.values()))
+        return (entry for entry in entries if entry.kind == "step" and entry.name.startswith(name_prefix))
 
     async def wait(self, identity: Identity, signal: str, until_ms: Callable[[int], int]) -> JournalEntry:
         """Wait for a time or a signal. See `Waits.wait`."""
