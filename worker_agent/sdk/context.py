@@ -257,10 +257,11 @@ class Context(_TaskInfo):
             WaitCycle: It waits for this task.
         """
         check_key(task_id, "task id")
+        submission = self._children.pop(task_id, None)
         identity = Identity("ctx.result", digest(["ctx.result", task_id]))
 
         async def wait() -> Any:
-            if submission := self._children.get(task_id):
+            if submission:
                 with suppress(TaskNotFound):
                     return await self._replay.wait_for_child(task_id, self._runtime.call(Result(task_id)))
                 # Its record expired during a long wait. Its journal still has the outcome.

@@ -31,6 +31,7 @@ from worker_agent.sdk.runtime import (
     Append,
     Changes,
     Commit,
+    ForgetReads,
     JournalEntry,
     R,
     ReadJournal,
@@ -99,6 +100,7 @@ class Replay:
         self.now_ms = 0
         """The cluster's time when the last step started."""
         self._changes = Changes()
+        self._committing: asyncio.Future[Any] | None = None
         self._may_resume = may_resume
         self._views: dict[object, str] = {}
         """The tag of each caller's reads; see reads.py."""
@@ -153,13 +155,18 @@ class Replay:
 
     async def read(self, key: str, fetch: Callable[[], Awaitable[str | None]]) -> str | None:
         """Return committed state as text. `key` identifies the question: equal keys must fetch the same thing."""
-        question = f"{self._views.get(current_caller(), '')} {key}"
-        text = await self.recall(question, fetch)
+
+        async def fetch_again() -> str | None:
+            await self.request(ForgetReads())
+            return await fetch()
+
+        view = self._views.get(current_caller(), "")
+        text = await self.recall(f"{view} {key}", fetch_again if view else fetch)
         if key not in self._reads and not self.reads.is_behind:
             self._reads[key] = digest(text)
             self._unsent_reads.append(key)
             self._compare_read(key)
-        elif not question.startswith(" "):
+        elif view:
             self._may_differ = True
         return text
 
@@ -314,9 +321,10 @@ class Replay:
         *earlier, last = _split([*entries, *self.reads.record(JournalEntry("commit"))])
         self.pass_commit()
         self._recorded_reads.clear()
-        for batch in earlier:
-            await self._runtime.call(Append(batch))
-        await self._runtime.call(Commit(changes, last))
+        requests: list[Request[None]] = [*map(Append, earlier), Commit(changes, last)]
+        self._committing = asyncio.gather(*map(self._runtime.call, requests))
+        self._committing.add_done_callback(self._on_appended)
+        await asyncio.shield(self._committing)
 
     def pass_commit(self) -> None:
         """Start a new segment. The changes so far are committed, now or by an earlier attempt."""
@@ -374,6 +382,8 @@ class Replay:
         """Complete the journal after the handler has returned. Return the names of the steps that it did not use."""
         if is_retry:  # An earlier attempt may have emitted something, even if this one did not.
             await self._load()
+        if self._committing:  # Something outside the handler may have woken it during a commit point.
+            await self._committing
         if self.reads.is_behind:
             raise NonDeterministic(
                 "the handler returned before a wait that the task has already reached; keep the waits of a handler "

@@ -30,7 +30,6 @@ from worker_agent.sdk.invoke import current_caller
 from worker_agent.sdk.runtime import (
     Activity,
     DropSignals,
-    ForgetReads,
     JournalEntry,
     Now,
     Runtime,
@@ -176,8 +175,6 @@ class Waits:
         if scopes or pending.record.segment == self._replay.reads.passed:
             # No commit point has renewed what this branch reads, and it may be polling.
             self._replay.renew_view(pending.record.path)
-            if not self._replay.reads.is_behind:
-                await self._replay.request(ForgetReads())
         return end
 
     async def wait_for_child(self, task_id: str, scopes: tuple[object, ...], reply: Awaitable[Any]) -> Any:

@@ -11,7 +11,7 @@ app.pool("default", slots=2)
 
 @app.task(serial=True, timeout_s=3, attempts_max=1)
 async def approve(ctx: Context) -> Any:
-    print("asking")
+    ctx.log.warning("asking")
     await ctx.state.put("asked", await ctx.state.get("asked", 0) + 1)
     answer, _ = await asyncio.gather(ctx.wait_for("approval"), ctx.sleep(0.05))
     return [answer, await ctx.state.get("asked"), await ctx.state.get("stop")]

@@ -344,7 +344,7 @@ class Attempt:
 
     async def _wait(self, request: Wait) -> Wakeup:
         stay_s = resident_s(request, self._journal.head.steps, len(self._stream.idle_attempts))
-        if request.activity == "running":
+        if request.activity == "running" or request.children:  # A wait for a child has its own release.
             return await self.pause.wait(request, stay_s)
         return await self.quotas.wait_unallocated(self.pause.wait(request, stay_s), lambda each: not each.must_suspend)
 

@@ -19,6 +19,8 @@ FREE_ENTRIES = 100
 RESIDENT_S_PER_ENTRY = 1.0
 """Each further journal entry adds this, because resuming replays them all. A loop that sleeps for ever therefore ends
 up in memory, and replays take a bounded share of its time instead of growing with every turn."""
+CLOCK_CHECK_S = 60.0
+"""The cluster's clock can jump."""
 CROWDED, FULL = 200, 2000
 """Idle attempts on one stream at which only long journals stay, and at which none does."""
 
@@ -87,7 +89,7 @@ class Pause:
         self._on_change = on_change
         self._signals: dict[str, Signal] = {}
         self._request: Wait | None = None
-        self._changed: asyncio.Future[None] | None = None
+        self._changed = asyncio.Event()
         self._has_progressed = self._must_yield = self._must_leave = self._is_used = False
         if assignment.signals:
             self.notify(AttemptNotice(signals=assignment.signals))
@@ -141,15 +143,14 @@ class Pause:
         self.condition, loop = None, asyncio.get_running_loop()
         leave_at_s = loop.time() + stay_s
         try:
+            if not self._outcome(request, stay_s):
+                self._request = request
+                self._report()
             while not (wakeup := self._outcome(request, leave_at_s - loop.time())):
-                if self._request is not request:
-                    self._request = request
-                    self._report()
                 left_s = (request.until_unix_ms or 10**14) / 1000 - self._clock.wall_ms() / 1000
-                self._changed = loop.create_future()
                 with suppress(TimeoutError):
-                    # The cluster's clock can jump.
-                    await asyncio.wait_for(self._changed, min(left_s, leave_at_s - loop.time(), 60) + 0.001)
+                    async with asyncio.timeout(min(left_s, leave_at_s - loop.time(), CLOCK_CHECK_S) + 0.001):
+                        await self._changed.wait()
         finally:
             if self._request is request:
                 self._request = None
@@ -178,8 +179,8 @@ class Pause:
         self._on_change()
 
     def _wake(self) -> None:
-        if self._changed and not self._changed.done():
-            self._changed.set_result(None)
+        self._changed.set()
+        self._changed.clear()
 
 
 def _condition(request: Wait) -> WakeCondition:

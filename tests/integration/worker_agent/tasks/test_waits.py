@@ -42,7 +42,7 @@ def test_a_waiter_lets_the_next_message_run(cluster: LocalCluster, capsys: pytes
     assert "it waits for signal 'approval' until" in capsys.readouterr().out
     assert run([*command, "signal", approve.id, "approval", '"yes"', "--idempotency-key", "k"]) == 0
     assert approve.result(WAIT_S) == ["yes", 1, True]
-    assert [line.text for line in approve.logs()] == ["asking"]
+    assert ["asking" in line.text for line in approve.logs()] == [True]
     approve.signal("approval", "yes", idempotency_key="k")
     with pytest.raises(TaskFinished):
         approve.signal("approval")
