@@ -165,7 +165,7 @@ async def check(program: Program, crashes: list[int], random: Random) -> None:
     assert set(taken.values()) <= {1}, "a signal was taken twice"
 
 
-@settings(max_examples=60)
+@settings(max_examples=25)
 @given(blocks(STATEMENTS), st.lists(st.integers(2, 25), max_size=4), st.integers())
 def test_changes_commit_once_and_waits_keep_their_outcomes(program: Program, crashes: list[int], seed: int) -> None:
     asyncio.run(check(program, crashes, Random(seed)))

@@ -40,3 +40,8 @@ async def invert(ctx: Context, number: int) -> float:
 
 
 app.pipeline("share", width, invert)
+
+
+@app.task
+async def approve(ctx: Context) -> list[object]:
+    return [await ctx.wait_for("approval") for _ in range(2)]

@@ -38,3 +38,8 @@ async def hold(ctx: Context, text: str) -> None:
 
 app.pipeline("announce", echo, shout)
 app.pipeline("relay", echo, hold)
+
+
+@app.task
+async def approve(ctx: Context) -> object:
+    return await ctx.wait_for("approval")

@@ -63,7 +63,7 @@ def test_roles_follow_the_api(url: str, client: ClusterClient) -> None:
     allowed = {
         action.name for action in ACTIONS if service.post(f"/actions/{action.name}", user="a").status_code != 403
     }
-    assert allowed == {"submit", "cancel", "trigger"}
+    assert allowed == {"submit", "cancel", "signal", "trigger"}
     assert "--allow-no-user" in service.post("/actions/submit", name="work").text
     client.tokens.revoke("reader")
     wait_until(lambda: reader.get("/events").status_code == 303, "revocation ends the session")
@@ -154,3 +154,12 @@ def test_a_full_pool_is_a_bottleneck(url: str, secret: str, client: ClusterClien
     wait_until(lambda: "<b>default</b> has no free slot" in visitor.get("/").text, "the overview names the pool")
     for handle in handles:
         handle.cancel()
+
+
+def test_a_waiting_task_has_a_button_for_its_signal(url: str, secret: str, client: ClusterClient) -> None:
+    visitor, handle = Visitor(url).sign_in(secret), client.tasks.submit("approve", user="ann")
+    wait_until(lambda: "Send approval" in visitor.get(f"/tasks/{handle.id}").text, "the page offers the signal")
+    assert visitor.post("/actions/signal", id=handle.id, name="approval", value="yes").status_code == 400
+    assert visitor.post("/actions/signal", id=handle.id, name="approval", value='"yes"').ok
+    assert handle.result(WAIT_S) == "yes"
+    assert "ctx.wait_for approval" in visitor.get(f"/tasks/{handle.id}").text

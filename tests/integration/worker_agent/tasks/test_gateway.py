@@ -71,6 +71,22 @@ async def test_a_repeated_submission_is_one_task(http: Http) -> None:
     assert (task["state"], task["result"], task["user"], task["priority"]) == ("succeeded", 1, "zoë", "P1")
 
 
+async def test_a_user_signals_only_their_own_task(http: Http) -> None:
+    """A repeated signal counts once, and a refused one not at all."""
+    task = "/v1/tasks/" + (await call(http, "POST /v1/tasks/approve?user=ann", 202))["id"]
+    tokens = [(await call(http, f"POST /v1/tokens?user={user}"))["token"] for user in ("ann", "eve")]
+    ann, eve = ({"Authorization": f"Bearer {token}", "Idempotency-Key": "k"} for token in tokens)
+    signal = f"POST {task}/signals/approval"
+    await call(http, signal, 404, headers=eve)
+    for status, body in [(400, b"yes"), (400, b"NaN"), (400, b"[" * 5000), (413, b"1" * 70_000)]:
+        await call(http, signal, status, data=body)
+    for _ in range(2):
+        await call(http, signal, headers=ann, json={"by": "ann"})
+    await call(http, signal)
+    assert (await call(http, f"GET {task}?wait_s=30"))["result"] == [{"by": "ann"}, True]
+    assert (await call(http, signal, 409))["type"] == "TaskFinished"
+
+
 async def test_a_waiting_task_can_be_inspected_and_cancelled(http: Http, cluster: LocalCluster) -> None:
     """A wait that times out returns the id. The task carries the caller's trace context."""
     trace = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01"}

@@ -36,11 +36,14 @@ class Trip(BaseModel):
 
 def test_the_guides_examples_run(module: Path) -> None:
     """The guide's test passes, and its pipeline and pools work."""
-    agent, _client, test, extras = guide_examples()
+    agent, _client, test, waiting, extras = guide_examples()
     module.write_text(agent + extras)
     names: dict[str, Any] = {}
     exec(test, names)
     asyncio.run(names["test_chat"]())
+    waits: dict[str, Any] = {"app": App(), "Context": Context, "AppTester": AppTester}
+    exec(waiting, waits)
+    asyncio.run(waits["test_send_report"]())
     assert asyncio.run(AppTester(names["app"]).run("reply_length", {"message": "hi"}, user="ann")) == 12
     assert names["app"].pools() == {"gpt": (10, 0), "cpu": (64, 2)}
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -30,7 +32,7 @@ from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent.state import bulk, writes
 from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, EXPIRED, FAILED, RUNNING, SUCCEEDED, WAITING
 from worker_agent.tasks.journal import collector, lines
-from worker_agent.tasks.journal.collector import LEASES_KEPT, NO_RECORD, Collector, State, fair_share
+from worker_agent.tasks.journal.collector import LEASES_KEPT, NO_RECORD, SAMPLE_TASKS, Collector, State, fair_share
 from worker_agent.tasks.journal.layout import HEAD, OUTPUTS, Address, row_key
 from worker_agent.tasks.journal.output import OutputReader
 from worker_agent.tasks.journal.store import Journals
@@ -319,3 +321,17 @@ async def test_a_late_seal_does_not_end_a_replay(shard: Shard) -> None:
         await shard.journals.seal(stale, deposed)
     assert not (await shard.journals.seal(stale)).state
     assert (await shard.journals.seal(stale, lambda: asyncio.sleep(0))).state == FAILED
+
+
+async def test_an_idle_shard_checks_only_a_sample_of_its_waiting_tasks(shard: Shard) -> None:
+    """A loss that the sample shows leads to a whole pass."""
+    for number in range(200):
+        await shard.start(f"t{number}", f"user{number}", size=1)
+    shard._collector._settings = replace(SETTINGS, history_bytes_max=1 << 30)
+    await shard.collect()
+    with mock.patch.object(shard, "states", wraps=shard.states) as states:
+        await shard.collect()
+    assert sum(len(call.args[0]) for call in states.call_args_list) == SAMPLE_TASKS
+    shard.records.clear()
+    await shard.collect()
+    assert len(shard.requeued) == 200

@@ -9,6 +9,7 @@ import pytest
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
 from coordinator.api.v1.task_pb2 import WakeCondition
 from coordinator.common.model.errors import TaskFinished
+from coordinator.features.monitoring.samples import Sample
 from coordinator.features.tasks.waits import new_signal
 from tests.support.drivers.dispatch_machine import MachineDriver
 from worker_agent.sdk.runtime import Wait
@@ -143,7 +144,8 @@ def test_waiting_tasks_are_not_demand(pool: MachineDriver) -> None:
     pool.submit(), pool.submit()
     suspend(pool, DAY_S)
     pause(pool, is_idle=True)
-    values = LoadMeter(0).report("default.0", pool.machine, 1, pool.clock.wall_ms()).samples[0].values
+    samples = LoadMeter(0).report("default.0", pool.machine, 1, pool.clock.wall_ms()).samples
+    values = Sample.from_proto(samples[0], "pool").values
     assert (values["busy_slots"], values["queue_depth"], values["tasks_delayed"]) == (0, 0, 2)
 
 
