@@ -10,13 +10,14 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.common.model.errors import TaskCancelled
 from tests.property.test_replay import SETTINGS, Program, blocks, pause
 from worker_agent import App, Context
-from worker_agent.sdk.errors import Suspended
+from worker_agent.sdk.errors import StateChanged, Suspended
 from worker_agent.sdk.runner import Runner
 from worker_agent.sdk.runtime import (
     Append,
@@ -27,6 +28,7 @@ from worker_agent.sdk.runtime import (
     JournalEntry,
     ReadJournal,
     ReadState,
+    Result,
     Signal,
     Wait,
     Wakeup,
@@ -169,3 +171,33 @@ async def check(program: Program, crashes: list[int], random: Random) -> None:
 @given(blocks(STATEMENTS), st.lists(st.integers(2, 25), max_size=4), st.integers())
 def test_changes_commit_once_and_waits_keep_their_outcomes(program: Program, crashes: list[int], seed: int) -> None:
     asyncio.run(check(program, crashes, Random(seed)))
+
+
+class ChildWorld(World):
+    """Suspends a parent once. Its child changes a key."""
+
+    async def serve(self, request: Any) -> Any:
+        if isinstance(request, Wait):
+            self.state["n"] = "5"
+            return Wakeup(self.now_ms, [], must_suspend=True)
+        if isinstance(request, Result) and not self.state:
+            await asyncio.Event().wait()
+        return await super().serve(request)
+
+
+async def test_a_suspended_parent_keeps_its_reads_until_a_write_conflicts() -> None:
+    world, app = ChildWorld(Random(1), calls_left=10**9), App()
+    seen = []
+
+    @app.task
+    async def handler(ctx: Context) -> None:
+        seen.append(n := await ctx.state.get("n", 0))
+        await ctx.result("child")
+        await ctx.state.put("n", n + 1)
+
+    invocation = Invocation("t", 2, "handler", "ann", "{}", "t", {}, may_resume=True)
+    for error in (Suspended, StateChanged):
+        with pytest.raises(error):
+            await Runner(app, SETTINGS).run(invocation, world)
+    _, changes, _ = await Runner(app, SETTINGS).run(invocation, world)
+    assert (seen, changes.writes) == ([0, 0, 5], {"n": "6"})

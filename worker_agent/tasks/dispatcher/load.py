@@ -53,7 +53,9 @@ class LoadMeter:
         is_throttled, metrics = machine.is_throttled(now_ms), _PHASE_METRICS
         if is_throttled:
             metrics = {phase: name for phase, name in metrics.items() if name != "queue_depth"}
-        pool.values.update(slots=machine.routable_slots(now_s), dead_letters=len(table.dead))
+        # An instance offers one more slot for each attempt that waits in memory. Neither counts here.
+        idle = [entry for entry, pause in table.pauses.items() if pause.is_idle]
+        pool.values.update(slots=max(0, machine.routable_slots(now_s) - len(idle)), dead_letters=len(table.dead))
         for (priority, phase), count in table.class_counts.items():
             if phase is not None:
                 for sample in affected(priority):
@@ -61,7 +63,7 @@ class LoadMeter:
         for (stage, phase), count in table.stage_counts.items():
             if phase is not None:
                 samples[Subject("stage", stage)].add(metrics.get(phase, "tasks_delayed"), count)
-        for entry in (entry for entry, pause in table.pauses.items() if pause.is_idle):
+        for entry in idle:
             for sample in affected(entry.priority, entry.stage):
                 sample.add("busy_slots", -1)
                 sample.add("tasks_delayed", 1)

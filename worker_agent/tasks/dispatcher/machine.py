@@ -318,7 +318,7 @@ class DispatchMachine:
                 self._note_output(entry)
         for pause in frame.pauses:
             if entry := self._check_attempt(instance, pause):
-                waits.on_pause(self.table, entry, pause)
+                waits.on_pause(self.table, entry, pause, self._now_ms)
         for result in frame.results:
             if entry := self._check_attempt(instance, result):
                 if result.outputs > entry.task.outputs:

@@ -160,7 +160,9 @@ class TaskTable:
         """Keep a task alive whose time to live ran out while the head of its line had asked to wait. Return whether."""
         if entry.task.has_deadline or entry not in self._lines.get(key := (entry.user, entry.stage), ()):
             return False
-        held_until_ms = now_ms if self.line_head(entry).phase is Phase.SUSPENDED else self._held_until_ms.get(key, 0)
+        pause = self.pauses.get(head := self.line_head(entry))
+        is_held = head.phase is Phase.SUSPENDED or (pause and pause.is_idle)
+        held_until_ms = now_ms if is_held else self._held_until_ms.get(key, 0)
         if (expires_ms := held_until_ms + round(1000 * CLASSES[entry.priority].ttl_s)) <= now_ms:
             return False
         entry.expires_ms = entry.task.expires_unix_ms = expires_ms
@@ -259,20 +261,21 @@ class TaskTable:
             heapq.heappush(self._timers, (entry.due_ms, entry.sequence, entry.id))
             self._set_phase(entry, Phase.SUSPENDED if is_suspended else Phase.DELAYED)
             if not is_suspended:
-                self._hold_line(entry, entry.due_ms)
+                self.hold_line(entry, entry.due_ms)
         else:
             self._release(entry, now_ms)
 
     def _join_line(self, entry: Entry) -> None:
         self._lines.setdefault((entry.user, entry.stage), OrderedDict())[entry] = None
 
-    def _hold_line(self, entry: Entry, until_ms: int) -> None:
+    def hold_line(self, entry: Entry, until_ms: int) -> None:
+        """Note when a task's wait ends. If it is in a line, the time until then does not count against the others."""
         if entry.is_serial and entry in self._lines.get(key := (entry.user, entry.stage), ()):
             self._held_until_ms[key] = until_ms
 
     def _release(self, entry: Entry, now_ms: int) -> None:
         if entry.phase is Phase.SUSPENDED:
-            self._hold_line(entry, now_ms)
+            self.hold_line(entry, now_ms)
         if entry.is_serial:
             self._join_line(entry)
         if entry.is_serial and (self.is_partial or self.line_head(entry) is not entry):

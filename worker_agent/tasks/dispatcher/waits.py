@@ -48,12 +48,13 @@ def wake(table: TaskTable, task_id: str, now_ms: int) -> None:
         table.update(entry, now_ms)
 
 
-def on_pause(table: TaskTable, entry: Entry, pause: AttemptPause) -> None:
+def on_pause(table: TaskTable, entry: Entry, pause: AttemptPause, now_ms: int) -> None:
     """Apply a running attempt's report about its waits."""
     task = entry.task
     if entry not in table.pauses and entry.is_serial and table.line_length(entry) > 1:
         table.turn.notice(task).must_yield = True
     table.pauses[entry] = pause
+    table.hold_line(entry, now_ms)
     if lifecycle.drop_signals(task, pause.consumed) or (pause.has_progressed and task.failures):
         table.turn.changed[task.id] = task
     if pause.has_progressed:  # Otherwise a few unrelated failures over months would end it.

@@ -140,6 +140,10 @@ class Attempt:
         """Stop the handler and report this outcome. A commit in progress continues and decides the outcome itself."""
         self._stop_with(AttemptResult(outcome=outcome, error=reason))
 
+    def leave(self) -> None:
+        """Suspend at the next opportunity instead of waiting in memory."""
+        self.pause.leave()
+
     def _send(self, request: ReadRequest | ScanRequest | WriteRequest) -> Awaitable[Any]:
         request.grant = self.grant
         return self._services.journals.send(request)

@@ -122,7 +122,7 @@ class Pause:
         self._wake()
 
     def leave(self) -> None:
-        """Suspend as soon as possible, because the worker is being drained."""
+        """Suspend as soon as possible, because its worker or process is going away."""
         self._must_leave = True
         self._wake()
 

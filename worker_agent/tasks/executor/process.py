@@ -68,6 +68,9 @@ class RunningAttempt(Protocol):
 
     async def serve(self, request: RuntimeRequest) -> Response: ...
 
+    def leave(self) -> None:
+        """Suspend at the next opportunity instead of waiting in memory."""
+
     def write_log(self, unix_ms: int, text: str) -> None:
         """Take one line of the handler's log: valid Unicode of limited length, without the newline."""
 
@@ -206,6 +209,8 @@ class HandlerProcess:
                 _log.warning("replacing a handler process: %s", reason)
             self.retired.set()
             self._on_change()
+            for attempt in self.attempts.values():
+                attempt.leave()
         if not self.attempts:
             self._ending.set()
 

@@ -194,7 +194,7 @@ class DispatcherStream:
                 # A task gives up its slot while it waits, or parents could fill the pool and deadlock.
                 frame.status.slots += sum(attempt.is_waiting for attempt in self.held.values())
                 for attempt in self.held.values() if frame.status.is_draining else ():
-                    attempt.pause.leave()
+                    attempt.leave()
             self.waits.report(frame)
             frame.pool_pause_s, self._pool_pause_s = self._pool_pause_s, 0
             size = 0
