@@ -133,6 +133,8 @@ class World:
         if kind == "wait_for":
             return "signal", await ctx.wait_for("a", timeout_s=seconds)
         racers = [asyncio.create_task(ctx.wait_for(name, timeout_s=seconds)) for name in "ab"]
+        for each in racers:  # A crash fails both.
+            each.add_done_callback(lambda task: task.cancelled() or task.exception())
         (winner,), (loser,) = await asyncio.wait(racers, return_when=asyncio.FIRST_COMPLETED)
         loser.cancel()
         return "signal", winner.result()

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import Context, copy_context
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 from weakref import WeakSet
 
 from coordinator.common.model.errors import InvalidRequest
@@ -27,19 +27,19 @@ from coordinator.features.tasks.waits import SIGNALS_MAX, WAITS_MAX
 from worker_agent.sdk.branches import Snapshot, take_snapshot
 from worker_agent.sdk.errors import NonDeterministic, Suspended, Throttled
 from worker_agent.sdk.invoke import current_caller
+from worker_agent.sdk.reads import Reads
 from worker_agent.sdk.runtime import (
     Activity,
     DropSignals,
     JournalEntry,
     Now,
+    R,
+    Request,
     Runtime,
     Signal,
     Wait,
     Wakeup,
 )
-
-if TYPE_CHECKING:
-    from worker_agent.sdk.replay import Replay
 
 CHILD_DELAY_S = 0.05
 """A shorter wait for a child is never examined."""
@@ -50,6 +50,22 @@ MISSING_S_MAX = 1.0
 SETTLE_TURNS_MAX = 50
 _CANCELLED = "cancelled"
 """In place of a signal's id: the handler gave the wait up."""
+
+
+class Journal(Protocol):
+    """The part of `Replay` that its waits use."""
+
+    reads: Reads
+    unsent: list[JournalEntry]
+
+    async def request(self, request: Request[R]) -> R: ...
+    async def append(self, entries: list[JournalEntry]) -> None: ...
+    async def take_turn(self, number: float) -> None: ...
+    async def commit(self) -> None: ...
+    async def pin(self) -> None: ...
+    def pass_commit(self) -> None: ...
+    def renew_view(self, tag: str) -> None: ...
+    def abort(self, error: BaseException) -> None: ...
 
 
 @dataclass(eq=False, slots=True)
@@ -89,7 +105,7 @@ class _Pending:
 class Waits:
     """Runs the waits of one attempt."""
 
-    def __init__(self, replay: Replay, runtime: Runtime) -> None:
+    def __init__(self, replay: Journal, runtime: Runtime) -> None:
         self.ctx: object = None
         self.open_steps = 0
         self._replay = replay

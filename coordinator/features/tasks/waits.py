@@ -78,12 +78,11 @@ def check_signal(signal: TaskSignal) -> None:
 def check_room(task_id: str, pending: Sequence[TaskSignal], signal: TaskSignal, is_awaited: bool) -> None:
     """Raise TooManySignals if a task cannot buffer another signal.
 
-    One that the task waits for always fits, or others that it never takes could keep it waiting.
+    One that the task waits for has room of its own, or others that it never takes could keep it waiting.
     """
     size_bytes = sum(len(each.value.encode()) for each in (*pending, signal))
-    if is_awaited and all(each.name != signal.name for each in pending):
-        return
-    if len(pending) >= SIGNALS_MAX or size_bytes > SIGNALS_BYTES_MAX:
+    factor = 2 if is_awaited and all(each.name != signal.name for each in pending) else 1
+    if len(pending) >= factor * SIGNALS_MAX or size_bytes > factor * SIGNALS_BYTES_MAX:
         raise TooManySignals(
             f"task {task_id} has {len(pending)} signals that it has not taken yet, and can hold {SIGNALS_MAX} or "
             f"{SIGNALS_BYTES_MAX} bytes; try again when it has called ctx.wait_for"
