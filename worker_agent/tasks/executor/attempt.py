@@ -147,6 +147,10 @@ class Attempt:
         """Stop the handler and report this outcome. A commit in progress continues and decides the outcome itself."""
         self._stop_with(AttemptResult(outcome=outcome, error=reason))
 
+    def leave(self) -> None:
+        """Suspend at the next opportunity instead of waiting in memory."""
+        self.pause.leave()
+
     def interrupt(self, cause: task_pb2.Interruption) -> None:
         """Tell the handler, once it runs, about a newer message. It answers with `StopForMessage`, or continues."""
         self._interruption = cause
@@ -371,7 +375,7 @@ class Attempt:
 
     async def _wait(self, request: Wait) -> Wakeup:
         stay_s = resident_s(request, self._journal.head.steps, len(self._stream.idle_attempts))
-        if request.activity == "running":
+        if request.activity == "running" or request.children:  # A wait for a child has its own release.
             return await self.pause.wait(request, stay_s)
         return await self.quotas.wait_unallocated(self.pause.wait(request, stay_s), lambda each: not each.must_suspend)
 
