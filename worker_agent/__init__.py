@@ -7,12 +7,23 @@ from worker_agent.process.bytecode import use_second_cache
 TYPE_CHECKING = False  # Importing `typing` would delay every cron run.
 use_second_cache()  # Here, so that it precedes all imports of a handler process or a Python job.
 
-__all__ = ["App", "BlockingContext", "Context", "PermanentError", "RetryAfter", "Throttled", "UrlRefused", "WaitCycle"]
+__all__ = [
+    "App",
+    "BlockingContext",
+    "Context",
+    "PendingMessage",
+    "PermanentError",
+    "RetryAfter",
+    "Throttled",
+    "UrlRefused",
+    "WaitCycle",
+]
 
 if TYPE_CHECKING:
     from worker_agent.sdk.app import App
     from worker_agent.sdk.context import BlockingContext, Context
     from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled, UrlRefused, WaitCycle
+    from worker_agent.sdk.inbox import PendingMessage
 else:
 
     def __getattr__(name):

@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import math
 import sys
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cached_property, partial
 from typing import Any, NamedTuple, ParamSpec, TypeVar, overload
 from uuid import UUID, uuid4
 
-from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.keys import check_key
+from coordinator.common.model.errors import InvalidRequest, TaskNotFound
+from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
+from coordinator.features.tasks.children import ENTRY_PREFIX
 from coordinator.features.tasks.model import parse_priority
+from coordinator.features.tasks.waits import WAIT_S_MAX, check_duration, check_signal_name, new_signal
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.browser.api import BlockingBrowser, Browser
 from worker_agent.sdk.browser.pool import BrowserPool
@@ -22,6 +26,7 @@ from worker_agent.sdk.cache.api import Cache
 from worker_agent.sdk.cache.tiered import TieredCache
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.identity import Identity, digest, identify
+from worker_agent.sdk.inbox import Inbox, PendingMessage
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.client import Llm
 from worker_agent.sdk.llm.endpoint import Endpoint
@@ -33,12 +38,16 @@ from worker_agent.sdk.runtime import (
     CacheInvalidate,
     CacheVersion,
     Invocation,
+    JournalEntry,
     Result,
     Runtime,
+    SendSignal,
+    Signal,
     Submission,
     Submit,
 )
 from worker_agent.sdk.state import BlockingState, State
+from worker_agent.sdk.waits import is_signalled
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -74,7 +83,9 @@ class _TaskInfo:
 class Context(_TaskInfo):
     """The first argument of an async handler."""
 
-    def __init__(self, invocation: Invocation, runtime: Runtime, replay: Replay, resources: Resources) -> None:
+    def __init__(
+        self, invocation: Invocation, runtime: Runtime, replay: Replay, resources: Resources, inbox: Inbox
+    ) -> None:
         super().__init__(invocation)
         self.quota = Quota(runtime, replay)
         self.state = State(invocation.user, runtime, replay, resources.settings.value_bytes_max)
@@ -82,6 +93,8 @@ class Context(_TaskInfo):
         self._payload_bytes_max = resources.settings.payload_bytes_max
         self._resources = resources
         self._replay = replay
+        self._children: dict[str, Submission] = {}
+        self._inbox = inbox
 
     @cached_property
     def llm(self) -> Llm:
@@ -107,7 +120,7 @@ class Context(_TaskInfo):
         identity = identify(name, function, args, kwargs)
 
         async def call() -> Any:
-            value = await invoke(function, *args, **kwargs)
+            value = await run(partial(function, *args, **kwargs))
             if identify(name, function, args, kwargs).digest != identity.digest:
                 raise InvalidRequest(
                     f"the arguments of step {name!r} changed while it ran, which a replay would not repeat; "
@@ -115,11 +128,25 @@ class Context(_TaskInfo):
                 )
             return value
 
-        return await self._replay.step(identity, call, ResultType.of(function))
+        async with self._inbox.step(hides_inputs=identity.is_opaque and not args and not kwargs) as run:
+            return await self._replay.step(identity, call, ResultType.of(function))
+
+    async def take_pending(self, name: str = "") -> list[PendingMessage]:
+        """Take the user's queued tasks of this name into this turn, oldest first. Their callers get its outcome.
+
+        A retry gets the same ones here. They return to the queue if the turn ends without committing them.
+        Concurrent branches must pass distinct names.
+
+        Raises:
+            InvalidRequest: The task is not serial, or the call is inside a step.
+        """
+        if name:
+            _check_name(name)
+        return await self._inbox.take(name)
 
     async def now(self, name: str = "ctx.now") -> datetime:
         """Return the time in UTC, and the same time in a replay. Concurrent branches must pass distinct names."""
-        return await self._draw(name, datetime, partial(datetime.now, UTC))
+        return await self._draw(name, datetime, lambda: datetime.fromtimestamp(self._replay.now_ms / 1000, UTC))
 
     async def uuid(self, name: str = "ctx.uuid") -> UUID:
         """Return a random UUID, and the same one in a replay. Concurrent branches must pass distinct names."""
@@ -133,6 +160,64 @@ class Context(_TaskInfo):
         identity = Identity(name, digest([name, kind.__name__]), is_opaque=True)
         value: T = await self._replay.step(identity, draw, ResultType(decoder(kind)))
         return value
+
+    async def sleep(self, seconds: float | None = None, *, until: datetime | None = None) -> None:
+        """Wait for a duration or until a time, up to a year from now, without occupying a slot.
+
+        Once every branch of the handler waits, its changes commit, and the user's next serial task may run.
+
+        Raises:
+            InvalidRequest: The time is negative, not finite, too far away, or has no time zone.
+        """
+        if (seconds is None) == (until is None):
+            raise InvalidRequest("ctx.sleep takes either seconds or until=; pass exactly one")
+        if until is None:
+            await self._wait("ctx.sleep", "", check_duration(seconds, "the time to sleep"))
+            return
+        if not isinstance(until, datetime) or until.utcoffset() is None:
+            raise InvalidRequest(f"until is {until!r:.100}; pass a datetime with a time zone, as from ctx.now()")
+        until_ms = max(1, math.ceil(round(until.timestamp() * 1000, 3)))
+
+        def check(now_ms: int) -> int:
+            if until_ms > now_ms + 1000 * WAIT_S_MAX:
+                raise InvalidRequest(f"until is {until.isoformat()}; use a time within 366 days")
+            return until_ms
+
+        await self._replay.wait(Identity("ctx.sleep", digest(["until", until_ms])), "", check)
+
+    async def wait_for(self, name: str, *, timeout_s: float = WAIT_S_MAX, default: Any = None) -> Any:
+        """Return the value of the task's next signal with this name, or `default` after `timeout_s`.
+
+        The signal may have been sent before this call. Otherwise it waits like `sleep`.
+
+        Raises:
+            InvalidRequest: The name or the timeout is invalid.
+        """
+        check_signal_name(name)
+        end = await self._wait(f"ctx.wait_for {name}", name, check_duration(timeout_s, "timeout_s"))
+        return json.loads(end.value) if is_signalled(end) else default
+
+    async def _wait(self, name: str, signal: str, seconds: float) -> JournalEntry:
+        identity = Identity(name, digest([name, seconds]))
+        return await self._replay.wait(identity, signal, lambda now_ms: now_ms + math.ceil(seconds * 1000))
+
+    async def signal(self, task_id: str, name: str, value: Any = True) -> None:
+        """Send a signal to another task, at once. Like a step, it is not repeated by a retry.
+
+        Raises:
+            TaskNotFound: The task is unknown, or belongs to another user and this task lacks `cross_user=True`.
+            TaskFinished: It has finished.
+            TooManySignals: It has too many signals that it has not taken.
+        """
+        check_key(task_id, "task id")
+        text = new_signal(name, value).value
+
+        async def send() -> None:
+            signal_id = new_signal(name, None, digest([self.idempotency_key, self._replay.step_path])).id
+            await self._runtime.call(SendSignal(task_id, Signal(signal_id, name, text, 0)))
+
+        identity = Identity(f"ctx.signal {name}", digest([task_id, name, json.loads(text)]), is_checked=True)
+        await self._replay.step(identity, send, ResultType())
 
     async def emit(self, value: Any) -> None:
         """Stream a value to the caller. A replay does not repeat it."""
@@ -148,12 +233,14 @@ class Context(_TaskInfo):
         delay_s: float = 0,
         deadline_s: float = 0,
         timeout_s: float = 0,
+        detached: bool = False,
     ) -> str:
         """Submit a child task or pipeline, by default for the same user, and return its id.
 
         A later attempt that submits the same name, user and arguments gets the same child. Like a step's, its
         arguments must not change between attempts unless the state has, or this raises NonDeterministic. Another
-        `user` raises Forbidden, unless this task is declared with `cross_user=True`.
+        `user` raises Forbidden, unless this task is declared with `cross_user=True`. Cancelling this task also cancels
+        the child, unless it is `detached`.
         """
         user = self.user if user is None else user
         text = encode(dict(arguments or {}), f"the arguments of {name!r}", self._payload_bytes_max)
@@ -165,7 +252,9 @@ class Context(_TaskInfo):
             from opentelemetry import propagate
 
             propagate.inject(trace_context)
-        identity = Identity(f"ctx.submit {name}", digest(["ctx.submit", name, user, json.loads(text)]), is_checked=True)
+        identity = Identity(
+            ENTRY_PREFIX + str(name), digest(["ctx.submit", name, user, json.loads(text)]), is_checked=True
+        )
         submission = Submission(
             name=str(name),
             arguments=text,
@@ -174,10 +263,13 @@ class Context(_TaskInfo):
             delay_s=float(delay_s),
             deadline_s=float(deadline_s),
             timeout_s=float(timeout_s),
-            idempotency_key=await self._replay.child_key(identity),
+            idempotency_key=await self._replay.child_key(identity, str(name), user, bool(detached)),
             trace_context=trace_context,
         )
-        return await self._runtime.call(Submit(submission))
+        question = f" {SYSTEM_PREFIX}child/{submission.idempotency_key}"
+        task_id = str(await self._replay.recall(question, partial(self._runtime.call, Submit(submission))))
+        self._children[task_id] = submission
+        return task_id
 
     async def result(self, task_id: str) -> Any:
         """Wait for a task's result without occupying a slot.
@@ -188,8 +280,17 @@ class Context(_TaskInfo):
             WaitCycle: It waits for this task.
         """
         check_key(task_id, "task id")
+        submission = self._children.pop(task_id, None)
         identity = Identity("ctx.result", digest(["ctx.result", task_id]))
-        wait = partial(self._runtime.call, Result(task_id))
+
+        async def wait() -> Any:
+            if submission:
+                with suppress(TaskNotFound):
+                    return await self._replay.wait_for_child(task_id, self._runtime.call(Result(task_id)))
+                # Its record expired during a long wait. Its journal still has the outcome.
+                await self._runtime.call(Submit(submission))
+            return await self._replay.wait_for_child(task_id, self._runtime.call(Result(task_id)))
+
         return await self._replay.step(identity, wait, ResultType(), max(STEP_BYTES_MAX, self._payload_bytes_max))
 
     async def call(self, /, name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> Any:
@@ -206,7 +307,7 @@ class Context(_TaskInfo):
     @property
     def browser(self) -> Browser:
         """The browser pool."""
-        return Browser(self._resources.get(BrowserPool), self.user, self.task_id)
+        return Browser(self._resources.get(BrowserPool), self.user, self.task_id, self._replay.waits.hold)
 
     async def _run_loader(self, name: str, loader: Callable[[], Any]) -> Any:
         return await self._replay.run_loader(name, partial(invoke, loader))
@@ -266,7 +367,11 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
     step: Callable[..., Any] = blocking(Context.step)
     now = blocking(Context.now)
     uuid = blocking(Context.uuid)
+    sleep = blocking(Context.sleep)
+    wait_for = blocking(Context.wait_for)
+    signal = blocking(Context.signal)
     emit = blocking(Context.emit)
+    take_pending = blocking(Context.take_pending)
     submit = blocking(Context.submit)
     result = blocking(Context.result)
     call = blocking(Context.call)

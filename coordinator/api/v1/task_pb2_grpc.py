@@ -70,6 +70,11 @@ class TaskServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.CancelTaskRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.CancelTaskResponse.FromString,
                 _registered_method=True)
+        self.SignalTask = channel.unary_unary(
+                '/coordinator.api.v1.TaskService/SignalTask',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskResponse.FromString,
+                _registered_method=True)
         self.ListTasks = channel.unary_unary(
                 '/coordinator.api.v1.TaskService/ListTasks',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListTasksRequest.SerializeToString,
@@ -89,6 +94,11 @@ class TaskServiceStub:
                 '/coordinator.api.v1.TaskService/GetTaskWaits',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsResponse.FromString,
+                _registered_method=True)
+        self.TakePending = channel.unary_unary(
+                '/coordinator.api.v1.TaskService/TakePending',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingResponse.FromString,
                 _registered_method=True)
 
 
@@ -138,6 +148,14 @@ class TaskServiceServicer:
 
     def CancelTask(self, request, context):
         """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged.
+        A cancelled task's descendants are cancelled first, except for detached ones.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SignalTask(self, request, context):
+        """Durably buffers a signal for a task. Fails with TaskFinished or TooManySignals.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -166,6 +184,13 @@ class TaskServiceServicer:
 
     def GetTaskWaits(self, request, context):
         """Returns what tasks wait for. Executors use it to find cycles.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def TakePending(self, request, context):
+        """Reserves queued messages for the running attempt whose grant is the credential. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -204,6 +229,11 @@ def add_TaskServiceServicer_to_server(servicer, server):
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.CancelTaskRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.CancelTaskResponse.SerializeToString,
             ),
+            'SignalTask': grpc.unary_unary_rpc_method_handler(
+                    servicer.SignalTask,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskResponse.SerializeToString,
+            ),
             'ListTasks': grpc.unary_unary_rpc_method_handler(
                     servicer.ListTasks,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListTasksRequest.FromString,
@@ -223,6 +253,11 @@ def add_TaskServiceServicer_to_server(servicer, server):
                     servicer.GetTaskWaits,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsResponse.SerializeToString,
+            ),
+            'TakePending': grpc.unary_unary_rpc_method_handler(
+                    servicer.TakePending,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -404,6 +439,33 @@ class TaskService:
             _registered_method=True)
 
     @staticmethod
+    def SignalTask(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.TaskService/SignalTask',
+            coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def ListTasks(request,
             target,
             options=(),
@@ -501,6 +563,33 @@ class TaskService:
             '/coordinator.api.v1.TaskService/GetTaskWaits',
             coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def TakePending(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.TaskService/TakePending',
+            coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -23,11 +23,21 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import DispatcherFrame, ExecutorFrame
+from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.metrics_pb2 import PartitionSamples
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Clock
-from coordinator.common.model.errors import BackendUnavailable, CoordinatorError, NotPrimary, OutcomeUnknown, Overloaded
+from coordinator.common.model.errors import (
+    BackendUnavailable,
+    CoordinatorError,
+    NotPrimary,
+    OutcomeUnknown,
+    Overloaded,
+    TaskFinished,
+    TaskNotFound,
+    TooManySignals,
+)
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.grpc_errors import encode_error, log_internal_error
@@ -35,14 +45,18 @@ from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.tasks import model
 from worker_agent.tasks.backends import brokers
 from worker_agent.tasks.backends.interface import RecordStore
-from worker_agent.tasks.dispatcher import lifecycle
-from worker_agent.tasks.dispatcher.admission import admit
+from worker_agent.tasks.dispatcher import lifecycle, messages
+from worker_agent.tasks.dispatcher.admission import admit, interrupts
 from worker_agent.tasks.dispatcher.backlog import BacklogPump
 from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch, WatchedStore
+from worker_agent.tasks.dispatcher.children import Cascade, Relatives
 from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.tasks.dispatcher.machine import LEASE_MARGIN, DispatchMachine
+from worker_agent.tasks.dispatcher.queues import Phase
 from worker_agent.tasks.dispatcher.records import DONE, EXPIRED_INDEX, OPEN, PAGE_ROWS, Records
+from worker_agent.tasks.dispatcher.suspended import Children, ChildWatch
 from worker_agent.tasks.dispatcher.table import Turn
+from worker_agent.tasks.journal import taken
 from worker_agent.tasks.journal.collector import LEASES_KEPT
 from worker_agent.tasks.journal.layout import Address
 from worker_agent.tasks.journal.store import Journals
@@ -59,6 +73,8 @@ SEALS_MAX = 200
 """Concurrent seals. A whole backlog can expire at once."""
 CANCEL_WAIT_S = 1.0
 """How long a cancellation waits for the seal, so that it normally returns the final state."""
+REWIND_CHECK_S = 1.0
+"""The pause after each page of suspended tasks whose journals a new dispatcher checks."""
 
 _log = logging.getLogger(__name__)
 
@@ -71,12 +87,12 @@ class HomeStore(RecordStore, Protocol):
     async def confirm(self) -> None: ...
 
 
-class NextStage(Protocol):
-    """The part of the router that forwards pipeline items."""
+class NextStage(Children, Relatives, Protocol):
+    """The part of the router that forwards pipeline items, and follows and cancels children."""
 
     async def submit(self, submission: TaskSubmission) -> SubmitOutcome: ...
 
-    async def cancel(self, task_id: str) -> Task: ...
+    async def signal(self, task_id: str, signal: task_pb2.TaskSignal) -> None: ...
 
 
 class _Event(NamedTuple):
@@ -191,11 +207,15 @@ class Dispatcher:
         def submit_one(submission: TaskSubmission) -> SubmitOutcome:
             try:
                 task = admit(submission, self.partition, catalog, self._config.tasks, self._turn_ms)
-                return SubmitOutcome(id=task.id, is_duplicate=not self.machine.submit(task))
+                is_new = self.machine.submit(task, interrupts(submission, catalog))
+                return SubmitOutcome(id=task.id, is_duplicate=not is_new)
             except CoordinatorError as error:
                 return SubmitOutcome(error=encode_error(error))
 
-        return await self._request(lambda: list(map(submit_one, submissions)), [each.id for each in submissions])
+        task_ids = [each.id for each in submissions]
+        for user in {each.user for each in submissions if interrupts(each, catalog)}:
+            task_ids += self.machine.table.turn_ids(user)
+        return await self._request(lambda: list(map(submit_one, submissions)), task_ids)
 
     async def cancel(self, task_id: str) -> Task:
         """Durably cancel a task. Raises TaskNotFound."""
@@ -206,6 +226,26 @@ class Dispatcher:
                 with suppress(TimeoutError):
                     return copy(await asyncio.wait_for(final.get(), CANCEL_WAIT_S))
         return task
+
+    async def signal(self, task_id: str, signal: task_pb2.TaskSignal) -> str:
+        """Durably buffer a valid signal. See `DispatchMachine.signal`."""
+        if len(self._inbox) >= INBOX_EVENTS_MAX:
+            raise Overloaded(f"dispatcher {self.partition} has {len(self._inbox)} requests waiting; try again later")
+        return await self._request(partial(self.machine.signal, task_id, signal), [task_id])
+
+    async def take_pending(self, task_id: str, request: task_pb2.TakePendingRequest) -> list[task_pb2.PendingTask]:
+        """Durably reserve messages for a running attempt. Raises TaskNotFound if it is no longer current."""
+        table = self.machine.table
+
+        def take() -> tuple[str, list[task_pb2.PendingTask]]:
+            if table.is_partial:  # An offline store may hold an earlier message.
+                raise self.machine.not_found(task_id)
+            if (found := messages.take(table, task_id, request)) is None:
+                raise TaskNotFound(f"attempt {request.attempt} of task {task_id} is no longer running")
+            return table.entries[task_id].user, found
+
+        user, found = await self._request(take, messages.candidate_ids(table, task_id, request))
+        return await taken.without_journal(self.journals, user, found)
 
     async def resolve_dead(self, task_ids: Sequence[str], drop: bool) -> int:
         """Replay or drop dead letters and expired tasks, and return how many."""
@@ -369,6 +409,9 @@ class Dispatcher:
         self._started.set()
         _log.info("dispatcher %s started with %d unfinished tasks", self.partition, len(self.machine.table.entries))
         self._tasks.spawn(self._restore_replays())
+        self._tasks.spawn(self._wake_rewound())
+        self._children = ChildWatch(self.machine.table.parents, self._next_stage, self._wake_task)
+        self._tasks.spawn(self._children.run())
         loop, settings = asyncio.get_running_loop(), self._config.tasks
         remote = [store for store in self.records.stores if isinstance(store, WatchedStore)]
         sweep_s = min(PING_S if remote else SWEEP_S_MAX, settings.result_ttl_s / 2, settings.dead_letter_ttl_s / 2)
@@ -459,6 +502,9 @@ class Dispatcher:
             self._tasks.spawn(self._forward(task))
         for task in turn.seals:
             self._tasks.spawn(self._seal(task))
+        for task in turn.checks.values():
+            self._tasks.spawn(self._check_taken(task))
+        self._children.update(turn.parents)
         self._observe(turn)
         self._meter.observe(turn, self.clock.monotonic())
 
@@ -490,7 +536,10 @@ class Dispatcher:
                 accepted = await self._next_stage.submit(lifecycle.next_stage(task, self.clock.wall_ms()))
                 if is_cancelled := task.cancel_requested:
                     await self._next_stage.cancel(accepted.id)
-                report = partial(self.machine.on_forwarded, task.id, accepted.id, is_cancelled)
+                for signal in (signals := list(task.signals)):
+                    with suppress(TaskFinished, TooManySignals):  # The latter only if it was sent beyond the limit.
+                        await self._next_stage.signal(accepted.id, signal)
+                report = partial(self.machine.on_forwarded, task.id, accepted.id, is_cancelled, len(signals))
             except CoordinatorError as error:
                 report = partial(self.machine.on_forward_failed, task.id, error)
             if await self._request(report):
@@ -500,7 +549,22 @@ class Dispatcher:
     async def _seal(self, task: Task) -> None:
         """Seal a task's journal, however long its shard is unavailable, and report the outcome to the machine."""
         head = await self._call_journal(partial(self.journals.seal, task, lambda: self.read(self._home.confirm())))
+        if head.state == lifecycle.CANCELLED and (head.steps or task.pipeline.stage):
+            await Cascade(self._next_stage, self.journals, self._grants.keys().task_id_key).run(task)
         self._post(_Event(partial(self.machine.on_sealed, task.id, head)))
+
+    async def _check_taken(self, task: Task) -> None:
+        """Tell the machine what the journals say about a taken message, until it needs no further check."""
+        backoff = Backoff(0.5, SWEEP_S_MAX)
+
+        def report(heads: tuple[JournalHead, JournalHead]) -> bool:
+            return messages.on_checked(self.machine.table, task.id, *heads, self._turn_ms)
+
+        while True:
+            heads = await self._call_journal(partial(taken.settle, self.journals, task))
+            if await self._request(partial(report, heads)):
+                return
+            await asyncio.sleep(backoff.next_s())
 
     async def _restore_replays(self) -> None:
         """Find replays that only a journal remembers. Whatever rewinds a record also restarts its dispatcher."""
@@ -519,6 +583,20 @@ class Dispatcher:
                 if head.run_unix_ms > task.run_unix_ms:
                     self._post(_Event(partial(self.machine.restore_replay, task.id, head), [task.id]))
                 await asyncio.sleep(0)
+
+    async def _wake_rewound(self) -> None:
+        """Wake the tasks whose records wait for a signal that, by their journals, they have already had."""
+        task_ids = [entry.id for entry in self.machine.table.entries.values() if entry.phase is Phase.SUSPENDED]
+        for start in range(0, len(task_ids), PAGE_ROWS):
+            for task in (await self.records.find(task_ids[start : start + PAGE_ROWS])).values():
+                if task.wait.signals:
+                    head, _ = await self._call_journal(partial(self.journals.head, Address.of(task.id, task.user)))
+                    if head.steps != task.wait.steps or head.state:
+                        self._wake_task(task.id)
+            await asyncio.sleep(REWIND_CHECK_S)
+
+    def _wake_task(self, task_id: str) -> None:
+        self._post(_Event(partial(self.machine.wake, task_id), [task_id]))
 
     async def _call_journal(self, call: Callable[[], Awaitable[T]]) -> T:
         backoff = Backoff(0.05, 5.0)

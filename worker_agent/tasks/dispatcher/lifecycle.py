@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+import math
 import random
+from collections.abc import Collection
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.runtime.backoff import backoff_s
-from coordinator.features.tasks.model import CLASSES, ERROR_CHARS_MAX, state_name
+from coordinator.features.tasks.model import CLASSES, ERROR_CHARS_MAX, REPLAYABLE_STATES, state_name
 from coordinator.features.tasks.settings import TaskSettings
+from coordinator.features.tasks.waits import WAIT_S_MAX
 
 WAITING = task_pb2.TASK_STATE_WAITING
 RUNNING = task_pb2.TASK_STATE_RUNNING
@@ -21,11 +24,13 @@ EXPIRED = task_pb2.TASK_STATE_EXPIRED
 FORWARDING = task_pb2.TASK_STATE_FORWARDING
 FORWARDED = task_pb2.TASK_STATE_FORWARDED
 SEALING = task_pb2.TASK_STATE_SEALING
+TAKEN = task_pb2.TASK_STATE_TAKEN
 
 TRANSITIONS = {
-    WAITING: {RUNNING, SEALING, CANCELLED, EXPIRED},
+    WAITING: {RUNNING, TAKEN, SEALING, CANCELLED, EXPIRED},
+    TAKEN: {WAITING, SUCCEEDED, FAILED, CANCELLED, EXPIRED},
     RUNNING: {WAITING, SUCCEEDED, FORWARDING, SEALING, CANCELLED},
-    SEALING: {SUCCEEDED, FORWARDING, FAILED, CANCELLED, EXPIRED},
+    SEALING: {SUCCEEDED, FORWARDING, TAKEN, FAILED, CANCELLED, EXPIRED},
     FORWARDING: {FORWARDED, FAILED, CANCELLED, EXPIRED},
     FAILED: {WAITING},  # An operator replays a dead letter.
     EXPIRED: {WAITING},
@@ -36,7 +41,14 @@ RETRIED_OUTCOMES = {
     task_pb2.ATTEMPT_OUTCOME_LOST,
     task_pb2.ATTEMPT_OUTCOME_CRASHED,
 }
+_UNCOUNTED_OUTCOMES = {
+    task_pb2.ATTEMPT_OUTCOME_RELEASED,
+    task_pb2.ATTEMPT_OUTCOME_SUSPENDED,
+    task_pb2.ATTEMPT_OUTCOME_INTERRUPTED,
+}
 ATTEMPTS_KEPT = 10
+SIGNAL_IDS_KEPT = 16
+NEVER_MS = 10**14
 CANCEL_REASON = "a caller cancelled it"
 
 
@@ -52,14 +64,27 @@ def finish(task: Task, state: task_pb2.TaskState.ValueType, now_ms: int, error: 
     task.finished_unix_ms, task.error = now_ms, error[:ERROR_CHARS_MAX]
     if state != SUCCEEDED:
         task.result = ""
+    task.ClearField("wait")
+    if state not in REPLAYABLE_STATES:
+        drop_signals(task, [each.id for each in task.signals])
     if state == FORWARDED:
         task.arguments = ""
+
+
+def drop_signals(task: Task, ids: Collection[str]) -> bool:
+    """Remove those of a task's pending signals that have one of the ids. Return whether there were any."""
+    dropped = [index for index, each in enumerate(task.signals) if each.id in ids] if ids else []
+    for index in reversed(dropped):
+        task.signal_ids.append(task.signals.pop(index).id)
+        del task.signal_ids[:-SIGNAL_IDS_KEPT]
+    return bool(dropped)
 
 
 def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -> dispatch_pb2.TaskAssignment:
     """Claim a waiting task for an instance and return the assignment."""
     _move(task, RUNNING)
-    number = 1
+    task.ClearField("wait")
+    task.has_left_line, number = False, 1
     if task.attempts:
         number += task.attempts[-1].number
         del task.attempts[: 1 - ATTEMPTS_KEPT]
@@ -78,12 +103,26 @@ def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -
         submitted_unix_ms=task.submitted_unix_ms,
         run_unix_ms=task.run_unix_ms,
         is_keyed=task.is_keyed,
+        restarts=task.restarts,
         caller_id=task.caller_id,
         parent_id=task.parent_id,
         attempts_max=task.attempts_max,
         pipeline=task.pipeline if task.HasField("pipeline") else None,
         deadline_unix_ms=task.expires_unix_ms if task.has_deadline else 0,
+        signals=task.signals,
     )
+
+
+def take(task: Task, taker_id: str) -> None:
+    """Make a task part of another's turn. From now on that task's commit may create this one's journal."""
+    _move(task, TAKEN)
+    task.taker_id, task.is_keyed, task.error = taker_id, True, ""
+
+
+def give_back(task: Task) -> None:
+    """Let a taken task wait again."""
+    _move(task, WAITING)
+    task.taker_id = ""
 
 
 def begin_sealing(task: Task, state: task_pb2.TaskState.ValueType, error: str) -> None:
@@ -97,8 +136,11 @@ def end_sealing(task: Task, head: JournalHead, now_ms: int) -> None:
     task.ClearField("closing_state")
     task.outputs, task.run_unix_ms = head.outputs, max(task.run_unix_ms, head.run_unix_ms)
     if head.state == SUCCEEDED:
-        task.submitted_unix_ms, task.error = head.submitted_unix_ms, ""
+        task.submitted_unix_ms, task.error, task.taker_id = head.submitted_unix_ms, "", head.taker_id
+        drop_signals(task, head.consumed_signals)
         _succeed(task, head.result, now_ms)
+    elif head.state == TAKEN:
+        take(task, head.taker_id)
     else:
         finish(task, head.state, now_ms, head.error)
 
@@ -120,13 +162,18 @@ def end_attempt(
     attempt = task.attempts[-1]
     attempt.finished_unix_ms, attempt.outcome, attempt.tokens = now_ms, result.outcome, result.tokens
     attempt.error, task.outputs = result.error[:ERROR_CHARS_MAX], max(task.outputs, result.outputs)
+    task.ClearField("interruption")
     if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
         # The next stage's id derives from this time, so a stage that is submitted again finds the same successor.
         task.submitted_unix_ms = result.submitted_unix_ms or task.submitted_unix_ms
         task.unused_steps.extend(result.unused_steps)
+        drop_signals(task, result.consumed_signals)
         _succeed(task, result.result, now_ms)
         return
-    is_failure = result.outcome != task_pb2.ATTEMPT_OUTCOME_RELEASED
+    is_failure = result.outcome not in _UNCOUNTED_OUTCOMES
+    if result.outcome == task_pb2.ATTEMPT_OUTCOME_INTERRUPTED:
+        task.interruptions += 1
+        task.restarts += not result.steps_aside
     task.failures += is_failure
     if task.cancel_requested:
         begin_sealing(task, CANCELLED, CANCEL_REASON)
@@ -134,24 +181,39 @@ def end_attempt(
         begin_sealing(task, EXPIRED, "the deadline passed while it was running")
     elif result.outcome == task_pb2.ATTEMPT_OUTCOME_REJECTED or task.failures >= task.attempts_max:
         begin_sealing(task, FAILED, attempt.error)
+    elif result.retry_after_s > WAIT_S_MAX:
+        begin_sealing(task, FAILED, f"it asked for a delay of {result.retry_after_s:g} s; use at most 366 days")
+    elif result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED:
+        _suspend(task, result.wait, now_ms)
     else:
         _move(task, WAITING)
         delay_s = backoff_s(task.failures, settings.backoff_s * rng.uniform(1, 1.25), settings.backoff_s_max)
         if result.retry_after_s > 0:
-            delay_s = min(result.retry_after_s, CLASSES[task.priority].ttl_s)
+            delay_s = result.retry_after_s
         elif not is_failure:
             delay_s = 0
-        task.due_unix_ms = now_ms + round(delay_s * 1000)
-        if not task.has_deadline:  # The time to live limits waiting, so a long attempt does not forfeit its retry.
-            task.expires_unix_ms += max(0, now_ms - attempt.started_unix_ms)
+        task.due_unix_ms = now_ms + math.ceil(round(delay_s * 1000, 3))
+        if not task.has_deadline:  # The time to live limits only the time for which it is due but does not run.
+            task.expires_unix_ms += max(0, task.due_unix_ms - attempt.started_unix_ms)
+
+
+def _suspend(task: Task, wait: task_pb2.WakeCondition, now_ms: int) -> None:
+    _move(task, WAITING)
+    task.has_waited, task.has_left_line, task.due_unix_ms = True, wait.is_committed, now_ms
+    if not task.has_deadline:
+        task.expires_unix_ms = NEVER_MS
+    # A signal may have arrived while the handler was leaving.
+    if (wait.until_unix_ms or wait.children) and not any(each.name in wait.signals for each in task.signals):
+        task.wait.CopyFrom(wait)
+        task.due_unix_ms = max(now_ms, wait.until_unix_ms or NEVER_MS)
 
 
 def replay(task: Task, now_ms: int) -> None:
     """Requeue a dead letter or an expired task with a new attempt budget and time to live."""
     _move(task, WAITING)
     task.failures = task.finished_unix_ms = 0
-    task.has_deadline = task.cancel_requested = False
-    task.error = ""
+    task.has_deadline = task.cancel_requested = task.has_waited = False
+    task.error = task.taker_id = ""
     task.run_unix_ms = max(now_ms, task.run_unix_ms + 1)
     task.due_unix_ms, task.expires_unix_ms = now_ms, now_ms + round(CLASSES[task.priority].ttl_s * 1000)
 

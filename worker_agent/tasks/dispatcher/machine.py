@@ -35,7 +35,7 @@ from coordinator.common.model.errors import (
 from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
 from coordinator.features.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Priority
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.tasks.dispatcher import lifecycle
+from worker_agent.tasks.dispatcher import lifecycle, messages, waits
 from worker_agent.tasks.dispatcher.queues import WAITING_PHASES, Entry, Lane, Phase
 from worker_agent.tasks.dispatcher.table import TaskTable
 from worker_agent.tasks.dispatcher.throttles import Gate
@@ -56,7 +56,7 @@ SHARED_S = 600.0
 """A pool counts as shared for this long after another user's submission."""
 _ERROR_OUTCOMES = {*lifecycle.RETRIED_OUTCOMES, task_pb2.ATTEMPT_OUTCOME_REJECTED}
 
-Report = dispatch_pb2.AttemptRef | dispatch_pb2.AttemptResult
+Report = dispatch_pb2.AttemptRef | dispatch_pb2.AttemptPause | dispatch_pb2.AttemptResult
 
 
 @dataclass(slots=True)
@@ -148,7 +148,7 @@ class DispatchMachine:
 
     # Requests
 
-    def submit(self, task: Task) -> bool:
+    def submit(self, task: Task, interrupts: bool = False) -> bool:
         """Queue a task, or return False if it already exists. Raises QueueFull, QuotaExceeded or BackendUnavailable."""
         table, entry = self.table, Entry(task)
         if entry.id in table.entries or entry.id in table.turn.changed or entry.id in self._finished:
@@ -158,6 +158,8 @@ class DispatchMachine:
         self._check_room(entry)
         table.add(entry, self._now_ms)
         self._submitters = [self._submitters[self._submitters[1][0] != entry.user], (entry.user, self._now_s)]
+        if interrupts:
+            messages.interrupt(table, entry, self._now_ms)
         self._totals[entry.priority].submitted_total += 1
         self._observe("request_rate", entry, 1)
         return True
@@ -197,11 +199,11 @@ class DispatchMachine:
 
         They do not use the buffer, because the awaited task may have to pass through it.
         """
+        running = (each.running.get(task_id) for each in self.instances.values() for task_id, _ in each.waits)
         counts = Counter[str]()
-        for instance in self.instances.values():
-            for task_id, _ in instance.waits:
-                if (entry := instance.running.get(task_id)) and entry.is_serial and entry.stage == stage:
-                    counts[entry.user] = self.table.line_length(entry) - 1
+        for entry in (*running, *map(self.table.entries.get, self.table.parents)):
+            if entry and entry.is_serial and entry.stage == stage:
+                counts[entry.user] = self.table.line_length(entry) - 1
         return counts
 
     def cancel(self, task_id: str) -> Task:
@@ -211,7 +213,7 @@ class DispatchMachine:
                 return task
             raise self.not_found(task_id)
         task = entry.task
-        if entry.phase in WAITING_PHASES:
+        if task.state == lifecycle.WAITING:
             task.cancel_requested = True
             self._end_waiting(entry, lifecycle.CANCELLED, lifecycle.CANCEL_REASON)
         else:
@@ -220,6 +222,22 @@ class DispatchMachine:
             if entry.phase is Phase.RUNNING:
                 self._send_cancel(task)
         return task
+
+    def signal(self, task_id: str, signal: task_pb2.TaskSignal) -> str:
+        """Buffer a signal, or return the pipeline stage or taker to send it to. Raises like `waits.add_signal`."""
+        entry = self.table.entries.get(task_id)
+        if not (task := entry.task if entry else self.table.turn.changed.get(task_id) or self._finished.get(task_id)):
+            raise self.not_found(task_id)
+        if task.next_task_id and signal.id not in task.signal_ids:
+            return task.next_task_id
+        if task.state == lifecycle.TAKEN:
+            return task.taker_id
+        waits.add_signal(self.table, task, signal, self._now_ms)
+        return ""
+
+    def wake(self, task_id: str) -> None:
+        """Queue a task if it is suspended."""
+        waits.wake(self.table, task_id, self._now_ms)
 
     def resolve_dead(self, task_ids: Iterable[str], drop: bool) -> int:
         """Replay or drop those of the tasks that were dead letters or expired when the turn began. Return how many."""
@@ -261,10 +279,10 @@ class DispatchMachine:
 
     # Pipelines
 
-    def on_forwarded(self, task_id: str, next_id: str, was_cancelled: bool) -> bool:
-        """Record that the next stage has an item. Return False if a cancellation must be passed on first."""
+    def on_forwarded(self, task_id: str, next_id: str, was_cancelled: bool, signals: int = 0) -> bool:
+        """Record that the next stage has an item. Return False if a cancellation or signal must be passed on first."""
         entry = self.table.entries[task_id]
-        if entry.task.cancel_requested and not was_cancelled:
+        if (entry.task.cancel_requested and not was_cancelled) or len(entry.task.signals) > signals:
             return False
         entry.task.next_task_id = next_id
         self._finish(entry, lifecycle.FORWARDED)
@@ -307,6 +325,9 @@ class DispatchMachine:
         for ref in frame.emitted:
             if entry := self._check_attempt(instance, ref):
                 self._note_output(entry)
+        for pause in frame.pauses:
+            if entry := self._check_attempt(instance, pause):
+                waits.on_pause(self.table, entry, pause, self._now_ms)
         for result in frame.results:
             if entry := self._check_attempt(instance, result):
                 if result.outputs > entry.task.outputs:
@@ -330,8 +351,12 @@ class DispatchMachine:
         held = {ref.task_id for ref in hello.held if self._check_attempt(instance, ref)}
         for entry in list(instance.running.values()):
             if entry.id in held:
+                self.table.pauses.pop(entry, None)  # It reports again, and may have missed a notice.
+                if entry.task.signals:
+                    self.table.turn.notice(entry.task).signals.extend(entry.task.signals)
                 if entry.task.cancel_requested:
                     self._send_cancel(entry.task)
+                messages.send_interruption(entry.task, self.table.turn.frames[instance.id])
             elif entry.task.attempts[-1].incarnation == hello.incarnation:
                 self._give_up(instance, entry, task_pb2.ATTEMPT_OUTCOME_RELEASED, "did not receive the assignment")
             else:
@@ -358,6 +383,7 @@ class DispatchMachine:
             entry.has_output = True
             self._observe_latency("first_output_time", entry)
         self.table.turn.emitted.add(entry.id)
+        self.table.turn.emitted.update(each.id for each in self.table.taken_by(entry.id))
 
     def _give_up(self, instance: Instance, entry: Entry, outcome: task_pb2.AttemptOutcome.ValueType, why: str) -> None:
         result = dispatch_pb2.AttemptResult(outcome=outcome, error=f"instance {instance.id} {why}")
@@ -382,6 +408,8 @@ class DispatchMachine:
             if instance.is_connected:
                 self._balancer.record(instance.id, duration_ms, succeeded, self._now_s, entry.user)
         lifecycle.end_attempt(entry.task, result, self._now_ms, self._settings, self._rng)
+        if result.steps_aside and entry.task.state == lifecycle.WAITING:
+            self.table.step_aside(entry, self._now_ms)
         self.table.update(entry, self._now_ms)
         self._apply_throttle(entry, result)
 
@@ -458,6 +486,8 @@ class DispatchMachine:
                 del self.instances[instance.id]
 
     def _expire(self, entry: Entry) -> None:
+        if self.table.postpone_expiry(entry, self._now_ms):
+            return
         self._observe("error_rate", entry, 100)
         if not entry.task.attempts:
             self._observe("sla_percent", entry, 0)
@@ -573,6 +603,7 @@ class DispatchMachine:
         assignment = lifecycle.start_attempt(entry.task, instance.id, instance.incarnation, self._now_ms)
         self.table.update(entry, self._now_ms)
         self.table.turn.frames[instance.id].assignments.append(assignment)
+        messages.send_interruption(entry.task, self.table.turn.frames[instance.id])
         if entry.priority == BACKGROUND:
             earliest_s = self._now_s - BACKGROUND_BURST_S
             self._background_at_s = max(self._background_at_s, earliest_s) + self._background_interval_s
@@ -613,6 +644,10 @@ class DispatchMachine:
         """Return the tasks that a task waits for, or None if it is not known to wait for any."""
         if entry.phase is Phase.SERIAL and (head := self.table.line_head(entry)) is not entry:
             return task_pb2.TaskWaits(id=entry.id, name=entry.name, waits_for=[head.id], is_in_line=True)
+        if entry.id in self.table.parents:
+            return self.table.parents[entry.id]
+        if entry.phase is Phase.TAKEN:
+            return task_pb2.TaskWaits(id=entry.id, name=entry.name, waits_for=[entry.task.taker_id], is_in_line=True)
         if entry.phase is Phase.RUNNING and not entry.task.cancel_requested:
             attempt = entry.task.attempts[-1]
             holder = self.instances[attempt.instance_id]
@@ -625,9 +660,12 @@ class DispatchMachine:
     def waiting_reason(self, entry: Entry, now_s: float, now_ms: int) -> str:
         """Explain why a task is not making progress, or return "" if it is."""
         match entry.phase:
-            case Phase.RUNNING if waits := self.waits(entry):
-                others = len(waits.waits_for) - 1
-                return f"it awaits the result of task {waits.waits_for[0]}" + (f" and {others} more" if others else "")
+            case Phase.SUSPENDED:
+                return waits.describe(entry.record.wait) if entry.record else "it is suspended"
+            case Phase.RUNNING if (pause := self.table.pauses.get(entry)) and pause.wait.until_unix_ms:
+                return waits.describe(pause.wait)
+            case Phase.RUNNING if awaited := self.waits(entry):
+                return waits.describe(task_pb2.WakeCondition(children=awaited.waits_for))
             case Phase.RUNNING:
                 holder = self.instances[entry.task.attempts[-1].instance_id]
                 return "" if holder.is_connected else f"instance {holder.id} is disconnected; its lease has not ended"
@@ -635,6 +673,10 @@ class DispatchMachine:
                 return "back pressure: the next stage has a long line of this user's items"
             case Phase.FORWARDING:
                 return self._back_pressure(entry.stage)
+            case Phase.TAKEN:
+                return f"task {entry.task.taker_id} has taken it into its turn"
+            case Phase.SEALING if entry.task.closing_state == lifecycle.CANCELLED and entry.task.attempts:
+                return "its journal is being sealed and its children cancelled; if this lasts, see `clusterctl status`"
             case Phase.SEALING:
                 return "its journal is being sealed; if this lasts, check the user's shard with `clusterctl status`"
             case Phase.THROTTLED:
@@ -677,8 +719,9 @@ class DispatchMachine:
         dead = Counter(letter.priority for letter in self.table.dead.values())
         for row in stats.classes:
             row.ready = self._count(row.priority, Phase.READY, Phase.PUBLISHED)
-            row.delayed = self._count(row.priority, Phase.DELAYED)
+            row.delayed = self._count(row.priority, Phase.DELAYED, Phase.SUSPENDED)
             row.blocked = self._count(row.priority, Phase.SERIAL, Phase.THROTTLED, Phase.FORWARDING, Phase.SEALING)
+            row.blocked += self._count(row.priority, Phase.TAKEN)
             row.running = self._count(row.priority, Phase.RUNNING)
             row.dead = dead[row.priority]
         for lane in self.table.ready.lanes.values():

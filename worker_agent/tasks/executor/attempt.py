@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar, assert_never, cast
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
-from coordinator.api.v1.dispatch_pb2 import AttemptRef, AttemptResult, TaskAssignment
+from coordinator.api.v1.dispatch_pb2 import AttemptPause, AttemptRef, AttemptResult, TaskAssignment
 from coordinator.api.v1.state_pb2 import Item, Mutation, ReadRequest, ScanRequest, WriteRequest
 from coordinator.common.model.errors import (
     CoordinatorError,
@@ -31,8 +31,12 @@ from worker_agent.sdk.runtime import (
     CacheInvalidate,
     CacheVersion,
     Changes,
+    Commit,
+    DropSignals,
+    ForgetReads,
     Invocation,
     JournalEntry,
+    Now,
     ReadJournal,
     ReadKeys,
     ReadLog,
@@ -41,25 +45,34 @@ from worker_agent.sdk.runtime import (
     Response,
     Result,
     RuntimeRequest,
+    SendSignal,
     SettleTokens,
     StartStep,
+    StopForMessage,
     Submit,
+    TakePending,
+    Wait,
+    Wakeup,
 )
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
+from worker_agent.tasks.executor.commands import AnnounceMessage
 from worker_agent.tasks.executor.cycles import Waits
 from worker_agent.tasks.executor.full_users import FullUsers
+from worker_agent.tasks.executor.pause import Pause, TimeLimit, resident_s
+from worker_agent.tasks.executor.process import HandlerProcess
 from worker_agent.tasks.executor.supervisor import Supervisor
 from worker_agent.tasks.executor.user_state import add_logs, read_keys, read_log
 from worker_agent.tasks.journal.layout import OUTPUTS, STEPS, Address
 from worker_agent.tasks.journal.lines import LineLimiter
 from worker_agent.tasks.journal.store import Journals, Send
+from worker_agent.tasks.journal.taken import taken_rows
 from worker_agent.tasks.journal.writer import AlreadyEnded, Fenced, JournalWriter
 
 Outcome: TypeAlias = task_pb2.AttemptOutcome.ValueType
 Q = TypeVar("Q")
 A = TypeVar("A")
-Report = AttemptRef | AttemptResult
+Report = AttemptRef | AttemptPause | AttemptResult
 
 RELEASE_DELAY_S = 1.0
 """Delay before a task is tried again after this instance could not start it."""
@@ -74,6 +87,7 @@ class Stream(Protocol):
 
     pool: str
     waits: Waits
+    idle_attempts: set[Attempt]
 
     def holds(self, attempt: Attempt) -> bool: ...
     def send(self, attempt: Attempt, report: Report) -> None: ...
@@ -116,18 +130,39 @@ class Attempt:
         )
         self._lines = LineLimiter(self._journal.add_line)
         self._stopped: AttemptResult | None = None
+        self._process: HandlerProcess | None = None
+        self._interruption: task_pb2.Interruption | None = None
         self._is_interruptible = False
         self._result: AttemptResult | None = None
         self._reads: dict[str, Item] = {}
+        self._older_reads: dict[str, Item] = {}
+        """Reads since the last commit point that are no longer answered from `_reads`."""
+        self._limit = TimeLimit(assignment, self._journals.clock, self._time_out)
+        self.pause = Pause(assignment, self._journals.clock, self._on_pause)
         self._calls: set[asyncio.Task[Any]] = set()
         self.key = (assignment.task_id, assignment.attempt)
         self.quotas = AttemptQuotas(services.quotas, assignment, lambda: self.grant)
         self.awaited_children = 0
         self.task = asyncio.create_task(self._run())
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether it has given up its slot."""
+        return bool(self.awaited_children) or self.pause.is_idle
+
     def stop(self, outcome: Outcome, reason: str) -> None:
         """Stop the handler and report this outcome. A commit in progress continues and decides the outcome itself."""
         self._stop_with(AttemptResult(outcome=outcome, error=reason))
+
+    def leave(self) -> None:
+        """Suspend at the next opportunity instead of waiting in memory."""
+        self.pause.leave()
+
+    def interrupt(self, cause: task_pb2.Interruption) -> None:
+        """Tell the handler, once it runs, about a newer message. It answers with `StopForMessage`, or continues."""
+        self._interruption = cause
+        if self._process is not None:
+            self._process.call(AnnounceMessage(*self.key, cause.message_id, cause.may_take)).cancel()
 
     def _send(self, request: ReadRequest | ScanRequest | WriteRequest) -> Awaitable[Any]:
         request.grant = self.grant
@@ -148,6 +183,8 @@ class Attempt:
         """Yield what must be sent again on a new stream."""
         if self._result is not None:
             yield self._result
+        elif pause := self.pause.report():
+            yield pause
 
     def write_log(self, unix_ms: int, text: str) -> None:
         """Add a line to the task's log."""
@@ -168,6 +205,10 @@ class Attempt:
             self._services.pause_pool(self._stream, result.retry_after_s)
         result.task_id, result.attempt = self.key
         result.outputs, result.submitted_unix_ms = self._journal.head.outputs, self._journal.head.submitted_unix_ms
+        result.consumed_signals.extend(self._journal.head.consumed_signals)
+        if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED and self.pause.condition:
+            result.wait.CopyFrom(self.pause.condition)
+            result.wait.steps = self._journal.head.steps
         result.tokens = self.quotas.tokens_charged
         self._result = result
         self._stream.send(self, result)
@@ -199,19 +240,24 @@ class Attempt:
         except CoordinatorError as error:
             outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
             return AttemptResult(outcome=outcome, error=str(error), retry_after_s=RELEASE_DELAY_S)
-        timer = asyncio.get_running_loop().call_later(assignment.timeout_s, self._time_out)
+        self._limit.start()
+        self._process = process
+        if self._interruption:  # After the handler has been started.
+            asyncio.get_running_loop().call_soon(self.interrupt, self._interruption)
         try:
             handled, changes = await process.run(self, self._invocation())
         except ChannelClosed:
             return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_CRASHED, error=process.exit_reason)
         finally:
-            timer.cancel()
+            self._limit.close()
         self._is_interruptible = False
         result = AttemptResult(**vars(handled))
         if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
             self._cancel_calls()
             self._lines.close()
-            await self._journal.commit(result.result, await self._mutations(changes))
+            self._reads |= self._older_reads
+            mutations = await self._mutations(changes)
+            await self._journal.commit(result.result, mutations, list(self.pause.consumed))
         return result
 
     async def _mutations(self, changes: Changes) -> list[Mutation]:
@@ -224,7 +270,10 @@ class Attempt:
                 if value is None
                 else Mutation(key=key, put=value.encode(), expected_version=version)
             )
-        return add_logs(mutations, changes)
+        mutations = add_logs(mutations, changes)
+        if changes.taken:
+            mutations += taken_rows(self._journals, Address.of(self.key[0], self._assignment.user), changes.taken)
+        return mutations
 
     @property
     def _idempotency_key(self) -> str:
@@ -234,8 +283,24 @@ class Attempt:
         assignment = self._assignment
         trace_context = dict(assignment.trace_context) if assignment.trace_context else {}
         return Invocation(
-            *self.key, assignment.name, assignment.user, assignment.arguments, self._idempotency_key, trace_context
+            *self.key,
+            assignment.name,
+            assignment.user,
+            assignment.arguments,
+            self._idempotency_key,
+            trace_context,
+            self._journal.may_have_steps,
+            assignment.restarts,
         )
+
+    def _on_pause(self) -> None:
+        is_idle, idle_attempts = self.pause.is_idle, self._stream.idle_attempts
+        if is_idle != (self in idle_attempts):
+            (idle_attempts.add if is_idle else idle_attempts.remove)(self)
+            self._limit.update(is_idle)
+            self._stream.send_status()
+        if self._result is None and (report := self.pause.report()):
+            self._stream.send(self, report)
 
     def _time_out(self) -> None:
         self.stop(task_pb2.ATTEMPT_OUTCOME_TIMED_OUT, f"timed out after {self._assignment.timeout_s:g} s")
@@ -280,6 +345,22 @@ class Attempt:
                 if not frees_space:
                     await self._check_room()
                 self._check_lease()
+                return request.respond(self._journals.clock.wall_ms())
+            case Now():
+                return request.respond(self._journals.clock.wall_ms() + 1)  # Rounded up, so that no wait is short.
+            case Commit(changes, entries):
+                await self._commit_point(changes, entries)
+                return request.respond(None)
+            case ForgetReads():
+                self._reads, self._older_reads = {}, self._reads | self._older_reads
+                return request.respond(None)
+            case Wait():
+                return request.respond(await self._wait(request))
+            case DropSignals(ids):
+                self.pause.drop_signals(ids)
+                return request.respond(None)
+            case SendSignal(task_id, signal):
+                await self._router.signal(task_id, task_pb2.TaskSignal(**vars(signal)))
                 return request.respond(None)
             case ReserveTokens(tokens):
                 return request.respond(await self._reserve_tokens(tokens))
@@ -290,8 +371,31 @@ class Attempt:
                 return request.respond(await self._submit(task_pb2.TaskSubmission(**vars(submission))))
             case Result(task_id):
                 return request.respond(await self._wait_for_child(task_id))
+            case TakePending():
+                asked = task_pb2.TakePendingRequest(attempt=self._assignment.attempt, **vars(request))
+                found = await self._router.take_pending(self._assignment.task_id, asked)
+                return request.respond([(each.id, each.arguments) for each in found])
+            case StopForMessage(message_id, steps_aside):
+                outcome, reason = task_pb2.ATTEMPT_OUTCOME_INTERRUPTED, f"interrupted by task {message_id}"
+                self._stop_with(AttemptResult(outcome=outcome, error=reason, steps_aside=steps_aside))
+                return request.respond(None)
             case _:
                 assert_never(request)
+
+    async def _commit_point(self, changes: Changes, entries: list[JournalEntry]) -> None:
+        self._reads |= self._older_reads
+        mutations = await self._mutations(changes)
+        await self._journal.commit_point([task_pb2.JournalEntry(**vars(entry)) for entry in entries], mutations)
+        self._reads, self._older_reads = {}, {}
+        self._lines.renew()
+        self._limit.update(is_idle=False, renews=True)
+        self.pause.note_commit()
+
+    async def _wait(self, request: Wait) -> Wakeup:
+        stay_s = resident_s(request, self._journal.head.steps, len(self._stream.idle_attempts))
+        if request.activity == "running" or request.children:  # A wait for a child has its own release.
+            return await self.pause.wait(request, stay_s)
+        return await self.quotas.wait_unallocated(self.pause.wait(request, stay_s), lambda each: not each.must_suspend)
 
     async def _read_state(self, key: str) -> str | None:
         if key not in self._reads:
