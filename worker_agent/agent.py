@@ -71,6 +71,8 @@ from worker_agent.tasks.dispatcher.service import TaskService
 from worker_agent.tasks.journal.collector import Collector
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.tasks.state_access import check_access
+from worker_agent.tasks.timers.host import Timers, send_locally
+from worker_agent.tasks.timers.service import ScheduleService
 from worker_agent.telemetry.health import WorkerStatus, health_document, health_parts, heartbeat_metrics, make_registry
 from worker_agent.telemetry.probes import WORKER_PATH, HealthProbes
 from worker_agent.telemetry.readiness import Readiness
@@ -223,7 +225,7 @@ class WorkerAgent:
         self._dispatchers.start()
         stack.push_async_callback(self._dispatchers.close)
         stack.push_async_callback(self._state.close)
-        stack.push_async_callback(_start_tasks(self._collector.run()))
+        stack.push_async_callback(_start_tasks(self._collector.run(), self._timers.run()))
         readiness = Readiness(self._cluster, self._status)
         stack.push_async_callback(_start_tasks(readiness.run()))
         registry = make_registry(self._status)
@@ -350,6 +352,9 @@ class WorkerAgent:
             grants,
             lambda instance_id: credentials.policy.message.weights.get(instance_id, 1.0) if credentials else 1.0,
         )
+        local = Journals(partial(send_locally, self._state.core), self._cluster_clock)
+        self._timers = Timers(self._shards, local, self._cluster.task_router, self._dispatchers.task_id_key)
+        self._state.core.on_write = self._timers.on_write
         self._tokens = TokenVerifier(self._cluster.tokens.sync, self._clock, masters.digests)
         callers = Callers(self._tokens, grants, self._cluster.task_router.catalog)
         intake = Intake(self._dispatchers, callers, self._cluster.quotas, self._config.tasks)
@@ -365,6 +370,7 @@ class WorkerAgent:
             launches,
             TaskService(self._dispatchers, callers, intake),
             self._quotas,
+            ScheduleService(local, self._cluster.task_router, callers),
             self._guard,
         )
         recorded = self._executor.recorded if self._executor else RecordedMetrics(self._clock.monotonic())

@@ -24,6 +24,8 @@ from coordinator.api.v1 import (
     quota_pb2_grpc,
     replication_pb2,
     replication_pb2_grpc,
+    schedule_pb2,
+    schedule_pb2_grpc,
     state_pb2,
     state_pb2_grpc,
     task_pb2,
@@ -54,6 +56,7 @@ class WorkerServer:
         launches: launch_pb2_grpc.LaunchServiceServicer,
         tasks: TaskService,
         quotas: quota_pb2_grpc.QuotaServiceServicer,
+        schedules: schedule_pb2_grpc.ScheduleServiceServicer,
         guard: Guard,
     ) -> None:
         self._address = address
@@ -69,6 +72,7 @@ class WorkerServer:
         task_pb2_grpc.add_TaskServiceServicer_to_server(tasks, registrar)
         dispatch_pb2_grpc.add_DispatchServiceServicer_to_server(tasks, registrar)
         quota_pb2_grpc.add_QuotaServiceServicer_to_server(quotas, registrar)
+        schedule_pb2_grpc.add_ScheduleServiceServicer_to_server(schedules, registrar)
         access_pb2_grpc.add_DaemonAccessServiceServicer_to_server(guard, registrar)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         files = (
@@ -77,6 +81,7 @@ class WorkerServer:
             launch_pb2.DESCRIPTOR,
             task_pb2.DESCRIPTOR,
             dispatch_pb2.DESCRIPTOR,
+            schedule_pb2.DESCRIPTOR,
         )
         services = [file.services_by_name.values() for file in files]
         names = [service.full_name for found in services for service in found]

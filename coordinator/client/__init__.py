@@ -21,6 +21,7 @@ from coordinator.common.model.errors import (
     IndefiniteError,
     InvalidArguments,
     InvalidRequest,
+    InvalidSchedule,
     NoLeader,
     NotLeader,
     NotPrimary,
@@ -39,6 +40,7 @@ from coordinator.common.model.errors import (
     TaskNotFound,
     TimedOut,
     TooFewReplicas,
+    TooManySchedules,
     Unauthenticated,
     UnknownTask,
     Unreachable,
@@ -60,6 +62,7 @@ from coordinator.common.rpc.state.types import (
 )
 from coordinator.common.tls.credentials import load_credentials
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
+from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks.history import LogLine, Retraction, Step
 
 __all__ = [
@@ -82,6 +85,7 @@ __all__ = [
     "IndefiniteError",
     "InvalidArguments",
     "InvalidRequest",
+    "InvalidSchedule",
     "LogLine",
     "NoLeader",
     "NotLeader",
@@ -99,6 +103,7 @@ __all__ = [
     "Refused",
     "Retraction",
     "Scan",
+    "Schedule",
     "StateClient",
     "Step",
     "TaskCancelled",
@@ -108,6 +113,7 @@ __all__ = [
     "TaskNotFound",
     "TimedOut",
     "TooFewReplicas",
+    "TooManySchedules",
     "Unauthenticated",
     "UnknownTask",
     "Unreachable",

@@ -26,6 +26,7 @@ from coordinator.features.quotas.client import AsyncQuotasClient, QuotasClient
 from coordinator.features.scaling.autoscaling.client import AsyncScalingClient, ScalingClient
 from coordinator.features.scaling.bottlenecks.client import AsyncBottlenecksClient, BottlenecksClient
 from coordinator.features.scaling.provisioning.client import AsyncInstancesClient, InstancesClient
+from coordinator.features.schedules.client import AsyncSchedulesClient, SchedulesClient
 from coordinator.features.tasks.client import (
     AsyncPoolsClient,
     AsyncQueuesClient,
@@ -57,6 +58,7 @@ class AsyncClusterClient(AsyncAdminClient):
         self.tasks = connection.shared(AsyncTasksClient)
         self.queues = connection.shared(AsyncQueuesClient)
         self.pools = connection.shared(AsyncPoolsClient)
+        self.schedules = connection.shared(AsyncSchedulesClient)
         self.cron = connection.shared(AsyncCronClient)
         self.quotas = connection.shared(AsyncQuotasClient)
         self.metrics = connection.shared(AsyncMetricsClient)
@@ -105,6 +107,7 @@ class ClusterClient(AdminClient):
         self.tasks = TasksClient(connection)
         self.queues = QueuesClient(connection)
         self.pools = PoolsClient(connection)
+        self.schedules = SchedulesClient(connection)
         self.cron = CronClient(connection)
         self.quotas = QuotasClient(connection)
         self.metrics = MetricsClient(connection)

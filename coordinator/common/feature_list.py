@@ -154,6 +154,17 @@ FEATURES: tuple[Feature, ...] = (
         event_kinds=("app", "broker"),
     ),
     Feature(
+        "schedules",
+        roles="coordinator.features.schedules.roles:ROLES",
+        commands=(
+            CliCommand(
+                "schedules",
+                "coordinator.features.schedules.cli.commands:schedules",
+                "Run tasks for a user at given times.",
+            ),
+        ),
+    ),
+    Feature(
         "autoscaling",
         machine="coordinator.features.scaling.autoscaling.machine:PART",
         server="coordinator.features.scaling.autoscaling.server:PART",

@@ -7,13 +7,15 @@ import json
 import logging
 import sys
 from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import cached_property, partial
-from typing import Any, NamedTuple, ParamSpec, TypeVar, overload
+from typing import Any, NamedTuple, ParamSpec, TypeVar, Unpack, overload
 from uuid import UUID, uuid4
 
-from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.errors import InvalidRequest, UnknownTask
 from coordinator.common.model.keys import check_key
+from coordinator.features.schedules.model import ScheduleOptions, define
 from coordinator.features.tasks.model import parse_priority
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.browser.api import BlockingBrowser, Browser
@@ -25,6 +27,7 @@ from worker_agent.sdk.identity import Identity, digest, identify
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.client import Llm
 from worker_agent.sdk.llm.endpoint import Endpoint
+from worker_agent.sdk.outbox import Outbox
 from worker_agent.sdk.payloads import ResultType, decoder, encode
 from worker_agent.sdk.quota import BlockingQuota, Quota
 from worker_agent.sdk.replay import STEP_BYTES_MAX, Replay
@@ -42,6 +45,9 @@ from worker_agent.sdk.state import BlockingState, State
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+_is_awaited = ContextVar("is_awaited", default=False)
+"""Set while `ctx.call` submits its child, which therefore does not wait for a commit."""
 
 
 class _CacheVersions(NamedTuple):
@@ -82,6 +88,7 @@ class Context(_TaskInfo):
         self._payload_bytes_max = resources.settings.payload_bytes_max
         self._resources = resources
         self._replay = replay
+        self._outbox = Outbox(invocation.user, runtime, replay)
 
     @cached_property
     def llm(self) -> Llm:
@@ -154,7 +161,12 @@ class Context(_TaskInfo):
         A later attempt that submits the same name, user and arguments gets the same child. Like a step's, its
         arguments must not change between attempts unless the state has, or this raises NonDeterministic. Another
         `user` raises Forbidden, unless this task is declared with `cross_user=True`.
+
+        A child with `delay_s` commits with this task's state changes, and its delay counts from then. If this task
+        fails first, the child never exists. Waiting for its result submits it at once instead.
         """
+        if delay_s and not _is_awaited.get():
+            self._outbox.refuse_in_step("submits a delayed task")
         user = self.user if user is None else user
         text = encode(dict(arguments or {}), f"the arguments of {name!r}", self._payload_bytes_max)
         check_key(name, "task name")
@@ -177,7 +189,38 @@ class Context(_TaskInfo):
             idempotency_key=await self._replay.child_key(identity),
             trace_context=trace_context,
         )
+        if submission.delay_s > 0 and not _is_awaited.get():
+            return await self._outbox.delay(submission)
         return await self._runtime.call(Submit(submission))
+
+    async def schedule(
+        self,
+        name: str,
+        task: str | Callable[..., Any],
+        arguments: Mapping[str, Any] | None = None,
+        **options: Unpack[ScheduleOptions],
+    ) -> None:
+        """Run a task for this user at given times. The change commits with this task's state changes.
+
+            await ctx.schedule("heartbeat", check_in, every_s=1800)
+            await ctx.schedule("briefing", "brief", {"topic": "news"}, cron="0 9 * * *", timezone="Europe/Oslo")
+
+        The same name replaces a schedule, and repeating a call changes nothing. See `ScheduleOptions` for the times.
+
+        Raises:
+            InvalidRequest: InvalidSchedule, TooManySchedules, UnknownTask, InvalidArguments or PayloadTooLarge.
+            Forbidden: The priority is above this task's limit.
+        """
+        if callable(task):
+            names = [each for each, function in self._resources.task_functions.items() if function == task]
+            if len(names) != 1:
+                raise UnknownTask(f"{task!r} is not exactly one task of this app; pass the task's name")
+            task = names[0]
+        await self._outbox.schedule(name, define(task, arguments, **options))
+
+    async def unschedule(self, name: str) -> None:
+        """Delete one of this user's schedules when this task commits. A missing one is not an error."""
+        self._outbox.unschedule(name)
 
     async def result(self, task_id: str) -> Any:
         """Wait for a task's result without occupying a slot.
@@ -189,12 +232,18 @@ class Context(_TaskInfo):
         """
         check_key(task_id, "task id")
         identity = Identity("ctx.result", digest(["ctx.result", task_id]))
-        wait = partial(self._runtime.call, Result(task_id))
+        await self._outbox.release(task_id)
+        wait = partial(self._outbox.wait, task_id, partial(self._runtime.call, Result(task_id)))
         return await self._replay.step(identity, wait, ResultType(), max(STEP_BYTES_MAX, self._payload_bytes_max))
 
     async def call(self, /, name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> Any:
         """Submit a child task and wait for its result. Takes the options of `submit`."""
-        return await self.result(await self.submit(name, arguments, **options))
+        token = _is_awaited.set(True)
+        try:
+            task_id = await self.submit(name, arguments, **options)
+        finally:
+            _is_awaited.reset(token)
+        return await self.result(task_id)
 
     @property
     def cache(self) -> Cache:
@@ -268,5 +317,7 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
     uuid = blocking(Context.uuid)
     emit = blocking(Context.emit)
     submit = blocking(Context.submit)
+    schedule = blocking(Context.schedule)
+    unschedule = blocking(Context.unschedule)
     result = blocking(Context.result)
     call = blocking(Context.call)

@@ -37,6 +37,7 @@ class Runner:
     def __init__(self, app: App, settings: SdkSettings) -> None:
         self._app = app
         self._resources = Resources(settings)
+        self._resources.task_functions = {name: handler.function for name, handler in app.handlers.items()}
         self._batchers = {
             name: Batcher(handler.function, handler.batch_size, handler.batch_wait_s)
             for name, handler in app.handlers.items()

@@ -63,6 +63,10 @@ class Changes:
     """State values as JSON; None deletes the key."""
     size_bytes: int = 0
     """The total, which must fit one write."""
+    schedules: dict[str, str | None] = field(default_factory=dict)
+    """Hex-encoded ScheduleDefinitions by name; None deletes the schedule."""
+    children: dict[str, Submission] = field(default_factory=dict)
+    """Delayed children by id."""
 
 
 @dataclass(frozen=True)
@@ -146,6 +150,18 @@ class Submit(Request[str]):
 
 
 @dataclass(frozen=True)
+class CheckSubmission(Request[str]):
+    """Raise the error that would refuse a child task, or return the id that it would get. Nothing is queued."""
+
+    submission: Submission
+
+
+@dataclass(frozen=True)
+class ListSchedules(Request[str]):
+    """Return the names of the user's committed schedules, as a JSON list."""
+
+
+@dataclass(frozen=True)
 class Result(Request[Any]):
     """Wait for a task and return its decoded result."""
 
@@ -162,6 +178,8 @@ RuntimeRequest: TypeAlias = (
     | ReserveTokens
     | SettleTokens
     | Submit
+    | CheckSubmission
+    | ListSchedules
     | Result
 )
 

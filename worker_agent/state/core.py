@@ -70,6 +70,8 @@ class StateCore:
         """Latency of the writes submitted on this worker."""
         self.over_journal_budget: Collection[str] = ()
         """The users who may not start another task journal. The journal collector sets this."""
+        self.on_write: Callable[[str, Collection[str]], None] = lambda user, keys: None
+        """Called with the user and keys of each submitted write once it has ended, even if it failed."""
 
     # Routed requests
 
@@ -412,6 +414,7 @@ class StateCore:
             self._overlay.drop(write)
             del self._submitted[write]
             _retrieve_exception(future)
+            self.on_write(write.user, write.keys)
 
         submitted.add_done_callback(on_done)
         return submitted

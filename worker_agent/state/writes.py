@@ -24,8 +24,15 @@ from dataclasses import dataclass
 from coordinator.api.v1 import replication_pb2, state_pb2
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import KEY_BYTES_MAX, check_key
-from coordinator.common.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused, VersionConflict
-from coordinator.common.model.keys import CACHE_PREFIX, JOURNAL_PREFIX, SYSTEM_PREFIX
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    InvalidRequest,
+    RefusalReason,
+    Refused,
+    TooManySchedules,
+    VersionConflict,
+)
+from coordinator.common.model.keys import CACHE_PREFIX, JOURNAL_PREFIX, SCHEDULE_PREFIX, SCHEDULES_MAX, SYSTEM_PREFIX
 from worker_agent.storage.interface import Reader, StateItem, UserSize
 
 MUTATIONS_MAX = 1_000
@@ -137,6 +144,8 @@ def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, 
         if conflict := _conflict(user, conditional, reader):
             return Refuse(conflict)
     write = _pending_write(request)
+    if request.include_hidden and (verdict := _check_schedules(request, reader, pending)):
+        return verdict
     size = reader.size(user)
     keys_bound = size.keys + write.keys_put + sum(other.keys_put for other in pending)
     bytes_bound = size.bytes + write.bytes_put + sum(other.bytes_put for other in pending)
@@ -147,6 +156,23 @@ def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, 
         if excess := _limit_error(request, reader, settings):
             return Refuse(excess)
     return Accept(_effects(request).SerializeToString(), write)
+
+
+def _check_schedules(
+    request: state_pb2.WriteRequest, reader: Reader, pending: Sequence[PendingWrite]
+) -> WaitFor | Refuse | None:
+    """Enforce the limit on a user's schedules, which concurrent turns cannot check for themselves."""
+    is_put = {each.key: each.HasField("put") for each in request.mutations if each.key.startswith(SCHEDULE_PREFIX)}
+    # A put on condition of an existing version adds nothing.
+    if not any(is_put.get(each.key) and not each.expected_version for each in request.mutations):
+        return None
+    if others := tuple(write for write in pending if any(key.startswith(SCHEDULE_PREFIX) for key in write.keys)):
+        return WaitFor(others)
+    stored = reader.keys(request.user, SCHEDULES_MAX + 1, SCHEDULE_PREFIX)
+    if (count := sum((dict.fromkeys(stored, True) | is_put).values())) <= SCHEDULES_MAX:
+        return None
+    message = f"the user would have {count} schedules, above the limit of {SCHEDULES_MAX}; remove one first"
+    return Refuse(TooManySchedules(message))
 
 
 def _delete_user(request: state_pb2.WriteRequest, reader: Reader) -> Accept | Refuse:

@@ -1,4 +1,4 @@
-"""What a grant allows in the shards: its user's state, its task's journal, and the cache versions. Pure.
+"""What a grant allows in the shards: its user's state and schedules, its task's journal and outbox, and the cache versions. Pure.
 
 The dispatcher and the collector act on journal rows with their own authority, so the rows that an instance writes must
 be well-formed and about its own task.
@@ -13,14 +13,17 @@ from google.protobuf.message import DecodeError
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.keys_pb2 import Grant
+from coordinator.api.v1.schedule_pb2 import Outbox, ScheduleDefinition
 from coordinator.api.v1.state_pb2 import Mutation, ReadRequest, ScanRequest, WriteRequest
 from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, TASK_STATE_UNSPECIFIED
-from coordinator.common.model.errors import Forbidden, TaskNotFound
-from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.common.model.errors import Forbidden, InvalidSchedule, TaskNotFound
+from coordinator.common.model.keys import SYSTEM_PREFIX, TIMER_PREFIX
 from coordinator.features.auth.keys.grants import Grants, submission_digest
-from coordinator.features.tasks.model import task_partition
+from coordinator.features.schedules.model import ARGUMENTS_BYTES_MAX, check_name
+from coordinator.features.tasks.model import BATCH_TASKS_MAX, task_partition
 from worker_agent.tasks.executor.cache_versions import VERSION_BYTES, is_version_row
 from worker_agent.tasks.journal.layout import DONE, HEAD, OPEN, ROWS, Address, token_prefix
+from worker_agent.tasks.timers.layout import DEFINITION, OUTBOX
 
 Request = ReadRequest | ScanRequest | WriteRequest
 
@@ -34,6 +37,8 @@ def check_access(grants: Grants, request: Request, instance_id: str) -> None:
     match request:
         case ReadRequest():
             is_allowed = all(_may_reach(grant, user, key) for key in request.keys or [""])
+        case ScanRequest() if request.prefix == DEFINITION:
+            is_allowed = user == grant.user
         case ScanRequest() if request.include_hidden:
             is_allowed = request.prefix.startswith(ROWS) and _may_reach(grant, user, request.prefix)
         case ScanRequest():
@@ -61,6 +66,8 @@ def _may_reach(grant: Grant, user: str, key: str) -> bool:
 
 def _may_write(grant: Grant, user: str, mutation: Mutation) -> bool:
     key = mutation.key
+    if key.startswith(TIMER_PREFIX):
+        return _may_set_timer(grant, user, mutation)
     if not _may_reach(grant, user, key):
         return False
     if not key.startswith(SYSTEM_PREFIX):
@@ -69,6 +76,25 @@ def _may_write(grant: Grant, user: str, mutation: Mutation) -> bool:
         return not mutation.HasField("put") or key.startswith(ROWS) or _is_valid_row(grant, key, mutation.put)
     except (DecodeError, TaskNotFound):
         return False
+
+
+def _may_set_timer(grant: Grant, user: str, mutation: Mutation) -> bool:
+    """The shard's primary checks the rest of these rows before it acts on them."""
+    key = mutation.key
+    try:
+        if key.startswith(DEFINITION) and user == grant.user:
+            check_name(key.removeprefix(DEFINITION))
+            return mutation.delete or (
+                len(mutation.put) <= 2 * ARGUMENTS_BYTES_MAX
+                and ScheduleDefinition.FromString(mutation.put).priority_max == grant.priority_max
+            )
+        if key.startswith(OUTBOX + token_prefix(grant.task_id)) and user == Address.of(grant.task_id, grant.user).owner:
+            row = Outbox.FromString(mutation.put)
+            is_own = (row.parent_id, row.priority_max) == (grant.task_id, grant.priority_max)
+            return is_own and len(row.children) <= BATCH_TASKS_MAX
+    except (DecodeError, InvalidSchedule):
+        pass
+    return False
 
 
 def _is_valid_row(grant: Grant, key: str, value: bytes) -> bool:

@@ -192,6 +192,8 @@ class TaskSubmission(_message.Message):
     CREDENTIAL_FIELD_NUMBER: _builtins.int
     NONCE_FIELD_NUMBER: _builtins.int
     PRIORITY_MAX_FIELD_NUMBER: _builtins.int
+    IS_CHECK_FIELD_NUMBER: _builtins.int
+    IS_SCHEDULED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The task or pipeline."""
     arguments: _builtins.str
@@ -220,6 +222,10 @@ class TaskSubmission(_message.Message):
     """Random. Set by the router if there is no idempotency key, so that its retries apply once."""
     priority_max: _catalog_pb2.TaskPriority.ValueType
     """The most urgent class of this task and its descendants. A more urgent default class is lowered to it."""
+    is_check: _builtins.bool
+    """Only authorize and validate it, and return the id that it would get."""
+    is_scheduled: _builtins.bool
+    """A run of a schedule. It counts against the user's submission quota although it has an `id`."""
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """W3C trace context: traceparent, tracestate and baggage."""
@@ -252,10 +258,12 @@ class TaskSubmission(_message.Message):
         credential: Global___TaskCredential | None = ...,
         nonce: _builtins.str = ...,
         priority_max: _catalog_pb2.TaskPriority.ValueType = ...,
+        is_check: _builtins.bool = ...,
+        is_scheduled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "id", b"id", "idempotency_key", b"idempotency_key", "name", b"name", "nonce", b"nonce", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "id", b"id", "idempotency_key", b"idempotency_key", "is_check", b"is_check", "is_scheduled", b"is_scheduled", "name", b"name", "nonce", b"nonce", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,6 +6,8 @@
     │   ├── InvalidRequest        the request is malformed
     │   │   ├── UnknownTask       no application defines the task name
     │   │   ├── InvalidArguments  the arguments do not match the handler
+    │   │   ├── InvalidSchedule   a schedule's name or time is invalid
+    │   │   ├── TooManySchedules  the user has as many schedules as allowed
     │   │   ├── QuotaTooSmall     the amount exceeds what a quota can ever allow
     │   │   ├── WaitCycle         tasks wait for each other
     │   │   └── PayloadTooLarge   a task payload exceeds the limit
@@ -113,6 +115,14 @@ class PayloadTooLarge(InvalidRequest):
 
 class WaitCycle(InvalidRequest):
     """Tasks wait for each other, so none of them can finish. The message names them."""
+
+
+class InvalidSchedule(InvalidRequest):
+    """A schedule's name, time or time zone is invalid."""
+
+
+class TooManySchedules(InvalidRequest):
+    """The user has as many schedules as allowed. Replacing one is still possible."""
 
 
 class QuotaTooSmall(InvalidRequest):

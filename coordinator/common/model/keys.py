@@ -22,6 +22,11 @@ CACHE_PREFIX = f"{SYSTEM_PREFIX}cache/"
 JOURNAL_PREFIX = f"{SYSTEM_PREFIX}journal/"
 """The hidden keys of task journals, which sort last and do not count towards a user's size. It also starts the system
 keys that hold the journals of tasks without a user, which `include_hidden` can reach like those of the cache."""
+TIMER_PREFIX = f"{JOURNAL_PREFIX}timer/"
+"""The hidden keys of schedules and outboxes, which sort after those of journals."""
+SCHEDULE_PREFIX = f"{TIMER_PREFIX}schedule/definition/"
+SCHEDULES_MAX = 100
+"""The number of keys with SCHEDULE_PREFIX that a user can have."""
 HASH_SPACE = 1 << 64
 """Number of key hashes; the `hi` of the last shard."""
 

@@ -36,6 +36,8 @@ _BY_NAME: dict[str, type[CoordinatorError]] = {
         errors.InvalidArguments,
         errors.PayloadTooLarge,
         errors.TaskNotFound,
+        errors.InvalidSchedule,
+        errors.TooManySchedules,
         errors.QueueFull,
         errors.QuotaTooSmall,
         errors.WaitCycle,

@@ -17,6 +17,7 @@ from coordinator.api.v1 import (
     dispatch_pb2_grpc,
     launch_pb2_grpc,
     quota_pb2_grpc,
+    schedule_pb2_grpc,
     state_pb2,
     state_pb2_grpc,
     task_pb2_grpc,
@@ -50,6 +51,7 @@ class WorkerLink:
     tasks: task_pb2_grpc.TaskServiceAsyncStub
     dispatch: dispatch_pb2_grpc.DispatchServiceAsyncStub
     quotas: quota_pb2_grpc.QuotaServiceAsyncStub
+    schedules: schedule_pb2_grpc.ScheduleServiceAsyncStub
     used_at_s: float
     streams: int = 0
     """The number of open-ended streams, which keep the connection from being closed as idle."""
@@ -153,6 +155,7 @@ class WorkerLinks:
                 task_pb2_grpc.TaskServiceStub(channel),
                 dispatch_pb2_grpc.DispatchServiceStub(channel),
                 quota_pb2_grpc.QuotaServiceStub(channel),
+                schedule_pb2_grpc.ScheduleServiceStub(channel),
                 now_s,
             )
             self._close_idle(now_s)

@@ -136,7 +136,9 @@ class TaskRouter:
         try:
             if original.user:
                 check_key(original.user, "user")
-            partition = model.choose_partition(submission, catalog)
+            partition = (
+                model.task_partition(original.id) if original.id else model.choose_partition(submission, catalog)
+            )
             # The dispatcher applies the configured limit. This one keeps a huge task from failing its whole batch.
             if (size := original.ByteSize()) > model.BATCH_BYTES:
                 raise errors.PayloadTooLarge(f"the task has {size} bytes, over tasks.payload_bytes_max; send less")

@@ -96,6 +96,12 @@ class Dispatchers:
         await dispatcher.ready()
         return dispatcher
 
+    def task_id_key(self) -> bytes:
+        """Return the secret that task ids derive from. Raises NotPrimary until it and the leader's time are known."""
+        if not self._clock.is_set:
+            raise NotPrimary(f"worker {self.worker_id} has not received the leader's time yet")
+        return self.grants.keys().task_id_key
+
     def stats(self) -> list[task_pb2.PartitionStats]:
         """Return the statistics of the partitions dispatched here."""
         return [each.stats() for each in self._running.values() if each.is_loaded and each.failure is None]

@@ -11,6 +11,7 @@ from coordinator.common.tls.certificates import Identity
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import TaskSettings
+from worker_agent.tasks.dispatcher.admission import admit
 from worker_agent.tasks.dispatcher.callers import Callers, audit_refusal
 from worker_agent.tasks.dispatcher.host import Dispatchers
 
@@ -55,7 +56,8 @@ class Intake:
                 continue
             gateway = (peer.id if peer else request.instance_id) if caller.kind == "token" else ""
             # Children, pipeline stages and restored records continue a submission that has been counted.
-            if not task.id and not task.parent_id and policy.is_limited(("submissions",), task.user, gateway):
+            is_new = not task.is_check and (task.is_scheduled or not (task.id or task.parent_id))
+            if is_new and policy.is_limited(("submissions",), task.user, gateway):
                 gateways[index] = gateway
             task.ClearField("credential")
             task.id = task.id or model.new_task_id(task, partition, secret)
@@ -70,6 +72,12 @@ class Intake:
             for index, refusal in zip(indexes, refusals, strict=True):
                 if refusal:
                     outcomes[index] = SubmitOutcome(error=encode_error(refusal))
+        for index in remaining():
+            if tasks[index].is_check:
+                try:
+                    outcomes[index] = SubmitOutcome(id=admit(tasks[index], partition, catalog, self._settings, 0).id)
+                except CoordinatorError as error:
+                    outcomes[index] = SubmitOutcome(error=encode_error(error))
         if indexes := remaining():
             outcomes |= zip(indexes, await dispatcher.submit([tasks[each] for each in indexes], catalog), strict=True)
         return [outcomes[index] for index in range(len(tasks))]

@@ -31,8 +31,10 @@ from worker_agent.sdk.runtime import (
     CacheInvalidate,
     CacheVersion,
     Changes,
+    CheckSubmission,
     Invocation,
     JournalEntry,
+    ListSchedules,
     ReadJournal,
     ReadState,
     ReserveTokens,
@@ -41,8 +43,10 @@ from worker_agent.sdk.runtime import (
     RuntimeRequest,
     SettleTokens,
     StartStep,
+    Submission,
     Submit,
 )
+from worker_agent.tasks.executor import outbox
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.cycles import Waits
@@ -51,6 +55,7 @@ from worker_agent.tasks.journal.layout import OUTPUTS, STEPS
 from worker_agent.tasks.journal.lines import LineLimiter
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.tasks.journal.writer import AlreadyEnded, Fenced, JournalWriter
+from worker_agent.tasks.timers.layout import DEFINITION
 
 Outcome: TypeAlias = task_pb2.AttemptOutcome.ValueType
 Report = AttemptRef | AttemptResult
@@ -201,6 +206,8 @@ class Attempt:
             self._cancel_calls()
             self._lines.close()
             await self._journal.commit(result.result, await self._mutations(changes))
+            if changes.children:
+                await outbox.forward_early(changes, assignment.task_id, self._idempotency_key, self._router)
         return result
 
     async def _mutations(self, changes: Changes) -> list[Mutation]:
@@ -213,6 +220,9 @@ class Attempt:
                 if value is None
                 else Mutation(key=key, put=value.encode(), expected_version=version)
             )
+        if changes.schedules or changes.children:
+            now_ms = self._journals.clock.wall_ms()
+            mutations += outbox.outbox_mutations(changes, self._assignment, self._idempotency_key, now_ms)
         return mutations
 
     @property
@@ -270,7 +280,14 @@ class Attempt:
                 self.quotas.settle_tokens(reservation_id, tokens)
                 return request.respond(None)
             case Submit(submission):
-                return request.respond(await self._submit(task_pb2.TaskSubmission(**vars(submission))))
+                return request.respond(await self._submit(submission))
+            case CheckSubmission(submission):
+                return request.respond(await self._submit(submission, is_check=True))
+            case ListSchedules():
+                if DEFINITION not in self._reads:
+                    names = await outbox.schedule_names(self._journals, self._assignment.user)
+                    self._reads.setdefault(DEFINITION, names)
+                return request.respond(self._reads[DEFINITION].value.decode())
             case Result(task_id):
                 return request.respond(await self._wait_for_child(task_id))
             case _:
@@ -316,12 +333,12 @@ class Attempt:
         """A router with only this attempt's authority."""
         return self._services.router.on_behalf_of(lambda: task_pb2.TaskCredential(grant=self.grant))
 
-    async def _submit(self, submission: task_pb2.TaskSubmission) -> str:
+    async def _submit(self, submission: Submission, is_check: bool = False) -> str:
         await self._journal.open()
         self._check_lease()
-        submission.idempotency_key = f"{self._idempotency_key}/{submission.idempotency_key}"
-        submission.caller_id = submission.parent_id = self._assignment.task_id
-        return (await self._router.submit(submission)).id
+        child = outbox.child_submission(submission, self._assignment.task_id, self._idempotency_key)
+        child.is_check = is_check
+        return (await self._router.submit(child)).id
 
     async def _wait_for_child(self, task_id: str) -> Any:
         self.awaited_children += 1

@@ -10,6 +10,7 @@ from pydantic import TypeAdapter
 from coordinator import __version__
 from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.common.model.scope import Scope
+from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks.model import find_definition
 from worker_agent.tasks.gateway import schema
 
@@ -35,6 +36,8 @@ def openapi_document(catalog: Catalog, scope: Scope) -> Json:
         tuple[schema.Accepted, schema.TaskList, schema.StepPage, schema.LogPage, schema.UserToken, schema.Error]
     )
     schemas = bodies.json_schema(ref_template=_SCHEMAS + "{model}")["$defs"]
+    schedules = TypeAdapter(tuple[schema.ScheduleList, schema.ScheduleCount])
+    schemas |= schedules.json_schema(ref_template=_SCHEMAS + "{model}")["$defs"]
     options = [*_query(schema.SubmitQuery), _header("Idempotency-Key", "Repeated submissions return the same task.")]
     paths = {}
     for name in sorted(filter(scope.lists, [*catalog.tasks, *catalog.pipelines])):
@@ -55,7 +58,7 @@ def openapi_document(catalog: Catalog, scope: Scope) -> Json:
         "openapi": "3.1.0",
         "info": {"title": "Fleet Coordinator tasks", "version": __version__},
         "security": [{"token": []}],
-        "paths": paths | _common_paths(),
+        "paths": paths | _common_paths() | _schedule_paths(),
         "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
     }
 
@@ -79,6 +82,27 @@ def _common_paths() -> Json:
         "/v1/tasks/{id}/steps": {"get": _operation("get_task_steps", "Get a page of its steps.", page, steps)},
         "/v1/tasks/{id}/logs": {"get": _operation("get_task_logs", "Get a page of its log.", page, lines)},
         "/v1/tasks/{id}/events": {"get": _operation("stream_task", "Stream its output.", [task_id, resume], events)},
+    }
+
+
+def _schedule_paths() -> Json:
+    name = {"name": "name", "in": "path", "required": True, "schema": {"type": "string"}}
+    user, count, one = _query(schema.UserQuery), _response(schema.ScheduleCount), _response(Schedule)
+    options = [{**each, "required": each["name"] == "task"} for each in _query(schema.ScheduleQuery)]
+    put = _operation("put_schedule", "Create or replace a schedule.", [name, *options], one)
+    named = [name, *user]
+    return {
+        "/v1/schedules": {
+            "get": _operation("list_schedules", "List a user's schedules.", user, _response(schema.ScheduleList)),
+            "delete": _operation("delete_schedules", "Delete all of a user's schedules.", user, count),
+        },
+        "/v1/schedules/{name}": {
+            "put": put | {"requestBody": {"content": _content({"type": "object"})}},
+            "get": _operation("get_schedule", "Get a schedule with its last run.", named, one),
+            "delete": _operation("delete_schedule", "Delete a schedule.", named, count),
+        },
+        "/v1/schedules/{name}/pause": {"post": _operation("pause_schedule", "Start no more runs.", named, count)},
+        "/v1/schedules/{name}/resume": {"post": _operation("resume_schedule", "Undo a pause.", named, count)},
     }
 
 

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import aclosing, contextmanager, suppress
+from functools import partial
 from typing import Any, TypeVar
 
 from aiohttp import web
 from pydantic import ValidationError
 
 from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
 from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
@@ -31,6 +33,8 @@ from coordinator.common.tls import audit
 from coordinator.features.auth.tokens.model import SECRET_PREFIX, Token
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
 from coordinator.features.auth.tokens.verifier import TokenVerifier
+from coordinator.features.schedules.client import AsyncSchedulesClient
+from coordinator.features.schedules.model import make_timing
 from coordinator.features.tasks.history import LogLine, Step
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.router import TaskRouter
@@ -44,20 +48,30 @@ EVENT_STREAM = "text/event-stream"
 TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
 
 Query = TypeVar("Query", bound=schema.Query)
+UserQuery = TypeVar("UserQuery", bound=schema.UserQuery)
 
 
 class TaskRoutes:
     """Translates HTTP requests to router calls."""
 
-    def __init__(self, router: TaskRouter, verifier: TokenVerifier) -> None:
+    def __init__(self, router: TaskRouter, verifier: TokenVerifier, schedules: AsyncSchedulesClient) -> None:
+        self._unrestricted_schedules = schedules
         self._unrestricted_router = router
         self._verifier = verifier
         self._released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def table(self) -> list[web.RouteDef]:
         """Return the routes to register."""
+        change, schedules = self._change_schedules, AsyncSchedulesClient
         return [
             web.get("/v1/openapi.json", self._openapi),
+            web.get("/v1/schedules", self._list_schedules),
+            web.delete("/v1/schedules", partial(change, schedules.delete)),
+            web.put("/v1/schedules/{name}", self._put_schedule),
+            web.get("/v1/schedules/{name}", self._get_schedule),
+            web.delete("/v1/schedules/{name}", partial(change, schedules.delete)),
+            web.post("/v1/schedules/{name}/pause", partial(change, schedules.pause)),
+            web.post("/v1/schedules/{name}/resume", partial(change, schedules.resume)),
             web.post("/v1/tokens", self._mint),
             web.get("/v1/tasks", self._list),
             web.post("/v1/tasks/{name}", self._submit),
@@ -160,6 +174,49 @@ class TaskRoutes:
         task = await router.get(request.match_info["id"])  # Report an unknown id before sending status 200.
         return await self._stream(request, router, task.id, b": connected\n\n", after)
 
+    async def _authorize_user(
+        self, request: web.Request, kind: type[UserQuery]
+    ) -> tuple[AsyncSchedulesClient, UserQuery, Scope]:
+        token, _ = await self._authorize(request, "SubmitTasks")
+        query = _parse_query(request, kind)
+        query.user = query.user or token.scope.user or ""
+        if not query.user:
+            raise InvalidRequest("query parameter 'user' is missing; add it, or use a user's token")
+        with _audited(request, "Schedules", token):
+            token.scope.check(query.user, getattr(query, "task", ""))
+        return self._unrestricted_schedules.on_behalf_of(_secret(request)), query, token.scope
+
+    async def _list_schedules(self, request: web.Request) -> web.Response:
+        client, query, _ = await self._authorize_user(request, schema.UserQuery)
+        return json_response({"schedules": [each.to_plain() for each in await client.list(user=query.user)]})
+
+    async def _get_schedule(self, request: web.Request) -> web.Response:
+        client, query, _ = await self._authorize_user(request, schema.UserQuery)
+        return json_response((await client.get(request.match_info["name"], user=query.user)).to_plain())
+
+    async def _put_schedule(self, request: web.Request) -> web.Response:
+        client, query, scope = await self._authorize_user(request, schema.ScheduleQuery)
+        # The shard worker parses the cron expression and the arguments, off its event loop.
+        timing = make_timing(query.cron, query.every_s, query.at, query.timezone)
+        definition = ScheduleDefinition(
+            task=query.task,
+            arguments=await _read_arguments(request),
+            timing=timing,
+            priority=parse_priority(query.priority),
+        )
+        try:
+            schedule = await client.put(query.user, request.match_info["name"], definition, query.paused)
+        except UnknownTask:
+            if scope.tasks is None:
+                raise
+            raise UnknownTask(f"unknown task {query.task!r}; start a worker whose app has it") from None
+        return json_response(schedule.to_plain())
+
+    async def _change_schedules(self, method: Callable[..., Awaitable[int]], request: web.Request) -> web.Response:
+        client, query, _ = await self._authorize_user(request, schema.UserQuery)
+        name = request.match_info.get("name", "")
+        return json_response(schema.ScheduleCount(await method(client, name, user=query.user, all=not name)))
+
     async def _authorize(self, request: web.Request, method: str) -> tuple[Token, TaskRouter]:
         """Return the caller's token, and a router that has only its authority."""
         with _audited(request, method):
@@ -239,14 +296,18 @@ def _audited(request: web.Request, method: str, token: Token | None = None) -> I
         raise
 
 
-async def _read_submission(request: web.Request, query: schema.SubmitQuery) -> task_pb2.TaskSubmission:
-    """Build a submission. The body is passed on as text, because the dispatcher parses and validates it."""
+async def _read_arguments(request: web.Request) -> str:
+    """Return the body as text, because the dispatcher parses and validates it."""
     try:
-        arguments = (await request.read()).decode("utf-8-sig")
+        return (await request.read()).decode("utf-8-sig")
     except web.HTTPRequestEntityTooLarge:
         raise PayloadTooLarge("the request body exceeds tasks.payload_bytes_max; send less") from None
     except (UnicodeError, web.RequestPayloadError):
         raise InvalidArguments("cannot read the request body; send an uncompressed JSON object in UTF-8") from None
+
+
+async def _read_submission(request: web.Request, query: schema.SubmitQuery) -> task_pb2.TaskSubmission:
+    arguments = await _read_arguments(request)
     try:
         return task_pb2.TaskSubmission(
             name=request.match_info["name"],

@@ -2,12 +2,14 @@
 
 import json
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field
 
 from coordinator.api.v1 import task_pb2
 from coordinator.features.auth.tokens.user_tokens import DEFAULT_USER_TTL_S, USER_TTL_S_MAX
+from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks import model
 from coordinator.features.tasks.history import LogLine, Step
 
@@ -68,6 +70,38 @@ class ListQuery(Query):
     pool: str = ""
     state: State | None = None
     limit: int = Field(model.LIST_TASKS_DEFAULT, ge=1, le=1_000)
+
+
+class UserQuery(Query):
+    """The user of a call about schedules."""
+
+    user: str = Field("", description="The user that the schedules belong to. A user's token implies it.")
+
+
+class ScheduleQuery(UserQuery):
+    """The options of a schedule. Give exactly one of `cron`, `every_s` and `at`."""
+
+    task: str = Field(min_length=1, description="The task or pipeline to run. The body holds its arguments.")
+    cron: str | None = Field(None, description="Run at these calendar times.")
+    every_s: float | None = Field(None, description="Run at this interval.")
+    at: datetime | None = Field(None, description="Run once, at this time.")
+    timezone: str = Field("", description="The IANA zone of `cron` (default: UTC), or of an `at` without an offset.")
+    priority: str = Field("", description="Overrides the task's class: P0 to P6.")
+    paused: bool = Field(False, description="Start no runs until it is resumed.")
+
+
+@dataclass(frozen=True)
+class ScheduleList:
+    """All schedules of the user that are within the token's scope."""
+
+    schedules: list[Schedule]
+
+
+@dataclass(frozen=True)
+class ScheduleCount:
+    """The number of schedules that matched."""
+
+    count: int
 
 
 @dataclass(frozen=True)

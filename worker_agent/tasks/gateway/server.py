@@ -51,7 +51,7 @@ class Gateway:
         self._health = health
         self._catalog = cluster.task_router.catalog
         self._tls = _tls_context(credentials) if settings.gateway_tls else None
-        self._routes = TaskRoutes(cluster.task_router, verifier)
+        self._routes = TaskRoutes(cluster.task_router, verifier, cluster.schedules)
         self._is_stopping = False
         self._probed_at_s = -math.inf
         # aiohttp's limit is exclusive in some versions. The dispatcher enforces the exact one.

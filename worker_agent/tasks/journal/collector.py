@@ -21,7 +21,7 @@ from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, NotPrimary
-from coordinator.common.model.keys import JOURNAL_PREFIX
+from coordinator.common.model.keys import JOURNAL_PREFIX, TIMER_PREFIX
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.features.tasks.model import FINAL_STATES, REPLAYABLE_STATES
 from coordinator.features.tasks.settings import TaskSettings
@@ -113,7 +113,7 @@ class Collector:
         after = ""
         while owners := _reader(shard).users(after, PAGE_ROWS):
             for owner in owners:
-                if _reader(shard).keys(owner, 1, JOURNAL_PREFIX):
+                if min(_reader(shard).keys(owner, 1, JOURNAL_PREFIX), default=TIMER_PREFIX) < TIMER_PREFIX:
                     await self._reconcile(shard, owner)
                     await self._collect_owner(shard, owner, 0)
                     usage[owner] = _journal_bytes(shard, owner)

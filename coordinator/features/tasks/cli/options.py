@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from coordinator.common.console.times import parse_duration_s
+from coordinator.common.model.options import parse_json_object
 from coordinator.features.tasks.model import LIST_TASKS_DEFAULT, LIST_TASKS_MAX, QUEUES
 
 pool_option = click.option("--pool", default="", help="Only this pool.")
@@ -25,12 +26,33 @@ limit_option = click.option(
 
 def duration_option(*names: str, help: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Declare an option that takes seconds or a duration such as 2h30m. It is 0 if absent."""
-    return click.option(*names, type=_parse_seconds, default="0", metavar="DURATION", help=help)
+    return click.option(*names, type=parse_seconds, default="0", metavar="DURATION", help=help)
 
 
-def _parse_seconds(text: str) -> float:
+def parse_seconds(text: str) -> float:
+    """Convert seconds or a duration such as 2h30m. Raises click.BadParameter."""
     with suppress(ValueError):
         parsed_s = parse_duration_s(text)
         if 0 <= (seconds := float(text.removesuffix("s") if parsed_s is None else parsed_s)) < math.inf:
             return seconds
     raise click.BadParameter(f"{text!r} is not a duration; use seconds, or a value such as 90s or 2h30m")
+
+
+def _read_arguments(text: str) -> dict[str, Any]:
+    try:
+        if text.startswith("@"):
+            with click.open_file(text[1:], encoding="utf-8-sig") as file:
+                text = file.read()
+        return parse_json_object(text)
+    except (OSError, ValueError) as error:
+        raise click.BadParameter(str(error)) from None
+
+
+arguments_option = click.option(
+    "--args",
+    "arguments",
+    type=_read_arguments,
+    default="{}",
+    metavar="JSON",
+    help="The arguments: a JSON object, @FILE, or @- for standard input.",
+)

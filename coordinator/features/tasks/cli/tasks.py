@@ -14,9 +14,14 @@ from coordinator.common.console.errors import EXIT_FAILED
 from coordinator.common.console.output import echo
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.model.errors import CoordinatorError, TaskError
-from coordinator.common.model.options import parse_json_object
 from coordinator.features.tasks.cli import formatting
-from coordinator.features.tasks.cli.options import duration_option, limit_option, pool_option, queue_option
+from coordinator.features.tasks.cli.options import (
+    arguments_option,
+    duration_option,
+    limit_option,
+    pool_option,
+    queue_option,
+)
 from coordinator.features.tasks.client import TaskHandle, TaskOptions, TasksClient
 from coordinator.features.tasks.history import Overview, Retraction
 from coordinator.features.tasks.model import FINAL_STATES, STATES, state_name
@@ -38,26 +43,9 @@ def tasks() -> None:
     """Submit, inspect and cancel tasks."""
 
 
-def _read_arguments(text: str) -> dict[str, Any]:
-    try:
-        if text.startswith("@"):
-            with click.open_file(text[1:], encoding="utf-8-sig") as file:
-                text = file.read()
-        return parse_json_object(text)
-    except (OSError, ValueError) as error:
-        raise click.BadParameter(str(error)) from None
-
-
 @tasks.command()
 @click.argument("name")
-@click.option(
-    "--args",
-    "arguments",
-    type=_read_arguments,
-    default="{}",
-    metavar="JSON",
-    help="The arguments: a JSON object, @FILE, or @- for standard input.",
-)
+@arguments_option
 @click.option("--user", default="", help="The user whose state the handler sees.")
 @click.option("--priority", default="", metavar="P0..P6", help="The priority class. Defaults to the handler's.")
 @duration_option("--delay", "delay_s", help="Do not start before this much time has passed.")

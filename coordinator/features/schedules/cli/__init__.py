@@ -1,0 +1,1 @@
+"""The `clusterctl schedules` commands."""

@@ -1,0 +1,119 @@
+"""The client namespace for the schedules of users."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Mapping
+from copy import copy
+from typing import Any, Self, Unpack
+
+from coordinator.api.v1 import schedule_pb2
+from coordinator.common.model import check_key, key_hash
+from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.rpc.blocking import blocking
+from coordinator.common.rpc.connection import BlockingNamespace, Namespace
+from coordinator.common.rpc.masters import new_request_id
+from coordinator.common.tls import attribution
+from coordinator.features.schedules import model
+from coordinator.features.schedules.model import Schedule, ScheduleOptions
+
+
+def not_found(user: str, name: str) -> Refused:
+    """Return the error for a schedule that does not exist."""
+    return Refused(RefusalReason.NOT_FOUND, f"user {user!r} has no schedule {name!r}; list the user's schedules")
+
+
+class AsyncSchedulesClient(Namespace):
+    """`cluster.schedules`: tasks that run for a user at given times. Changes are durable when a call returns."""
+
+    _token = ""
+
+    def on_behalf_of(self, token: str) -> Self:
+        """Return a view whose calls have only a bearer token's authority."""
+        view = copy(self)
+        view._token = token
+        return view
+
+    async def create(
+        self,
+        name: str,
+        task: str,
+        arguments: Mapping[str, Any] | None = None,
+        *,
+        user: str,
+        paused: bool = False,
+        **options: Unpack[ScheduleOptions],
+    ) -> Schedule:
+        """Create a schedule, or replace the user's schedule of that name. One that is paused stays paused.
+
+            cluster.schedules.create("briefing", "brief", user="ann", cron="0 9 * * *", timezone="Europe/Oslo")
+
+        Raises:
+            InvalidRequest: InvalidSchedule, TooManySchedules, UnknownTask, InvalidArguments or PayloadTooLarge.
+        """
+        return await self.put(user, name, model.define(task, arguments, **options), paused)
+
+    async def put(self, user: str, name: str, definition: schedule_pb2.ScheduleDefinition, paused: bool) -> Schedule:
+        """Like `create`, with a definition that only the cluster checks."""
+        model.check_name(name)
+        request = schedule_pb2.PutScheduleRequest(
+            name=name, definition=definition, pause=paused, request_id=new_request_id()
+        )
+        return Schedule.from_proto(user, (await self._call("PutSchedule", user, request)).schedule)
+
+    async def list(self, *, user: str) -> builtins.list[Schedule]:
+        """Return all schedules of a user, sorted by name."""
+        response = await self._call("ListSchedules", user, schedule_pb2.ListSchedulesRequest())
+        return [Schedule.from_proto(user, each) for each in response.schedules]
+
+    async def get(self, name: str, *, user: str) -> Schedule:
+        """Return a schedule with its next run, last run and last error. Raises Refused if it does not exist."""
+        model.check_name(name)
+        for each in (await self._call("ListSchedules", user, schedule_pb2.ListSchedulesRequest(name=name))).schedules:
+            return Schedule.from_proto(user, each)
+        raise not_found(user, name)
+
+    async def delete(self, name: str = "", *, user: str, all: bool = False) -> int:
+        """Delete a schedule, or `all` of the user's, and return how many existed. A queued run continues."""
+        return await self._change(schedule_pb2.SCHEDULE_ACTION_DELETE, user, name, all)
+
+    async def pause(self, name: str = "", *, user: str, all: bool = False) -> int:
+        """Start no more runs of a schedule, or of `all`, and return how many. Raises Refused for an unknown name."""
+        return await self._change(schedule_pb2.SCHEDULE_ACTION_PAUSE, user, name, all)
+
+    async def resume(self, name: str = "", *, user: str, all: bool = False) -> int:
+        """Undo `pause`. A repeating schedule skips the times that have passed. Raises Refused for an unknown name."""
+        return await self._change(schedule_pb2.SCHEDULE_ACTION_RESUME, user, name, all)
+
+    async def _change(self, action: schedule_pb2.ScheduleAction.ValueType, user: str, name: str, all: bool) -> int:
+        if name:
+            model.check_name(name)
+        request = schedule_pb2.ChangeSchedulesRequest(name=name, all=all, action=action, request_id=new_request_id())
+        count: int = (await self._call("ChangeSchedules", user, request)).count
+        if name and not count and action != schedule_pb2.SCHEDULE_ACTION_DELETE:
+            raise not_found(user, name)
+        return count
+
+    async def _call(self, method: str, user: str, request: Any) -> Any:
+        check_key(user, "user")
+        request.user, request.token = user, self._token
+        return await self._connection.state_calls.call_primary(
+            key_hash(user),
+            lambda link, attempt_s: getattr(link.schedules, method)(
+                request, timeout=attempt_s, **attribution.call_options()
+            ),
+            self._masters.timeout_s,
+        )
+
+
+class SchedulesClient(BlockingNamespace[AsyncSchedulesClient]):
+    """The blocking form of `AsyncSchedulesClient`."""
+
+    _ASYNC = AsyncSchedulesClient
+
+    create = blocking(AsyncSchedulesClient.create)
+    list = blocking(AsyncSchedulesClient.list)
+    get = blocking(AsyncSchedulesClient.get)
+    delete = blocking(AsyncSchedulesClient.delete)
+    pause = blocking(AsyncSchedulesClient.pause)
+    resume = blocking(AsyncSchedulesClient.resume)

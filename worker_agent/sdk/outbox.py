@@ -1,0 +1,118 @@
+"""Schedule changes and delayed children: checked at the call, and committed with the turn."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+
+from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
+from coordinator.common.model.errors import Forbidden, InvalidRequest, PayloadTooLarge, TaskNotFound, TooManySchedules
+from coordinator.common.model.keys import SCHEDULES_MAX, SYSTEM_PREFIX
+from coordinator.features.schedules.model import check_name
+from worker_agent.sdk.failures import restore_failure, store_failure
+from worker_agent.sdk.identity import digest
+from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.runtime import CheckSubmission, ListSchedules, Runtime, Submission, Submit
+from worker_agent.sdk.state import WRITE_BYTES_MAX
+
+CHILD_OVERHEAD_BYTES = 300
+"""The id, key and options of a child."""
+
+
+class Outbox:
+    """One attempt's side of the outbox."""
+
+    def __init__(self, user: str, runtime: Runtime, replay: Replay) -> None:
+        self._user = user
+        self._runtime = runtime
+        self._replay = replay
+        self._delayed: dict[str, Submission] = {}
+        """All delayed children of this attempt by id, including committed ones."""
+
+    async def schedule(self, name: str, definition: ScheduleDefinition) -> None:
+        """Create or replace a schedule."""
+        self._check_schedule(name)
+        await self._check(
+            Submission(definition.task, definition.arguments, self._user, definition.priority, 0, 0, 0, "check", {})
+        )
+        stored = await self._replay.read(f"{SYSTEM_PREFIX}schedules", partial(self._runtime.call, ListSchedules()))
+        exists = dict.fromkeys(json.loads(stored or "[]"), "stored") | self._replay.changes.schedules
+        if not exists.get(name) and sum(map(bool, exists.values())) >= SCHEDULES_MAX:
+            raise TooManySchedules(
+                f"cannot add schedule {name!r}: a user can have {SCHEDULES_MAX} schedules; remove one first"
+            )
+        self._set(name, definition.SerializeToString().hex())
+
+    def unschedule(self, name: str) -> None:
+        """Delete a schedule."""
+        self._check_schedule(name)
+        self._set(name, None)
+
+    async def delay(self, submission: Submission) -> str:
+        """Add a delayed child and return its id."""
+        task_id = await self._check(submission)
+        size = sum(len(text.encode()) for text in (submission.arguments, submission.user, submission.name))
+        self._grow(size + len(json.dumps(submission.trace_context)) + CHILD_OVERHEAD_BYTES)
+        self._replay.changes.children[task_id] = self._delayed[task_id] = submission
+        return task_id
+
+    async def release(self, task_id: str) -> None:
+        """Submit a delayed child now if it is uncommitted. The handler is about to wait for it, before any commit."""
+        if submission := self._replay.changes.children.get(task_id):
+            await self._runtime.call(Submit(submission))
+            self._replay.changes.children.pop(task_id, None)
+
+    async def wait(self, task_id: str, result: Callable[[], Awaitable[object]]) -> object:
+        """Await a task's result, also that of a committed child that has not been forwarded yet."""
+        try:
+            return await result()
+        except TaskNotFound:
+            if task_id not in self._delayed:
+                raise
+        await self._runtime.call(Submit(self._delayed[task_id]))
+        return await result()
+
+    def refuse_in_step(self, call: str) -> None:
+        """Raise InvalidRequest inside a step, because a retry would skip the step and lose the change."""
+        if step := self._replay.step_name:
+            raise InvalidRequest(f"step {step!r} {call}, but a retry would skip it; do that after the step")
+
+    def _check_schedule(self, name: str) -> None:
+        if not self._user:
+            raise InvalidRequest("schedules belong to a user; submit the task with one")
+        check_name(name)
+        self.refuse_in_step("changes a schedule")
+
+    def _set(self, name: str, definition: str | None) -> None:
+        schedules = self._replay.changes.schedules
+        if name not in schedules and len(schedules) >= 2 * SCHEDULES_MAX:
+            raise TooManySchedules(f"the task changes more than {2 * SCHEDULES_MAX} schedules; use several tasks")
+        self._grow((len(definition or "") - len(schedules.get(name) or "")) // 2)
+        schedules[name] = definition
+
+    def _grow(self, size_bytes: int) -> None:
+        changes = self._replay.changes
+        if changes.size_bytes + size_bytes > WRITE_BYTES_MAX:
+            raise PayloadTooLarge(
+                f"the task's state changes, schedules and delayed children exceed {WRITE_BYTES_MAX} bytes; "
+                "divide the work among several tasks"
+            )
+        changes.size_bytes += size_bytes
+
+    async def _check(self, submission: Submission) -> str:
+        """Return the id that a submission would get, or raise its refusal. A replay of committed code gets the same."""
+
+        async def fetch() -> str:
+            try:
+                return json.dumps({"id": await self._runtime.call(CheckSubmission(submission))})
+            except (InvalidRequest, Forbidden) as error:
+                return json.dumps({"error": store_failure(error)})
+
+        # A delay that is computed from the clock differs in a replay, and the key already identifies a child.
+        question = vars(replace(submission, trace_context={}, delay_s=0, deadline_s=0, timeout_s=0))
+        answer = json.loads(await self._replay.read(f"{SYSTEM_PREFIX}check/{digest(question)}", fetch) or "")
+        if "error" in answer:
+            raise restore_failure(answer["error"]) or InvalidRequest(answer["error"])
+        return str(answer["id"])

@@ -1,0 +1,54 @@
+"""An attempt's part in schedules and delayed children. The rest is in worker_agent/tasks/timers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import suppress
+
+from coordinator.api.v1.dispatch_pb2 import TaskAssignment
+from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
+from coordinator.api.v1.state_pb2 import Item, Mutation, ScanRequest
+from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.features.tasks.router import TaskRouter
+from worker_agent.sdk.runtime import Changes, Submission
+from worker_agent.state.writes import SCAN_ITEMS_MAX
+from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.timers.layout import DEFINITION, schedule_name, turn_mutations
+
+FORWARD_TIMEOUT_S = 2.0
+
+
+def child_submission(submission: Submission, task_id: str, parent_key: str) -> TaskSubmission:
+    """Complete a handler's submission with its parent's id and idempotency key."""
+    child = TaskSubmission(**vars(submission), parent_id=task_id, caller_id=task_id)
+    child.idempotency_key = f"{parent_key}/{submission.idempotency_key}"
+    return child
+
+
+async def schedule_names(journals: Journals, user: str) -> Item:
+    """Return the names of a user's schedules, as a JSON list."""
+    page = await journals.send(ScanRequest(user=user, prefix=DEFINITION, limit=SCAN_ITEMS_MAX, include_hidden=True))
+    return Item(value=json.dumps([schedule_name(item.key) for item in page.items]).encode())
+
+
+def outbox_mutations(changes: Changes, task: TaskAssignment, parent_key: str, now_ms: int) -> list[Mutation]:
+    """Return the rows that commit a handler's schedule changes and delayed children."""
+    schedules = {
+        name: ScheduleDefinition.FromString(bytes.fromhex(text)) if text else None
+        for name, text in changes.schedules.items()
+    }
+    children = [child_submission(each, task.task_id, parent_key) for each in changes.children.values()]
+    for child, task_id in zip(children, changes.children, strict=True):
+        child.id = task_id
+    return turn_mutations(task, schedules, children, now_ms)
+
+
+async def forward_early(changes: Changes, task_id: str, parent_key: str, router: TaskRouter) -> None:
+    """Try to queue committed children, so that whoever gets their ids from the parent's result finds them."""
+    with suppress(CoordinatorError, TimeoutError):  # The shard's primary forwards them in any case.
+        async with asyncio.timeout(FORWARD_TIMEOUT_S):
+            await router.submit_many(
+                [child_submission(each, task_id, parent_key) for each in changes.children.values()]
+            )

@@ -1,0 +1,66 @@
+"""Forward the delayed children that a turn has committed."""
+
+from __future__ import annotations
+
+import logging
+import math
+from copy import copy
+
+from coordinator.api.v1.schedule_pb2 import Outbox
+from coordinator.api.v1.state_pb2 import Mutation
+from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.model.options import DAY_S
+from coordinator.features.tasks import model
+from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.timers.scheduler import Queues, write_rows
+
+INVALID_KEPT_S = DAY_S
+"""A deployment can make a checked child invalid. It is tried until this long after it was due, to allow a rollback."""
+
+_log = logging.getLogger(__name__)
+
+
+async def forward(journals: Journals, queues: Queues, owner: str, key: str, secret: bytes) -> float:
+    """Submit a row's children, and remove those that are accepted. Raises CoordinatorError if it must be repeated."""
+    if not (item := await journals.read_key(owner, key)).version:
+        return math.inf
+    row = Outbox.FromString(item.value)
+    elapsed_s = max(0, journals.clock.wall_ms() - row.committed_unix_ms) / 1000
+    children = [child for child in row.children if _is_authentic(row, child, secret)]
+    outcomes = await queues.submit_many([_submission(row, child, elapsed_s) for child in children])
+    remaining: list[TaskSubmission] = []
+    for child, outcome in zip(children, outcomes, strict=True):
+        if isinstance(outcome, InvalidRequest) and not elapsed_s < child.delay_s + INVALID_KEPT_S:
+            _log.error("dropping task %s, a delayed child of %s: %s", child.id, row.parent_id, outcome)
+        elif isinstance(outcome, CoordinatorError):
+            remaining.append(copy(child))
+            failure = outcome
+    if remaining and len(remaining) == len(row.children):
+        raise failure
+    del row.children[:]
+    row.children.extend(remaining)
+    mutation = Mutation(put=row.SerializeToString()) if remaining else Mutation(delete=True)
+    mutation.key, mutation.expected_version = key, item.version
+    await write_rows(journals, owner, [mutation])
+    return math.inf
+
+
+def _is_authentic(row: Outbox, child: TaskSubmission, secret: bytes) -> bool:
+    """An instance wrote the row. Only a dispatcher that allowed this name, user and parent can have told it the id."""
+    child.parent_id = row.parent_id
+    if child.idempotency_key and child.id == model.new_task_id(child, child.id.rpartition(".")[0], secret):
+        return True
+    _log.error("dropping a forged delayed child of task %s", row.parent_id)
+    return False
+
+
+def _submission(row: Outbox, child: TaskSubmission, elapsed_s: float) -> TaskSubmission:
+    submission = copy(child)
+    for name in ("id", "pipeline", "credential", "is_check"):  # The dispatcher derives the same id again.
+        submission.ClearField(name)
+    submission.caller_id, submission.priority_max = row.parent_id, row.priority_max
+    submission.delay_s = max(0, child.delay_s - elapsed_s)
+    if child.deadline_s:
+        submission.deadline_s = max(child.deadline_s - elapsed_s, submission.delay_s + 0.001)
+    return submission
