@@ -1,4 +1,4 @@
-"""What a grant allows in the shards: its user's state and schedules, its task's journal and outbox, and the cache versions. Pure.
+"""What a grant allows in shards: its user's state and schedules, its journal and outbox, and cache versions. Pure.
 
 The dispatcher and the collector act on journal rows with their own authority, so the rows that an instance writes must
 be well-formed and about its own task.

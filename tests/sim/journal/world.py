@@ -128,6 +128,8 @@ class Store:
 class World(logging.Handler):
     """One run. `play` raises AssertionError if a guarantee does not hold."""
 
+    SLOTS = 1
+
     def __init__(self, scenario: Scenario, faults: Iterable[Fault] = ()) -> None:
         super().__init__(logging.ERROR)
         self.scenario = scenario
@@ -391,7 +393,7 @@ class World(logging.Handler):
 
     def _start_executor(self) -> None:
         self._executors.append(process := Process(self.network, f"w{len(self._executors)}"))
-        first, runner = hello(process.id), Runner(self._app, SDK_SETTINGS)
+        first, runner = hello(process.id, self.SLOTS), Runner(self._app, SDK_SETTINGS)
 
         async def connect(*_: object) -> object:
             if self._dispatcher is None:
@@ -409,7 +411,7 @@ class World(logging.Handler):
             services = Services(
                 supervisor=cast(Any, SimpleNamespace(pick=pick)),
                 journals=self._journals("executor"),
-                router=cast(Any, SimpleNamespace(connect=connect)),
+                router=cast(Any, SimpleNamespace(connect=connect, on_behalf_of=lambda _: self)),
                 cache=cast(Any, None),
                 settings=self._config.tasks,
                 quotas=cast(Any, SimpleNamespace(allocate=allocate, spare_slots=None)),

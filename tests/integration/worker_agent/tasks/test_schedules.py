@@ -1,0 +1,205 @@
+"""Schedules and delayed children on a real cluster, whose only instance is stateless and so needs grants."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any
+
+import aiohttp
+import pytest
+from click.testing import CliRunner
+
+from coordinator.cli.main import cli
+from coordinator.client import (
+    ClusterClient,
+    InvalidArguments,
+    Schedule,
+    TaskFailed,
+    TaskNotFound,
+    TooManySchedules,
+    UnknownTask,
+    mint_user_token,
+)
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.keys import SCHEDULES_MAX
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.app_cluster import app_cluster
+from tests.support.gateway import gateway_address
+from tests.support.waiting import WAIT_S, wait_until
+
+pytestmark = pytest.mark.full
+YEARLY = {"cron": "0 0 1 1 *"}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    def change(config: ClusterConfig) -> ClusterConfig:
+        *holders, instance = config.workers
+        return replace(config, workers=(*(replace(w, app="") for w in holders), replace(instance, stateless=True)))
+
+    directory = tmp_path_factory.mktemp("schedules")
+    with app_cluster(directory, "tests.support.apps.schedules:app", workers=3, change=change) as running:
+        yield running
+
+
+@pytest.fixture
+def client(cluster: LocalCluster) -> ClusterClient:
+    return cluster.client()
+
+
+def run(client: ClusterClient, task: str, for_user: str, **arguments: Any) -> Any:
+    return client.tasks.submit(task, arguments, user=for_user).result(WAIT_S)
+
+
+def count(client: ClusterClient, user: str, label: str = "tick") -> int:
+    entry = client.state.get(user, label)
+    return int(entry.value) if entry else 0
+
+
+def wait_for_run(client: ClusterClient, user: str, name: str, state: str) -> Schedule:
+    def find() -> Schedule | None:
+        found = client.schedules.get(name, user=user)
+        return found if found.last_run and found.last_run.state == state else None
+
+    return wait_until(find, f"the last run is {state}")
+
+
+def test_a_turn_starts_and_stops_a_schedule(client: ClusterClient) -> None:
+    """A blocking handler's changes are visible with its result."""
+    assert run(client, "plan", "ann", names=["beat"], options={"every_s": 1}) == ""
+    assert [each.name for each in client.schedules.list(user="ann")] == ["beat"]
+    wait_until(lambda: count(client, "ann") >= 2, "it has run twice")
+    run(client, "plan", "ann", names=["beat"])
+    assert client.schedules.list(user="ann") == []
+
+
+def test_a_failed_turn_leaves_no_reminder_and_no_schedule(client: ClusterClient) -> None:
+    """The id of a successful turn's reminder can be used at once, also for another user or without one."""
+    failed = client.tasks.submit("remind", {"delay_s": 0.01, "fails": True}, user="bob")
+    output = failed.stream(WAIT_S)
+    task_id = next(output)
+    with pytest.raises(TaskFailed):
+        next(output)
+    for user in ("bob", ""):
+        client.tasks.handle(run(client, "remind", user, delay_s=0.2, user="bob")).result(WAIT_S)
+    assert count(client, "bob", "reminder") == 2
+    assert client.schedules.list(user="bob") == []
+    with pytest.raises(TaskNotFound):
+        client.tasks.handle(task_id).get()
+
+
+def test_a_parent_can_wait_for_a_delayed_child(client: ClusterClient) -> None:
+    """It would otherwise wait for its own commit."""
+    assert run(client, "await_reminders", "cy") == [1, 1]
+
+
+def test_a_replacement_in_another_pool_waits_for_the_unfinished_run(client: ClusterClient) -> None:
+    """That holds even if the name is deleted in between."""
+    client.schedules.create("job", "hold", user="dee", every_s=1)
+    held = wait_for_run(client, "dee", "job", "unfinished").last_run
+    assert held
+    client.schedules.delete("job", user="dee")
+    client.schedules.create("job", "tick", user="dee", at=datetime.now(UTC))
+    client.schedules.create("clock", "tick", {"label": "clock"}, user="dee", every_s=1)
+    wait_until(lambda: count(client, "dee", "clock") >= 2, "time has passed")
+    assert count(client, "dee") == 0
+    client.tasks.handle(held.task_id).cancel()
+    assert wait_for_run(client, "dee", "job", "succeeded").state == "finished"
+    assert count(client, "dee") == 1
+    assert client.schedules.delete(user="dee", all=True) == 2
+
+
+def test_bad_input_is_refused_at_the_call(client: ClusterClient) -> None:
+    """Clients and handlers get the same errors, and can still replace a schedule at the limit."""
+    with pytest.raises(UnknownTask):
+        client.schedules.create("x", "missing", user="eve", every_s=60)
+    with pytest.raises(InvalidArguments):
+        client.schedules.create("x", "tick", {"label": 1}, user="eve", every_s=60)
+    assert run(client, "plan", "eve", names=["x"], options={"cron": "61 * * * *"}) == "InvalidSchedule"
+    assert client.tasks.submit("plan", {"names": ["x"], "task": "no", "options": YEARLY}, user="eve").result() == (
+        "UnknownTask"
+    )
+    assert client.schedules.list(user="eve") == []
+    names = [str(number) for number in range(SCHEDULES_MAX + 1)]
+    assert run(client, "plan", "eve", names=names, options=YEARLY) == "TooManySchedules"
+    with pytest.raises(TooManySchedules):
+        client.schedules.create("x", "tick", user="eve", every_s=60)
+    client.schedules.create("0", "tick", user="eve", cron="@yearly")
+    assert client.schedules.delete(user="eve", all=True) == SCHEDULES_MAX
+
+
+def test_the_commands_show_the_last_error_and_pause(cluster: LocalCluster, client: ClusterClient) -> None:
+    """A pause outlasts a turn's replacement."""
+
+    def clusterctl(command: str, status: int = 0) -> str:
+        arguments = ["--config", str(cluster.config_path), "schedules", *command.split(), "--user", "fay"]
+        result = CliRunner().invoke(cli, arguments)
+        assert result.exit_code == status, result.output
+        return result.output
+
+    clusterctl("create job broken --every 1s")
+    wait_for_run(client, "fay", "job", "failed")
+    assert "it is broken" in clusterctl("show job")
+    clusterctl("pause job")
+    run(client, "plan", "fay", names=["job"], options={"every_s": 1})
+    assert "paused" in clusterctl("list")
+    assert json.loads(clusterctl("show job -o json"))["task"] == "tick"
+    clusterctl("resume --all")
+    wait_until(lambda: count(client, "fay"), "it runs again")
+    clusterctl("delete job")
+    assert "no schedule" in clusterctl("delete job", 1)
+
+
+async def test_a_token_stays_within_its_scope(cluster: LocalCluster, client: ClusterClient) -> None:
+    """Its schedules, and those of its tasks, inherit its class limit."""
+    service = client.tokens.create("web")
+    client.schedules.create("secret", "broken", user="gus", cron="@yearly")
+    token = mint_user_token(service, "gus", tasks=["tick", "plan"], priority_max="P4")
+    headers = {"Authorization": f"Bearer {token}"}
+    async with aiohttp.ClientSession(f"http://{gateway_address(cluster, 'w3')}", headers=headers) as http:
+
+        async def call(request: str, status: int = 200, body: object = None) -> Any:
+            method, url = request.split()
+            async with http.request(method, url, json=body) as response:
+                assert response.status == status, await response.text()
+                return await response.json()
+
+        for query in ("task=broken", "task=tick&user=ann", "task=tick&priority=P0"):
+            await call(f"PUT /v1/schedules/a?every_s=60&{query}", 403)
+        for query in ("every_s=-1", "cron=x", "", "every_s=5&cron=@daily", "at=2030-01-01T00:00"):
+            await call(f"PUT /v1/schedules/a?task=tick&{query}", 400)
+        await call("PUT /v1/schedules/secret?task=tick&every_s=60", 403)
+        await call("GET /v1/schedules/secret", 404)
+        await call("POST /v1/schedules/secret/pause", 404)
+        await call("GET /v1/schedules?user=ann", 403)
+        await call("PUT /v1/schedules/a?task=tick&at=2020-01-01T00:00Z", body={"label": "web"})
+        turn = {"names": ["b"], "options": {"every_s": 1, "priority": "P0"}}
+        assert (await call("POST /v1/tasks/plan?wait_s=30", body=turn))["result"] == "Forbidden"
+        await call("POST /v1/tasks/plan?wait_s=30", body=turn | {"options": {"every_s": 1}})
+        for name in "ab":
+            last_run = wait_for_run(client, "gus", name, "succeeded").last_run
+            assert last_run
+            assert (await call(f"GET /v1/tasks/{last_run.task_id}"))["priority"] == "P4"
+        assert [each["name"] for each in (await call("GET /v1/schedules"))["schedules"]] == ["a", "b"]
+        assert "/v1/schedules/{name}" in (await call("GET /v1/openapi.json"))["paths"]
+        assert await call("DELETE /v1/schedules") == {"count": 2}
+    assert [each.name for each in client.schedules.list(user="gus")] == ["secret"]
+
+
+def test_schedules_survive_a_split_and_a_failover(cluster: LocalCluster, client: ClusterClient) -> None:
+    """Every user's schedule goes on."""
+    users = [f"user{number}" for number in range(8)]
+    for user in users:
+        client.schedules.create("beat", "tick", user=user, every_s=1)
+
+    def wait_for_ticks() -> None:
+        before = {user: count(client, user) for user in users}
+        wait_until(lambda: all(count(client, user) >= before[user] + 2 for user in users), "all schedules run")
+
+    client.shards.split(client.state.describe(users[0]).shard_id)
+    wait_for_ticks()
+    cluster.kill("w1")
+    wait_for_ticks()
