@@ -93,8 +93,9 @@ def _check_zone(zone: str) -> None:
 
 
 def check_definition(definition: ScheduleDefinition) -> None:
-    """Raise InvalidRequest if a definition is invalid, apart from its task. A cron expression can take milliseconds."""
+    """Raise InvalidRequest if a definition is invalid, without looking up its task. It can take milliseconds."""
     timing = definition.timing
+    check_key(definition.task, "task name")
     if (size := len(definition.arguments.encode())) > ARGUMENTS_BYTES_MAX:
         raise PayloadTooLarge(
             f"the schedule's arguments have {size} bytes, over the limit of {ARGUMENTS_BYTES_MAX}; "

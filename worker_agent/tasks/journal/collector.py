@@ -89,6 +89,8 @@ class Collector:
         self._journals = journals
         self._queues = queues
         self._settings = settings
+        self._empty_at: dict[int, tuple[int, int]] = {}
+        """The epoch and log position at which each shard was found to have no journals."""
 
     async def run(self) -> None:
         """Collect periodically until cancelled."""
@@ -110,7 +112,9 @@ class Collector:
     async def _collect_shard(self, shard: HostedShard) -> set[str]:
         """Collect one shard, and return the users who must not start new journals."""
         usage: dict[str, int] = {}
-        after = ""
+        after, position = "", (shard.epoch, _reader(shard).applied())
+        if self._empty_at.get(shard.shard_id) == position:
+            return set()
         while owners := _reader(shard).users(after, PAGE_ROWS):
             for owner in owners:
                 if min(_reader(shard).keys(owner, 1, JOURNAL_PREFIX), default=TIMER_PREFIX) < TIMER_PREFIX:
@@ -120,6 +124,8 @@ class Collector:
                     await asyncio.sleep(0)
             after = owners[-1]
             await asyncio.sleep(0)
+        if not usage:
+            self._empty_at[shard.shard_id] = position
         budget_bytes = self._settings.history_bytes_max
         if sum(usage.values()) <= budget_bytes:
             return set()

@@ -9,6 +9,6 @@ changes of a schedule, whether a turn or a client made them. Rows move, fail ove
 3. A run is claimed, under a fixed task id, before it is submitted. The next one is claimed only after that task has
    ended, whichever pool it was in. A claim that is given up seals the task's journal, which stops a late submission.
 
-`layout` names the rows, and `host` keeps the timers. `outbox` forwards children. `status` decides about a schedule, and
-`scheduler` carries that out. `service` serves clients.
+`layout` names the rows, and `host` keeps the timers. `outbox` forwards children. `scheduler` carries out the
+decisions of coordinator/features/schedules/status.py, and `service` serves clients.
 """

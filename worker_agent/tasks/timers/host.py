@@ -17,15 +17,15 @@ from coordinator.common.model.errors import CoordinatorError, NotPrimary, QuotaE
 from coordinator.common.model.keys import TIMER_PREFIX
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import backoff_s
+from coordinator.features.schedules.status import idle_until_ms
 from worker_agent.state.core import StateCore
 from worker_agent.state.interface import Elsewhere, HostedShard, ShardHost
 from worker_agent.state.routing import Scope
 from worker_agent.storage.interface import Reader
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.tasks.timers import outbox
-from worker_agent.tasks.timers.layout import DEFINITION, OUTBOX, STATUS, Rows, schedule_name
+from worker_agent.tasks.timers.layout import DEFINITION, OUTBOX, STATUS, parse_rows, schedule_name
 from worker_agent.tasks.timers.scheduler import STATUS_ROWS_MAX, Queues, Scheduler
-from worker_agent.tasks.timers.status import idle_until_ms
 
 Timer = tuple[str, str]
 """A user, and a schedule's name or an outbox row's key. A name is printable, so it cannot look like a key."""
@@ -153,7 +153,7 @@ class _Tenure:
         if not name.startswith(OUTBOX):
             with suppress(CoordinatorError):  # One corrupt row must not hide the others.
                 items = _reader(self._shard).get(user, [DEFINITION + name, STATUS + name])
-                return idle_until_ms(Rows.parse(name, {item.key: item for item in items})) or self._clock.wall_ms()
+                return idle_until_ms(parse_rows(name, {item.key: item for item in items})) or self._clock.wall_ms()
         return self._clock.wall_ms()
 
     async def _run(self) -> None:

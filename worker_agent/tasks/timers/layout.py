@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple, Self
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.schedule_pb2 import Outbox, ScheduleDefinition, ScheduleStatus
 from coordinator.api.v1.state_pb2 import Item, Mutation
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.model.keys import SCHEDULE_PREFIX, TIMER_PREFIX
+from coordinator.features.schedules.status import Rows
 from coordinator.features.tasks.model import batches
 from worker_agent.storage.interface import StateItem
 from worker_agent.tasks.journal.layout import token_prefix
@@ -24,33 +24,20 @@ OUTBOX, SCHEDULES = f"{TIMER_PREFIX}outbox/", f"{TIMER_PREFIX}schedule/"
 DEFINITION, STATUS = SCHEDULE_PREFIX, f"{SCHEDULES}status/"
 
 
-class Rows(NamedTuple):
-    """The two rows of a schedule, as read. A version is 0 if the row does not exist."""
+def parse_rows(name: str, items: Mapping[str, Item] | Mapping[str, StateItem]) -> Rows:
+    """Pick a schedule's rows from items by key."""
+    first, second = items.get(DEFINITION + name), items.get(STATUS + name)
+    definition = ScheduleDefinition.FromString(first.value) if first else None
+    status = ScheduleStatus.FromString(second.value if second else b"")
+    return Rows(name, definition, status, first.version if first else 0, second.version if second else 0)
 
-    name: str
-    definition: ScheduleDefinition | None
-    definition_version: int
-    status: ScheduleStatus
-    status_version: int
 
-    @classmethod
-    def parse(cls, name: str, items: Mapping[str, Item] | Mapping[str, StateItem]) -> Self:
-        """Pick a schedule's rows from items by key."""
-        first, second = items.get(DEFINITION + name), items.get(STATUS + name)
-        return cls(
-            name,
-            ScheduleDefinition.FromString(first.value) if first else None,
-            first.version if first else 0,
-            ScheduleStatus.FromString(second.value if second else b""),
-            second.version if second else 0,
-        )
-
-    def replace_with(self, definition: ScheduleDefinition | None, status: ScheduleStatus | None) -> list[Mutation]:
-        """Return the mutations that replace both rows if neither has changed."""
-        return [
-            _mutation(DEFINITION + self.name, definition, self.definition_version),
-            _mutation(STATUS + self.name, status, self.status_version),
-        ]
+def replace_rows(old: Rows, definition: ScheduleDefinition | None, status: ScheduleStatus | None) -> list[Mutation]:
+    """Return the mutations that replace both rows of a schedule if neither has changed."""
+    return [
+        _mutation(DEFINITION + old.name, definition, old.definition_version),
+        _mutation(STATUS + old.name, status, old.status_version),
+    ]
 
 
 def schedule_name(key: str) -> str:

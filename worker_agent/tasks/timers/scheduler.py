@@ -15,12 +15,13 @@ from coordinator.api.v1.state_pb2 import Mutation, ReadRequest, WriteRequest
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, TaskNotFound, UnknownTask
 from coordinator.common.rpc.masters import new_request_id
+from coordinator.features.schedules import status as decide
 from coordinator.features.schedules.model import check_definition
+from coordinator.features.schedules.status import Rows
 from coordinator.features.tasks import model
 from worker_agent.tasks.journal.layout import Address
 from worker_agent.tasks.journal.store import Journals
-from worker_agent.tasks.timers import status as decide
-from worker_agent.tasks.timers.layout import DEFINITION, STATUS, Rows
+from worker_agent.tasks.timers.layout import DEFINITION, STATUS, parse_rows, replace_rows
 
 T = TypeVar("T")
 
@@ -60,7 +61,7 @@ async def calculate(timing: ScheduleTiming, function: Callable[..., T], *args: A
 async def read_rows(journals: Journals, user: str, name: str) -> Rows:
     """Read a schedule."""
     response = await journals.send(ReadRequest(user=user, keys=[DEFINITION + name, STATUS + name], include_hidden=True))
-    return Rows.parse(name, {item.key: item for item in response.items})
+    return parse_rows(name, {item.key: item for item in response.items})
 
 
 async def write_rows(journals: Journals, user: str, mutations: Sequence[Mutation], request_id: str = "") -> None:
@@ -101,14 +102,14 @@ class Scheduler:
             else:
                 return await calculate(status.timing, decide.poll_at_ms, user, rows, now_ms)
         elif definition is None or (decide.is_spent(rows) and self._count_statuses(user) > STATUS_ROWS_MAX):
-            await write_rows(self._journals, user, rows.replace_with(None, None))
+            await write_rows(self._journals, user, replace_rows(rows, None, None))
             return math.inf
         elif decide.is_spent(rows):
             decide.retire(rows)
             definition = None
         else:
             await self._claim(user, rows, secret)
-        await write_rows(self._journals, user, rows.replace_with(definition, status))
+        await write_rows(self._journals, user, replace_rows(rows, definition, status))
         return math.inf
 
     async def _claim(self, user: str, rows: Rows, secret: bytes) -> None:

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 
 from coordinator.api.v1 import schedule_pb2, schedule_pb2_grpc
-from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleInfo
+from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
 from coordinator.api.v1.state_pb2 import Item, Mutation, ScanRequest
 from coordinator.api.v1.task_pb2 import TaskCredential
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, VersionConflict
@@ -15,13 +15,14 @@ from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.grpc_handlers import Context
 from coordinator.common.tls.interceptor import caller_of
 from coordinator.features.schedules import model
+from coordinator.features.schedules import status as decide
+from coordinator.features.schedules.status import Rows
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.router import TaskRouter
 from worker_agent.state.writes import SCAN_ITEMS_MAX, check_user
 from worker_agent.tasks.dispatcher.callers import Callers
 from worker_agent.tasks.journal.store import Journals
-from worker_agent.tasks.timers import status as decide
-from worker_agent.tasks.timers.layout import SCHEDULES, Rows, schedule_name
+from worker_agent.tasks.timers.layout import SCHEDULES, parse_rows, replace_rows, schedule_name
 from worker_agent.tasks.timers.scheduler import calculate, final_record, read_rows, write_rows
 
 LOOKUP_TIMEOUT_S = 1.0
@@ -71,8 +72,8 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
             await calculate(definition.timing, decide.adopt, user, new)
             new.status.is_paused |= request.pause
             with suppress(VersionConflict):
-                await write_rows(self._journals, user, old.replace_with(definition, new.status), request.request_id)
-                return schedule_pb2.PutScheduleResponse(schedule=_info(new))
+                await write_rows(self._journals, user, replace_rows(old, definition, new.status), request.request_id)
+                return schedule_pb2.PutScheduleResponse(schedule=decide.describe(new))
 
     async def ListSchedules(
         self, request: schedule_pb2.ListSchedulesRequest, context: Context
@@ -90,7 +91,7 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
         # The scheduler looks at a long run rarely.
         queued = [each for each in found if decide.has_open_run(each.status) and each.status.last_run.is_queued]
         await asyncio.gather(*map(refresh, queued))
-        return schedule_pb2.ListSchedulesResponse(schedules=map(_info, found))
+        return schedule_pb2.ListSchedulesResponse(schedules=map(decide.describe, found))
 
     async def ChangeSchedules(
         self, request: schedule_pb2.ChangeSchedulesRequest, context: Context
@@ -116,14 +117,14 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
         status = rows.status
         if action == schedule_pb2.SCHEDULE_ACTION_DELETE:
             decide.adopt(user, rows._replace(definition=None))
-            return rows.replace_with(None, status if decide.has_open_run(status) else None)
+            return replace_rows(rows, None, status if decide.has_open_run(status) else None)
         if action == schedule_pb2.SCHEDULE_ACTION_RESUME and status.is_paused and not status.timing.at_unix_ms:
             now_ms = self._journals.clock.wall_ms()
             status.next_unix_ms = await calculate(
                 status.timing, model.time_after, user, rows.name, status.timing, now_ms
             )
         status.is_paused = action == schedule_pb2.SCHEDULE_ACTION_PAUSE
-        return rows.replace_with(rows.definition, status)
+        return replace_rows(rows, rows.definition, status)
 
     async def _find(self, user: str, name: str, scope: Scope) -> list[Rows]:
         """Return the adopted schedules within a scope: one by name, or all if it is empty."""
@@ -138,7 +139,7 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
                 page = await self._journals.send(scan)
                 items |= {item.key: item for item in page.items}
                 scan.from_key = page.next_key
-            found = [Rows.parse(each, items) for each in sorted(set(map(schedule_name, items)))]
+            found = [parse_rows(each, items) for each in sorted(set(map(schedule_name, items)))]
         found = [
             each for each in found if (task := (each.definition or each.status.finished).task) and scope.lists(task)
         ]
@@ -146,10 +147,3 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
             if each.definition is not None and not decide.is_adopted(each):
                 await calculate(each.definition.timing, decide.adopt, user, each)
         return found
-
-
-def _info(rows: Rows) -> ScheduleInfo:
-    info = ScheduleInfo(name=rows.name, definition=rows.definition or rows.status.finished, status=rows.status)
-    if decide.is_spent(rows):
-        info.status.finished.CopyFrom(info.definition)
-    return info

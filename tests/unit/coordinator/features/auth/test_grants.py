@@ -3,11 +3,14 @@
 from typing import Any
 
 import pytest
+from google.protobuf.message import Message
 
 from coordinator.api.v1.access_types_pb2 import Revocation
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P4
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.keys_pb2 import UpdateClusterKeys
+from coordinator.api.v1.schedule_pb2 import Outbox, ScheduleDefinition
 from coordinator.api.v1.state_pb2 import Mutation, ScanRequest, WriteRequest
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import Forbidden
@@ -17,6 +20,7 @@ from tests.support.drivers.machine import MachineDriver
 from tests.support.fakes.grants import make_grants
 from worker_agent.tasks.journal.layout import HEAD, OPEN, ROWS, Address, done_key, token_prefix
 from worker_agent.tasks.state_access import check_access
+from worker_agent.tasks.timers.layout import DEFINITION, OUTBOX, STATUS
 
 
 def test_a_grant_expires_and_cannot_be_altered() -> None:
@@ -54,6 +58,28 @@ def test_a_grant_covers_only_its_own_journal(user: str) -> None:
         WriteRequest(user=owner, delete_user=True, grant=grant),
     ]
     refused += [ScanRequest(user=owner, prefix=ROWS, include_hidden=True, grant=grant)]
+    for request in refused:
+        with pytest.raises(Forbidden, match="does not cover"):
+            check_access(grants, request, "s1")
+
+
+def test_a_grant_covers_only_its_own_schedules_and_outbox() -> None:
+    """An instance cannot drop its class limit, write a status, or act as another parent."""
+    grants = make_grants(ManualClock())
+    grant = grants.issue("t", TaskAssignment(user="ann", priority_max=TASK_PRIORITY_P4), "s1")
+
+    def write(key: str, row: Message, user: str = "ann") -> WriteRequest:
+        return WriteRequest(user=user, mutations=[Mutation(key=key, put=row.SerializeToString())], grant=grant)
+
+    schedule, outbox = ScheduleDefinition(priority_max=TASK_PRIORITY_P4), OUTBOX + token_prefix("t")
+    own = Outbox(parent_id="t", priority_max=TASK_PRIORITY_P4)
+    check_access(grants, write(DEFINITION + "a", schedule), "s1")
+    check_access(grants, write(outbox, own), "s1")
+    refused: list[Any] = [write(DEFINITION + "a", ScheduleDefinition()), write(DEFINITION + "a", schedule, "bob")]
+    refused += [write(STATUS + "a", schedule), write(DEFINITION + OUTBOX, schedule), write(outbox, own, "bob")]
+    refused += [write(outbox, Outbox(parent_id="t")), write(OUTBOX + token_prefix("u"), own)]
+    refused += [write(outbox, Outbox(parent_id="u", priority_max=TASK_PRIORITY_P4))]
+    refused += [ScanRequest(user="bob", prefix=DEFINITION, include_hidden=True, grant=grant)]
     for request in refused:
         with pytest.raises(Forbidden, match="does not cover"):
             check_access(grants, request, "s1")

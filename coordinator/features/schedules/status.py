@@ -9,13 +9,13 @@ from __future__ import annotations
 import hashlib
 import math
 from copy import copy
+from typing import NamedTuple
 
 from coordinator.api.v1 import task_pb2
-from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleStatus
+from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleInfo, ScheduleStatus
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.schedules.model import time_after
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
-from worker_agent.tasks.timers.layout import Rows
 
 FINISHED_KEPT_MS = 86_400_000
 """How long a one-time schedule stays visible after its run."""
@@ -23,6 +23,24 @@ POLL_MS_MIN = 1_000
 POLL_MS_MAX = 3_600_000
 """An unfinished run is looked up when its age has doubled, and when its schedule is due."""
 OVERDUE_POLL_MS_MAX = 10_000
+
+
+class Rows(NamedTuple):
+    """The two stored rows of a schedule. A version is 0 if the row does not exist."""
+
+    name: str
+    definition: ScheduleDefinition | None
+    status: ScheduleStatus
+    definition_version: int = 0
+    status_version: int = 0
+
+
+def describe(rows: Rows) -> ScheduleInfo:
+    """Return an adopted schedule as callers see it."""
+    info = ScheduleInfo(name=rows.name, definition=rows.definition or rows.status.finished, status=rows.status)
+    if is_spent(rows):
+        info.status.finished.CopyFrom(info.definition)
+    return info
 
 
 def digest(definition: ScheduleDefinition) -> bytes:

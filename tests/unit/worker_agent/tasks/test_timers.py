@@ -1,0 +1,180 @@
+"""Schedules and outboxes on one simulated shard, with a queue that the test controls."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Iterator, Sequence
+from copy import copy
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest import mock
+
+import pytest
+
+from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.dispatch_pb2 import TaskAssignment
+from coordinator.api.v1.state_pb2 import Mutation
+from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    InvalidArguments,
+    QueueFull,
+    TaskNotFound,
+    TooManySchedules,
+)
+from coordinator.common.model.keys import SCHEDULES_MAX, TIMER_PREFIX
+from coordinator.features.schedules.model import define, time_after
+from coordinator.features.tasks import model
+from tests.sim.journal.network import Network, Process
+from tests.support.drivers.dispatcher import CATALOG, PARTITION
+from tests.support.fakes.grants import KEYS
+from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
+from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.timers.host import Timers
+from worker_agent.tasks.timers.layout import DEFINITION, turn_mutations
+from worker_agent.tasks.timers.scheduler import write_rows
+
+PARENT = TaskAssignment(task_id="parent")
+
+
+class Primary:
+    """Timers whose runs end as `outcome` when they are first looked up."""
+
+    def __init__(self) -> None:
+        self.network = Network(lambda _: 0)
+        self.clock = self.network.clock
+        self.catalog = SimpleNamespace(get=mock.AsyncMock(return_value=CATALOG))
+        self.shard = FakeShard(Rows())
+        self.state = LocalState(FakeHost(self.shard))
+        self.journals = Journals(self.state.send, self.clock)
+        self.queued: list[TaskSubmission] = []
+        self.refusal: CoordinatorError | None = None
+        self.outcome = task_pb2.TASK_STATE_SUCCEEDED
+        self.start()
+
+    def start(self) -> None:
+        self.process = Process(self.network, "primary")
+        timers = Timers(FakeHost(self.shard), self.journals, cast(Any, self), lambda: KEYS.task_id_key)
+        self.state.core.on_write = timers.on_write
+        self.process.spawn(timers.run)
+
+    def run(self, seconds: float) -> None:
+        self.network.run(seconds)
+        assert not self.network.errors
+
+    def write(self, mutations: list[Mutation]) -> None:
+        self.process.spawn(lambda: write_rows(self.journals, "ann", mutations))
+        self.run(0.01)
+
+    def schedule(self, arguments: dict[str, int] | None = None, **options: Any) -> None:
+        self.write(turn_mutations(PARENT, {"beat": define("work", arguments, **options)}, [], self.clock.wall_ms()))
+
+    def run_until_due(self, every_s: float) -> None:
+        now_ms = self.clock.wall_ms()
+        self.run((time_after("ann", "beat", define("work", None, every_s=every_s).timing, now_ms) - now_ms) / 1000 + 1)
+
+    async def submit_many(self, submissions: Sequence[TaskSubmission]) -> list[SubmitOutcome | CoordinatorError]:
+        self.queued += [] if self.refusal else submissions
+        return [self.refusal or SubmitOutcome() for _ in submissions]
+
+    async def get(self, task_id: str) -> Task:
+        if all(each.id != task_id for each in self.queued):
+            raise TaskNotFound(task_id)
+        return Task(state=self.outcome, finished_unix_ms=self.clock.wall_ms())
+
+
+@pytest.fixture
+def primary() -> Iterator[Primary]:
+    yield (created := Primary())
+    created.network.close()
+
+
+def test_a_schedule_runs_once_after_an_outage(primary: Primary) -> None:
+    """A new primary finds it, and ten missed times count as one."""
+    primary.schedule(every_s=3600)
+    primary.process.freeze(math.inf)
+    primary.run_until_due(3600)
+    primary.run(9 * 3600)
+    primary.start()
+    primary.run(3000)
+    assert len(primary.queued) == 1
+    primary.run(3600)
+    assert len(primary.queued) == 2
+
+
+def test_repeating_the_call_postpones_nothing(primary: Primary) -> None:
+    """Turns come more often than the schedule is due."""
+    for _ in range(30):
+        primary.schedule(every_s=100)
+        primary.run(10)
+    assert len(primary.queued) == 3
+
+
+def test_a_refused_run_is_submitted_later_with_the_newest_definition(primary: Primary) -> None:
+    """A full queue costs neither the run nor a replacement made meanwhile."""
+    primary.refusal = QueueFull("full")
+    primary.schedule({"n": 1}, every_s=3600)
+    primary.run_until_due(3600)
+    primary.schedule({"n": 2}, every_s=3600)
+    primary.refusal = None
+    primary.run(60)
+    assert [each.arguments for each in primary.queued] == ['{"n":2}']
+
+
+def test_a_deleted_schedule_does_not_submit_its_refused_run(primary: Primary) -> None:
+    """Its rows go too."""
+    primary.refusal = QueueFull("full")
+    primary.schedule(every_s=60)
+    primary.run(100)
+    primary.write([Mutation(key=DEFINITION + "beat", delete=True)])
+    primary.refusal = None
+    primary.run(100)
+    assert not primary.queued
+    assert not primary.shard.rows.keys("ann", 10, TIMER_PREFIX)
+
+
+def test_invalid_arguments_fail_one_run_only(primary: Primary) -> None:
+    """A deployment may be rolled back."""
+    primary.refusal = InvalidArguments("no")
+    primary.schedule(every_s=3600)
+    primary.run_until_due(3600)
+    primary.refusal = None
+    primary.run(3000)
+    assert not primary.queued
+    primary.run(1000)
+    assert len(primary.queued) == 1
+
+
+def test_a_run_that_expired_unstarted_is_submitted_again(primary: Primary) -> None:
+    """The pool was down for longer than the time to live."""
+    primary.outcome = task_pb2.TASK_STATE_RUNNING
+    primary.schedule(every_s=86_400)
+    primary.run_until_due(86_400)
+    primary.outcome = task_pb2.TASK_STATE_EXPIRED
+    primary.run(1)
+    primary.outcome = task_pb2.TASK_STATE_SUCCEEDED
+    primary.run(3600)
+    assert len({each.id for each in primary.queued}) == 2
+
+
+def test_only_children_with_a_dispatchers_id_are_forwarded(primary: Primary) -> None:
+    """They wait for room in the queue, and that time counts towards their delay."""
+    child = TaskSubmission(name="work", user="ann", parent_id="parent", idempotency_key="k", delay_s=500)
+    child.id = model.new_task_id(child, PARTITION, KEYS.task_id_key)
+    forged = copy(child)
+    forged.user, primary.refusal = "bob", QueueFull("full")
+    primary.write(turn_mutations(PARENT, {}, [child, forged], primary.clock.wall_ms()))
+    primary.run(100)
+    primary.refusal = None
+    primary.run(100)
+    assert [(each.user, 370 <= each.delay_s <= 400) for each in primary.queued] == [("ann", True)]
+    assert not primary.shard.rows.keys("ann", 10, TIMER_PREFIX)
+
+
+async def test_concurrent_commits_cannot_exceed_the_limit() -> None:
+    """The shard counts the schedules of pending writes."""
+    journals = Journals(LocalState(FakeHost(FakeShard(Rows()))).send, cast(Any, None))
+    writes = [[Mutation(key=f"{DEFINITION}{number}", put=b"")] for number in range(SCHEDULES_MAX + 1)]
+    outcomes = await asyncio.gather(*(write_rows(journals, "ann", each) for each in writes), return_exceptions=True)
+    assert [type(each) for each in outcomes if each] == [TooManySchedules]
