@@ -40,8 +40,7 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
 
     async def _scope(self, user: str, token: str, context: Context) -> Scope:
         """Authorize a call. A token that may submit tasks may also manage their schedules."""
-        credential = TaskCredential(token=token or None)
-        scope = (await self._callers.identify(caller_of(context), credential, "SubmitTasks")).scope
+        scope = (await self._callers.identify(caller_of(context), _credential(token), "SubmitTasks")).scope
         check_user(user)
         scope.check(user)
         return scope
@@ -59,7 +58,7 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
         await calculate(definition.timing, model.check_definition, definition)
         check = decide.submission(user, name, definition)
         check.idempotency_key, check.is_scheduled, check.is_check = "", False, True
-        await self._router.on_behalf_of(lambda: TaskCredential(token=request.token or None)).submit(check)
+        await self._router.on_behalf_of(lambda: _credential(request.token)).submit(check)
         definition.priority_max = parse_priority(scope.priority_max)
         while True:
             old = await read_rows(self._journals, user, name)
@@ -147,3 +146,7 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
             if each.definition is not None and not decide.is_adopted(each):
                 await calculate(each.definition.timing, decide.adopt, user, each)
         return found
+
+
+def _credential(token: str) -> TaskCredential:
+    return TaskCredential(token=token) if token else TaskCredential()

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Iterator
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
 from click.testing import CliRunner
 
-from coordinator.cli.main import cli
+from coordinator.cli import main
 from coordinator.client import (
     ClusterClient,
     InvalidArguments,
@@ -31,6 +33,7 @@ from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full
+APP = "tests.support.apps.schedules:app"
 YEARLY = {"cron": "0 0 1 1 *"}
 
 
@@ -41,7 +44,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         return replace(config, workers=(*(replace(w, app="") for w in holders), replace(instance, stateless=True)))
 
     directory = tmp_path_factory.mktemp("schedules")
-    with app_cluster(directory, "tests.support.apps.schedules:app", workers=3, change=change) as running:
+    with app_cluster(directory, APP, workers=3, change=change) as running:
         yield running
 
 
@@ -136,7 +139,7 @@ def test_the_commands_show_the_last_error_and_pause(cluster: LocalCluster, clien
 
     def clusterctl(command: str, status: int = 0) -> str:
         arguments = ["--config", str(cluster.config_path), "schedules", *command.split(), "--user", "fay"]
-        result = CliRunner().invoke(cli, arguments)
+        result = CliRunner().invoke(main.cli, arguments)
         assert result.exit_code == status, result.output
         return result.output
 
@@ -199,7 +202,26 @@ def test_schedules_survive_a_split_and_a_failover(cluster: LocalCluster, client:
         before = {user: count(client, user) for user in users}
         wait_until(lambda: all(count(client, user) >= before[user] + 2 for user in users), "all schedules run")
 
-    client.shards.split(client.state.describe(users[0]).shard_id)
+    client.shards.split(client.state.describe_user(users[0]).shard_id)
     wait_for_ticks()
     cluster.kill("w1")
     wait_for_ticks()
+
+
+@pytest.mark.campaign
+def test_a_restored_schedule_runs_once(tmp_path: Path) -> None:
+    """Its time passes while the cluster is gone. A reminder comes back too."""
+    with app_cluster(tmp_path / "cluster", APP, workers=1, stop_grace_s=0.1) as cluster:
+        command, file = ["--config", str(cluster.config_path)], str(tmp_path / "backup")
+        cluster.client().schedules.create("once", "tick", user="ann", at=datetime.now(UTC) + timedelta(seconds=5))
+        run(cluster.client(), "remind", "ann", delay_s=5)
+        assert main.run([*command, "backup", "create", file]) == 0
+        for daemon_id in ("w1", "m1"):
+            cluster.kill(daemon_id)
+        shutil.rmtree(cluster.directory / "data")
+        assert main.run([*command, "restore", file, "--all", "--user-state"]) == 0
+        cluster.start()
+        assert main.run([*command, "restore", file, "--load"]) == 0
+        wait_until(lambda: count(cluster.client(), "ann") and count(cluster.client(), "ann", "reminder"), "both run")
+        assert wait_for_run(cluster.client(), "ann", "once", "succeeded").state == "finished"
+        assert count(cluster.client(), "ann") == count(cluster.client(), "ann", "reminder") == 1
