@@ -22,11 +22,20 @@ LATENCY_S = 0.001
 CALL_TIMEOUT_S = 3.0
 
 
+class ExactClock(ManualClock):
+    """Rounds the sum of its steps. Rounding each would stop the wall clock between timers that are close together."""
+
+    def advance(self, seconds: float) -> None:
+        before_ms = round(1000 * self._monotonic_s)
+        self._monotonic_s += seconds
+        self._wall_ms += round(1000 * self._monotonic_s) - before_ms
+
+
 class Network:
     """Virtual time. `delay_s` gets the label of each labelled message, and returns infinity to lose it."""
 
     def __init__(self, delay_s: Callable[[str], float]) -> None:
-        self.clock = ManualClock()
+        self.clock = ExactClock()
         self.processes: list[Process] = []
         self.errors: list[object] = []
         self._delay_s = delay_s

@@ -39,7 +39,7 @@ PARENT = TaskAssignment(task_id="parent")
 
 
 class Primary:
-    """Timers whose runs end as `outcome` when they are first looked up."""
+    """Timers whose runs have ended when they are first looked up."""
 
     def __init__(self) -> None:
         self.network = Network(lambda _: 0)
@@ -50,7 +50,7 @@ class Primary:
         self.journals = Journals(self.state.send, self.clock)
         self.queued: list[TaskSubmission] = []
         self.refusal: CoordinatorError | None = None
-        self.outcome = task_pb2.TASK_STATE_SUCCEEDED
+        self.first_outcome = task_pb2.TASK_STATE_SUCCEEDED
         self.start()
 
     def start(self) -> None:
@@ -81,7 +81,8 @@ class Primary:
     async def get(self, task_id: str) -> Task:
         if all(each.id != task_id for each in self.queued):
             raise TaskNotFound(task_id)
-        return Task(state=self.outcome, finished_unix_ms=self.clock.wall_ms())
+        state = self.first_outcome if task_id == self.queued[0].id else task_pb2.TASK_STATE_SUCCEEDED
+        return Task(state=state, finished_unix_ms=self.clock.wall_ms())
 
 
 @pytest.fixture
@@ -148,12 +149,9 @@ def test_invalid_arguments_fail_one_run_only(primary: Primary) -> None:
 
 def test_a_run_that_expired_unstarted_is_submitted_again(primary: Primary) -> None:
     """The pool was down for longer than the time to live."""
-    primary.outcome = task_pb2.TASK_STATE_RUNNING
+    primary.first_outcome = task_pb2.TASK_STATE_EXPIRED
     primary.schedule(every_s=86_400)
     primary.run_until_due(86_400)
-    primary.outcome = task_pb2.TASK_STATE_EXPIRED
-    primary.run(1)
-    primary.outcome = task_pb2.TASK_STATE_SUCCEEDED
     primary.run(3600)
     assert len({each.id for each in primary.queued}) == 2
 
