@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
-from coordinator.common.model.errors import Forbidden, InvalidRequest, PayloadTooLarge, TaskNotFound, TooManySchedules
+from coordinator.common.model.errors import Forbidden, InvalidRequest, PayloadTooLarge, TooManySchedules
 from coordinator.common.model.keys import SCHEDULES_MAX, SYSTEM_PREFIX
 from coordinator.features.schedules.model import check_name
 from worker_agent.sdk.failures import restore_failure, store_failure
 from worker_agent.sdk.identity import digest
 from worker_agent.sdk.replay import Replay
-from worker_agent.sdk.runtime import CheckSubmission, ListSchedules, Runtime, Submission, Submit
+from worker_agent.sdk.runtime import CheckSubmission, ListSchedules, Now, Runtime, Submission, Submit
 from worker_agent.sdk.state import WRITE_BYTES_MAX
 
 CHILD_OVERHEAD_BYTES = 300
@@ -28,8 +27,8 @@ class Outbox:
         self._user = user
         self._runtime = runtime
         self._replay = replay
-        self._delayed: dict[str, Submission] = {}
-        """All delayed children of this attempt by id, including committed ones."""
+        self._called_ms: dict[str, int] = {}
+        """When the handler asked for each delayed child."""
 
     async def schedule(self, name: str, definition: ScheduleDefinition) -> None:
         """Create or replace a schedule."""
@@ -50,29 +49,36 @@ class Outbox:
         self._check_schedule(name)
         self._set(name, None)
 
+    async def submit(self, submission: Submission) -> str:
+        """Submit a child at once and return its id. A replay of committed code does not submit it again."""
+        question = f" {SYSTEM_PREFIX}child/{submission.idempotency_key}"
+        return str(await self._replay.recall(question, partial(self._runtime.call, Submit(submission))))
+
     async def delay(self, submission: Submission) -> str:
         """Add a delayed child and return its id."""
+
+        async def now() -> str:
+            return str(await self._runtime.call(Now()))
+
         task_id = await self._check(submission)
+        self._called_ms[task_id] = int(await self._replay.recall(f" {SYSTEM_PREFIX}delay/{task_id}", now) or 0)
         size = sum(len(text.encode()) for text in (submission.arguments, submission.user, submission.name))
         self._grow(size + len(json.dumps(submission.trace_context)) + CHILD_OVERHEAD_BYTES)
-        self._replay.changes.children[task_id] = self._delayed[task_id] = submission
+        self._replay.changes.children[task_id] = submission
         return task_id
 
     async def release(self, task_id: str) -> None:
         """Submit a delayed child now if it is uncommitted. The handler is about to wait for it, before any commit."""
         if submission := self._replay.changes.children.get(task_id):
-            await self._runtime.call(Submit(submission))
+            await self.submit(submission)
             self._replay.changes.children.pop(task_id, None)
 
-    async def wait(self, task_id: str, result: Callable[[], Awaitable[object]]) -> object:
-        """Await a task's result, also that of a committed child that has not been forwarded yet."""
-        try:
-            return await result()
-        except TaskNotFound:
-            if task_id not in self._delayed:
-                raise
-        await self._runtime.call(Submit(self._delayed[task_id]))
-        return await result()
+    async def submit_again(self, task_id: str, submission: Submission) -> None:
+        """Submit a child that has no record: it has expired, or is still in the outbox. The delay does not restart."""
+        if task_id in self._called_ms:
+            elapsed_s = max(0, await self._runtime.call(Now()) - self._called_ms[task_id] - 1) / 1000
+            submission = replace(submission, delay_s=max(0, submission.delay_s - elapsed_s))
+        await self._runtime.call(Submit(submission))
 
     def refuse_in_step(self, call: str) -> None:
         """Raise InvalidRequest inside a step, because a retry would skip the step and lose the change."""

@@ -14,6 +14,7 @@ import aiohttp
 import pytest
 from click.testing import CliRunner
 
+from coordinator.api.v1.task_pb2 import TASK_STATE_RUNNING
 from coordinator.cli import main
 from coordinator.client import (
     ClusterClient,
@@ -97,6 +98,16 @@ def test_a_failed_turn_leaves_no_reminder_and_no_schedule(client: ClusterClient)
 def test_a_parent_can_wait_for_a_delayed_child(client: ClusterClient) -> None:
     """It would otherwise wait for its own commit."""
     assert run(client, "await_reminders", "cy") == [1, 1]
+
+
+def test_a_wait_commits_the_outbox_once(client: ClusterClient) -> None:
+    """The replay after the wait repeats neither the reminder nor the schedule, which a client has deleted since."""
+    task = client.tasks.submit("approve", user="hal")
+    wait_until(lambda: count(client, "hal") and task.get().state != TASK_STATE_RUNNING, "it nags, and has been parked")
+    assert client.schedules.delete("nag", user="hal") == 1
+    task.signal("approval")
+    assert task.result(WAIT_S) == [2, 1]
+    assert client.schedules.list(user="hal") == []
 
 
 def test_a_replacement_in_another_pool_waits_for_the_unfinished_run(client: ClusterClient) -> None:
