@@ -22,6 +22,8 @@ SCENARIOS = {
     "replay": Scenario(fails_once=True, attempts_max=1, is_keyed=True, is_replayed=True),
     "replay_on_redis": Scenario(fails_once=True, attempts_max=1, is_replayed=True, is_on_redis=True),
     "cancel": Scenario(first_event="cancel", is_on_redis=True),
+    "short_waits": Scenario(wait_s=1),
+    "long_waits_on_redis": Scenario(wait_s=8, is_on_redis=True),
     "requeue": Scenario(first_event="lose record", fails_once=True, is_on_redis=True),
 }
 SAMPLED_RUNS = 20
@@ -52,7 +54,7 @@ def all_faults(scenario: Scenario) -> list[Fault]:
 def test_the_scenarios_contain_every_exchange() -> None:
     """Otherwise the sweeps would prove less than they claim."""
     seen = {label for scenario in SCENARIOS.values() for label in play(scenario).messages}
-    for label in ("record", "open", "append", "commit", "report", "seal", "states", "collect", "requeue"):
+    for label in ("record", "open", "append", "commit", "report", "seal", "states", "collect", "requeue", "signal"):
         assert {label, f"{label} reply"} <= seen
 
 
@@ -81,11 +83,11 @@ def test_a_late_commit_does_not_follow_the_cancellation_of_a_rewound_task() -> N
     assert world.outcome.state == CANCELLED
 
 
-def test_a_replay_that_the_broker_forgets_still_succeeds() -> None:
-    """The record is a dead letter again, but the journal has the replay's outcome."""
+@pytest.mark.parametrize(("label", "fate"), [("commit reply", "on time"), ("open", "late"), ("open", "very late")])
+def test_a_replay_that_the_broker_forgets_still_succeeds(label: str, fate: str) -> None:
+    """The record is a dead letter again, but the journal knows the replay, or is about to."""
     scenario = SCENARIOS["replay_on_redis"]
-    messages = play(scenario).messages
-    world = play(scenario, Fault(messages.index("commit reply"), "on time", "forget replay"))
+    world = play(scenario, Fault(play(scenario).messages.index(label), fate, "forget replay"))
     assert world.outcome
     assert world.outcome.state == SUCCEEDED
 
