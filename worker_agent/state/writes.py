@@ -144,7 +144,7 @@ def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, 
         if conflict := _conflict(user, conditional, reader):
             return Refuse(conflict)
     write = _pending_write(request)
-    if request.include_hidden and (verdict := _check_schedules(request, reader, pending)):
+    if max(write.keys) >= SCHEDULE_PREFIX and (verdict := _check_schedules(request, reader, pending)):
         return verdict
     size = reader.size(user)
     keys_bound = size.keys + write.keys_put + sum(other.keys_put for other in pending)
