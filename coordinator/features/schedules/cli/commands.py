@@ -56,7 +56,7 @@ def create(
     Examples:
       clusterctl schedules create heartbeat check_in --user ann --every 30m
       clusterctl schedules create briefing brief --user ann --cron '0 9 * * *' --timezone Europe/Oslo
-      clusterctl schedules create dentist remind --user ann --at 2030-01-05T10:00Z --args '{"text":"go"}'
+      clusterctl schedules create trial end_trial --user ann --at 2030-01-05T10:00Z
     """
     _show(session, session.client(SchedulesClient).create(name, task, arguments, user=user, paused=paused, **options))
 

@@ -29,6 +29,7 @@ from coordinator.client import (
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.keys import SCHEDULES_MAX
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.tasks.settings import QueueSettings
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until
@@ -145,6 +146,14 @@ def test_bad_input_is_refused_at_the_call(client: ClusterClient) -> None:
     assert client.schedules.delete(user="eve", all=True) == SCHEDULES_MAX
 
 
+def test_runs_count_against_the_submission_quota(client: ClusterClient) -> None:
+    """The refusal shows as the last error."""
+    client.quotas.set("user", "ida", limits={"submissions_per_min": 0.1, "submissions_burst": 1})
+    client.schedules.create("beat", "tick", user="ida", every_s=1)
+    wait_until(lambda: "QuotaExceeded" in client.schedules.get("beat", user="ida").last_error, "a run is refused")
+    assert client.schedules.delete("beat", user="ida") == 1
+
+
 def test_the_commands_show_the_last_error_and_pause(cluster: LocalCluster, client: ClusterClient) -> None:
     """A pause outlasts a turn's replacement."""
 
@@ -237,3 +246,19 @@ def test_a_restored_schedule_runs_once(tmp_path: Path) -> None:
         wait_until(lambda: count(cluster.client(), "ann") and count(cluster.client(), "ann", "reminder"), "both run")
         assert wait_for_run(cluster.client(), "ann", "once", "succeeded").state == "finished"
         assert count(cluster.client(), "ann") == count(cluster.client(), "ann", "reminder") == 1
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq_binary"])
+def test_schedules_and_reminders_run_on_a_broker(broker: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    """Only their tasks are in the broker."""
+    queues = QueueSettings(high=request.getfixturevalue(broker).url)
+
+    def change(config: ClusterConfig) -> ClusterConfig:
+        return replace(config, tasks=replace(config.tasks, queues=queues))
+
+    with app_cluster(tmp_path, APP, workers=1, change=change) as cluster:
+        client = cluster.client()
+        run(client, "plan", "ann", names=["beat"], options={"every_s": 1})
+        assert client.tasks.handle(run(client, "remind", "ann", delay_s=0.5)).result(WAIT_S) == 1
+        wait_until(lambda: count(client, "ann") >= 2, "it has run twice")

@@ -29,6 +29,7 @@ from coordinator.api.v1 import (
     quota_pb2,
     replication_pb2,
     scaling_pb2,
+    schedule_pb2,
     session_pb2,
     state_pb2,
     task_pb2,
@@ -195,6 +196,7 @@ def services() -> list[ServiceDescriptor]:
         keys_pb2,
         bottleneck_pb2,
         scaling_pb2,
+        schedule_pb2,
         alert_pb2,
         quota_pb2,
         metrics_pb2,
@@ -231,7 +233,9 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
     for method in authorization.allowed_roles():
         name = method.rsplit("/", 1)[1]
         for role in Role:
-            if role is Role.INSTANCE:
+            if "ScheduleService" in method:
+                expected = role is not Role.READER
+            elif role is Role.INSTANCE:
                 expected = name in for_instances or any(
                     each in method for each in ("Session", "Health", ".TaskService")
                 )
