@@ -58,7 +58,8 @@ class Outbox:
         """Add a delayed child and return its id."""
 
         async def now() -> str:
-            return str(await self._runtime.call(Now()))
+            now_ms = await self._runtime.call(Now())
+            return str(now_ms)
 
         task_id = await self._check(submission)
         self._called_ms[task_id] = int(await self._replay.recall(f" {SYSTEM_PREFIX}delay/{task_id}", now) or 0)

@@ -249,7 +249,7 @@ def test_a_restored_schedule_runs_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize("broker", ["redis", "rabbitmq_binary"])
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
 def test_schedules_and_reminders_run_on_a_broker(broker: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """Only their tasks are in the broker."""
     queues = QueueSettings(high=request.getfixturevalue(broker).url)
