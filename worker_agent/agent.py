@@ -71,9 +71,9 @@ from worker_agent.tasks.dispatcher.intake import Intake
 from worker_agent.tasks.dispatcher.service import TaskService
 from worker_agent.tasks.journal.collector import Collector
 from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.schedule_service import ScheduleService
 from worker_agent.tasks.state_access import check_access
 from worker_agent.tasks.timers.host import Timers, send_locally
-from worker_agent.tasks.timers.service import ScheduleService
 from worker_agent.telemetry.health import WorkerStatus, health_document, health_parts, heartbeat_metrics, make_registry
 from worker_agent.telemetry.probes import WORKER_PATH, HealthProbes
 from worker_agent.telemetry.readiness import Readiness

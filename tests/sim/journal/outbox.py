@@ -30,9 +30,9 @@ from worker_agent import Context
 from worker_agent.tasks.dispatcher import queries, records
 from worker_agent.tasks.dispatcher.lifecycle import SUCCEEDED
 from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.schedule_service import ScheduleService
 from worker_agent.tasks.timers.host import Timers
 from worker_agent.tasks.timers.layout import DEFINITION, OUTBOX
-from worker_agent.tasks.timers.service import ScheduleService
 
 CHILD, RUN = "second", "chat"
 CATALOG = catalog_pb2.Catalog(

@@ -10,5 +10,5 @@ changes of a schedule, whether a turn or a client made them. Rows move, fail ove
    ended, whichever pool it was in. A claim that is given up seals the task's journal, which stops a late submission.
 
 `layout` names the rows, and `host` keeps the timers. `outbox` forwards children. `scheduler` carries out the
-decisions of coordinator/features/schedules/status.py, and `service` serves clients.
+decisions of coordinator/features/schedules/status.py. Clients go through ../schedule_service.py.
 """
