@@ -21,6 +21,7 @@ from coordinator.common.model.errors import (
     IndefiniteError,
     InvalidArguments,
     InvalidRequest,
+    InvalidSchedule,
     NoLeader,
     NotLeader,
     NotPrimary,
@@ -40,6 +41,7 @@ from coordinator.common.model.errors import (
     TaskNotFound,
     TimedOut,
     TooFewReplicas,
+    TooManySchedules,
     TooManySignals,
     Unauthenticated,
     UnknownTask,
@@ -65,6 +67,7 @@ from coordinator.common.rpc.state.types import (
 )
 from coordinator.common.tls.credentials import load_credentials
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
+from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks.history import LogLine, Retraction, Step
 
 __all__ = [
@@ -88,6 +91,7 @@ __all__ = [
     "IndefiniteError",
     "InvalidArguments",
     "InvalidRequest",
+    "InvalidSchedule",
     "LogLine",
     "LogPage",
     "NoLeader",
@@ -106,6 +110,7 @@ __all__ = [
     "Refused",
     "Retraction",
     "Scan",
+    "Schedule",
     "StateClient",
     "Step",
     "TaskCancelled",
@@ -116,6 +121,7 @@ __all__ = [
     "TaskNotFound",
     "TimedOut",
     "TooFewReplicas",
+    "TooManySchedules",
     "TooManySignals",
     "Trim",
     "Unauthenticated",

@@ -9,13 +9,15 @@ import math
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import cached_property, partial
-from typing import Any, NamedTuple, ParamSpec, TypeVar, overload
+from typing import Any, NamedTuple, ParamSpec, TypeVar, Unpack, overload
 from uuid import UUID, uuid4
 
-from coordinator.common.model.errors import InvalidRequest, TaskNotFound
-from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
+from coordinator.common.model.errors import InvalidRequest, TaskNotFound, UnknownTask
+from coordinator.common.model.keys import check_key
+from coordinator.features.schedules.model import ScheduleOptions, define
 from coordinator.features.tasks.children import ENTRY_PREFIX
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.waits import WAIT_S_MAX, check_duration, check_signal_name, new_signal
@@ -30,6 +32,7 @@ from worker_agent.sdk.inbox import Inbox, PendingMessage
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.client import Llm
 from worker_agent.sdk.llm.endpoint import Endpoint
+from worker_agent.sdk.outbox import Outbox
 from worker_agent.sdk.payloads import ResultType, decoder, encode
 from worker_agent.sdk.quota import BlockingQuota, Quota
 from worker_agent.sdk.replay import STEP_BYTES_MAX, Replay
@@ -44,13 +47,15 @@ from worker_agent.sdk.runtime import (
     SendSignal,
     Signal,
     Submission,
-    Submit,
 )
 from worker_agent.sdk.state import BlockingState, State
 from worker_agent.sdk.waits import is_signalled
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+_is_awaited = ContextVar("is_awaited", default=False)
+"""Set while `ctx.call` submits its child, which therefore does not wait for a commit."""
 
 
 class _CacheVersions(NamedTuple):
@@ -93,6 +98,7 @@ class Context(_TaskInfo):
         self._payload_bytes_max = resources.settings.payload_bytes_max
         self._resources = resources
         self._replay = replay
+        self._outbox = Outbox(invocation.user, runtime, replay)
         self._children: dict[str, Submission] = {}
         self._inbox = inbox
 
@@ -241,7 +247,12 @@ class Context(_TaskInfo):
         arguments must not change between attempts unless the state has, or this raises NonDeterministic. Another
         `user` raises Forbidden, unless this task is declared with `cross_user=True`. Cancelling this task also cancels
         the child, unless it is `detached`.
+
+        A child with `delay_s` commits with this task's state changes, and its delay counts from then. If this task
+        fails first, the child never exists. Waiting for its result submits it at once instead.
         """
+        if delay_s and not _is_awaited.get():
+            self._outbox.refuse_in_step("submits a delayed task")
         user = self.user if user is None else user
         text = encode(dict(arguments or {}), f"the arguments of {name!r}", self._payload_bytes_max)
         check_key(name, "task name")
@@ -266,10 +277,41 @@ class Context(_TaskInfo):
             idempotency_key=await self._replay.child_key(identity, str(name), user, bool(detached)),
             trace_context=trace_context,
         )
-        question = f" {SYSTEM_PREFIX}child/{submission.idempotency_key}"
-        task_id = str(await self._replay.recall(question, partial(self._runtime.call, Submit(submission))))
+        if submission.delay_s > 0 and not _is_awaited.get():
+            task_id = await self._outbox.delay(submission)
+        else:
+            task_id = await self._outbox.submit(submission)
         self._children[task_id] = submission
         return task_id
+
+    async def schedule(
+        self,
+        name: str,
+        task: str | Callable[..., Any],
+        arguments: Mapping[str, Any] | None = None,
+        **options: Unpack[ScheduleOptions],
+    ) -> None:
+        """Run a task for this user at given times. The change commits with this task's state changes.
+
+            await ctx.schedule("heartbeat", check_in, every_s=1800)
+            await ctx.schedule("briefing", "brief", {"topic": "news"}, cron="0 9 * * *", timezone="Europe/Oslo")
+
+        The same name replaces a schedule, and repeating a call changes nothing. See `ScheduleOptions` for the times.
+
+        Raises:
+            InvalidRequest: InvalidSchedule, TooManySchedules, UnknownTask, InvalidArguments or PayloadTooLarge.
+            Forbidden: The priority is above this task's limit.
+        """
+        if callable(task):
+            names = [each for each, function in self._resources.task_functions.items() if function == task]
+            if len(names) != 1:
+                raise UnknownTask(f"{task!r} is not exactly one task of this app; pass the task's name")
+            task = names[0]
+        await self._outbox.schedule(name, define(task, arguments, **options))
+
+    async def unschedule(self, name: str) -> None:
+        """Delete one of this user's schedules when this task commits. A missing one is not an error."""
+        self._outbox.unschedule(name)
 
     async def result(self, task_id: str) -> Any:
         """Wait for a task's result without occupying a slot.
@@ -282,20 +324,26 @@ class Context(_TaskInfo):
         check_key(task_id, "task id")
         submission = self._children.pop(task_id, None)
         identity = Identity("ctx.result", digest(["ctx.result", task_id]))
+        await self._outbox.release(task_id)
 
         async def wait() -> Any:
             if submission:
                 with suppress(TaskNotFound):
                     return await self._replay.wait_for_child(task_id, self._runtime.call(Result(task_id)))
                 # Its record expired during a long wait. Its journal still has the outcome.
-                await self._runtime.call(Submit(submission))
+                await self._outbox.submit_again(task_id, submission)
             return await self._replay.wait_for_child(task_id, self._runtime.call(Result(task_id)))
 
         return await self._replay.step(identity, wait, ResultType(), max(STEP_BYTES_MAX, self._payload_bytes_max))
 
     async def call(self, /, name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> Any:
         """Submit a child task and wait for its result. Takes the options of `submit`."""
-        return await self.result(await self.submit(name, arguments, **options))
+        token = _is_awaited.set(True)
+        try:
+            task_id = await self.submit(name, arguments, **options)
+        finally:
+            _is_awaited.reset(token)
+        return await self.result(task_id)
 
     @property
     def cache(self) -> Cache:
@@ -373,5 +421,7 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
     emit = blocking(Context.emit)
     take_pending = blocking(Context.take_pending)
     submit = blocking(Context.submit)
+    schedule = blocking(Context.schedule)
+    unschedule = blocking(Context.unschedule)
     result = blocking(Context.result)
     call = blocking(Context.call)

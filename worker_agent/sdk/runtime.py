@@ -88,6 +88,10 @@ class Changes:
     """Whether it deletes or trims anything."""
     taken: list[str] = field(default_factory=list)
     """The ids of the messages that `ctx.take_pending` has returned."""
+    schedules: dict[str, str | None] = field(default_factory=dict)
+    """Hex-encoded ScheduleDefinitions by name; None deletes the schedule."""
+    children: dict[str, Submission] = field(default_factory=dict)
+    """Delayed children by id."""
 
 
 @dataclass(frozen=True)
@@ -271,6 +275,18 @@ class Submit(Request[str]):
 
 
 @dataclass(frozen=True)
+class CheckSubmission(Request[str]):
+    """Raise the error that would refuse a child task, or return the id that it would get. Nothing is queued."""
+
+    submission: Submission
+
+
+@dataclass(frozen=True)
+class ListSchedules(Request[str]):
+    """Return the names of the user's committed schedules, as a JSON list."""
+
+
+@dataclass(frozen=True)
 class Result(Request[Any]):
     """Wait for a task and return its decoded result."""
 
@@ -312,6 +328,8 @@ RuntimeRequest: TypeAlias = (
     | ReserveTokens
     | SettleTokens
     | Submit
+    | CheckSubmission
+    | ListSchedules
     | Result
     | TakePending
     | StopForMessage

@@ -11,9 +11,10 @@ import shutil
 import tempfile
 import weakref
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Self, assert_never, cast
 
@@ -27,10 +28,12 @@ from coordinator.common.model.errors import (
     TaskNotFound,
     UnknownTask,
 )
+from coordinator.common.model.keys import SCHEDULE_PREFIX
 from coordinator.common.model.scope import Scope
+from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks import model
 from coordinator.features.tasks.children import Child
-from coordinator.features.tasks.waits import check_room, new_signal
+from coordinator.features.tasks.waits import check_duration, check_room, new_signal
 from worker_agent.sdk import memory_state
 from worker_agent.sdk.app import App
 from worker_agent.sdk.cache.tuning import CacheTuning
@@ -45,11 +48,13 @@ from worker_agent.sdk.runtime import (
     CacheInvalidate,
     CacheVersion,
     Changes,
+    CheckSubmission,
     Commit,
     DropSignals,
     ForgetReads,
     Invocation,
     JournalEntry,
+    ListSchedules,
     Now,
     R,
     ReadJournal,
@@ -66,12 +71,14 @@ from worker_agent.sdk.runtime import (
     Signal,
     StartStep,
     StopForMessage,
+    Submission,
     Submit,
     TakePending,
     Wait,
     Wakeup,
 )
 from worker_agent.sdk.testing_line import Line, Message
+from worker_agent.sdk.virtual_schedules import VirtualSchedules
 from worker_agent.sdk.virtual_time import VirtualClock
 
 PAGE_ENTRIES = 100
@@ -114,8 +121,9 @@ class _Item:
 class AppTester:
     """Runs tasks with the same validation, encoding, steps and batching as a worker. `async with` runs the hooks.
 
-    There are no queues, so priorities, delays, timeouts, serial order and write conflicts do not apply. A child task
-    runs when its parent asks for the result. `send` queues a message for a turn to take.
+    There are no queues, so priorities, timeouts, serial order and write conflicts do not apply. A child task runs when
+    its parent asks for the result. Delayed children and schedules run when their time comes. `send` queues a message
+    for a turn to take.
 
     Time is virtual. `run` and `result` skip ahead whenever all tasks wait. To act during a wait, `start` the task, and
     then `signal` it or `advance` the clock. A handler is replayed after each wait, as after a long one in a cluster.
@@ -140,6 +148,9 @@ class AppTester:
         self._line = Line()
         self._sent: dict[str, tuple[str, dict[str, Any], str]] = {}
         self._cancelled: set[str] = set()
+        self._schedules = VirtualSchedules(self._clock, self._spawn)
+        self._due_ms: dict[str, int] = {}
+        """When each delayed child may start."""
         self.state: defaultdict[str, dict[str, Any]] = defaultdict(dict)
         """Committed values by user and key; a log is a list. Tests may change them."""
         self.cache_versions: dict[str, int] = {}
@@ -251,6 +262,10 @@ class AppTester:
             return message.taker.task_id
         return next((each for each in self._line.turns if task_id in self._tasks[each].offered), "")
 
+    def schedules(self, user: str) -> dict[str, Schedule]:
+        """Return a user's schedules by name. They run as the clock moves on."""
+        return self._schedules.describe(user)
+
     def waits_for(self, task_id: str) -> list[str]:
         """Return the names of the signals that a task is waiting for."""
         return list(wait.signals) if (wait := self._clock.waits.get(task_id)) else []
@@ -276,14 +291,24 @@ class AppTester:
         self._items.setdefault(task_id, _Item(name, user)).has_finished = False
         self._clock.begin(task_id)
 
-    def _spawn(self, name: str, arguments: Mapping[str, Any] | None, user: str, task_id: str) -> None:
-        """Run a task in the background, for `result`."""
+    def _spawn(
+        self,
+        name: str,
+        arguments: Mapping[str, Any] | None,
+        user: str,
+        task_id: str,
+        on_end: Callable[[asyncio.Task[Any]], None] = lambda _: None,
+    ) -> None:
+        """Run a task in the background, for `result`. The clock stands still until `on_end` has been called."""
         self._begin(task_id, name, user)
         run = asyncio.create_task(self._run_item(name, arguments, user, task_id), context=contextvars.Context())
+        run.add_done_callback(on_end)
         run.add_done_callback(lambda _: self._clock.end(task_id))
         self._child_runs[task_id] = run
 
     async def _run_item(self, name: str, arguments: Mapping[str, Any] | None, user: str, task_id: str) -> Any:
+        if (due_ms := self._due_ms.get(task_id, 0)) > self._clock.now_ms:
+            await self._clock.wait(task_id, Wait("committed", due_ms, [], []))
         result = await self._run_stage(name, arguments, user, task_id, task_id)
         self._items[task_id].has_finished = True  # After an error, the test may still retry it.
         return result
@@ -352,6 +377,26 @@ class AppTester:
     def _apply(self, user: str, changes: Changes) -> None:
         if changes.writes or changes.logs:
             memory_state.commit(self.state[user], changes)
+        self._schedules.commit(user, changes.schedules)
+        for task_id, child in changes.children.items():
+            self._add_child(task_id, child)
+
+    def _add_child(self, task_id: str, child: Submission) -> None:
+        self.children[task_id] = (child.name, json.loads(child.arguments), child.user)
+        if child.delay_s and task_id not in self._due_ms:
+            self._due_ms[task_id] = self._clock.now_ms + math.ceil(1000 * child.delay_s)
+            self._clock.call_at(self._due_ms[task_id], partial(self._start_child, task_id))
+
+    def _start_child(self, task_id: str) -> None:
+        if task_id not in self._child_runs:
+            self._spawn(*(self._sent.get(task_id) or self.children[task_id]), task_id)
+
+    def _check_child(self, child: Submission) -> None:
+        """Refuse what a dispatcher would."""
+        name = pipeline.stages[0].task if (pipeline := self._app.pipelines.get(child.name)) else child.name
+        self._check(name, child.user)
+        check_duration(child.delay_s, "delay_s")
+        self._app.handlers[name].decode(child.arguments)
 
     async def result(self, task_id: str) -> Any:
         """Return the result of a started task, or of a child, which runs unless it has. Raises TaskFailed."""
@@ -514,8 +559,15 @@ class _MemoryRuntime:
             case Submit(child):
                 self._scope.check(child.user)
                 task_id = self._child_id(child.idempotency_key)
-                tester.children[task_id] = (child.name, json.loads(child.arguments), child.user)
+                tester._add_child(task_id, child)
                 return request.respond(task_id)
+            case CheckSubmission(child):
+                self._scope.check(child.user)
+                tester._check_child(child)
+                return request.respond(self._child_id(child.idempotency_key) if child.delay_s else "")
+            case ListSchedules():
+                names = json.dumps(tester._schedules.names(user))
+                return request.respond(self.reads.setdefault(SCHEDULE_PREFIX, names) or "")
             case Result(task_id):
                 if not (known := tester.children.get(task_id)) or not self._scope.covers(known[2], known[0]):
                     raise TaskNotFound(f"task {task_id} not found")

@@ -75,6 +75,8 @@ class StateCore:
         self.marked_users: set[str] = set()
         """The users who may be near a limit or have log rows to sweep. `Upkeep` takes them from here."""
         self._refusals = Refusals()
+        self.on_write: Callable[[str, Collection[str]], None] = lambda user, keys: None
+        """Called with the user and keys of each submitted write once it has ended, even if it failed."""
 
     # Routed requests
 
@@ -430,6 +432,7 @@ class StateCore:
             if write.frees_space:
                 self._refusals.clear(write.user)
             _retrieve_exception(future)
+            self.on_write(write.user, write.keys)
 
         submitted.add_done_callback(on_done)
         return submitted

@@ -27,8 +27,15 @@ from coordinator.api.v1 import replication_pb2, state_pb2
 from coordinator.api.v1.state_log_pb2 import LogTotals
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import KEY_BYTES_MAX, check_key
-from coordinator.common.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused, VersionConflict
-from coordinator.common.model.keys import CACHE_PREFIX, JOURNAL_PREFIX, SYSTEM_PREFIX
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    InvalidRequest,
+    RefusalReason,
+    Refused,
+    TooManySchedules,
+    VersionConflict,
+)
+from coordinator.common.model.keys import CACHE_PREFIX, JOURNAL_PREFIX, SCHEDULE_PREFIX, SCHEDULES_MAX, SYSTEM_PREFIX
 from coordinator.common.model.logs import LOG_MARKER, POSITION_MAX, WRITE_ENTRIES_MAX, WRITE_LOGS_MAX, holds_log
 from worker_agent.state import logs
 from worker_agent.state.limits import FULL_ROOM_BYTES, NEAR_SHARE, over_limit, state_size, used_share
@@ -147,6 +154,9 @@ def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, 
             return WaitFor(touching)
         if conflict := _conflict(user, conditional, reader):
             return Refuse(conflict)
+    has_late_key = max(each.key for each in request.mutations) >= SCHEDULE_PREFIX
+    if has_late_key and (verdict := _check_schedules(request, reader, pending)):
+        return verdict
     visible = [mutation for mutation in request.mutations if mutation.key < SYSTEM_PREFIX]
     totals = logs.read_totals(reader, user) if visible else None
     log_writes = [write for write in pending if logs.TOTALS in write.keys]
@@ -164,6 +174,23 @@ def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, 
         return Refuse(error)
     log_write.finish()
     return _admit(request, [each for each in plain if each is not None], log_write, totals, reader, pending, settings)
+
+
+def _check_schedules(
+    request: state_pb2.WriteRequest, reader: Reader, pending: Sequence[PendingWrite]
+) -> WaitFor | Refuse | None:
+    """Enforce the limit on a user's schedules, which concurrent turns cannot check for themselves."""
+    is_put = {each.key: each.HasField("put") for each in request.mutations if each.key.startswith(SCHEDULE_PREFIX)}
+    # A put on condition of an existing version adds nothing.
+    if not any(is_put.get(each.key) and not each.expected_version for each in request.mutations):
+        return None
+    if others := tuple(write for write in pending if any(key.startswith(SCHEDULE_PREFIX) for key in write.keys)):
+        return WaitFor(others)
+    stored = reader.keys(request.user, SCHEDULES_MAX + 1, SCHEDULE_PREFIX)
+    if (count := sum((dict.fromkeys(stored, True) | is_put).values())) <= SCHEDULES_MAX:
+        return None
+    message = f"the user would have {count} schedules, above the limit of {SCHEDULES_MAX}; remove one first"
+    return Refuse(TooManySchedules(message))
 
 
 def _touching(pending: Sequence[PendingWrite], mutations: Sequence[state_pb2.Mutation]) -> tuple[PendingWrite, ...]:

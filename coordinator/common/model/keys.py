@@ -24,6 +24,11 @@ JOURNAL_PREFIX = f"{SYSTEM_PREFIX}journal/"
 keys that hold the journals of tasks without a user, which `include_hidden` can reach like those of the cache."""
 LOG_PREFIX = f"{SYSTEM_PREFIX}log/"
 """The hidden keys that store a user's logs. They sort after the journals, and are counted separately."""
+TIMER_PREFIX = f"{JOURNAL_PREFIX}timer/"
+"""The hidden keys of schedules and outboxes, which sort after those of journals."""
+SCHEDULE_PREFIX = f"{TIMER_PREFIX}schedule/definition/"
+SCHEDULES_MAX = 100
+"""The number of keys with SCHEDULE_PREFIX that a user can have."""
 HASH_SPACE = 1 << 64
 """Number of key hashes; the `hi` of the last shard."""
 

@@ -136,6 +136,8 @@ class Store:
 class World(logging.Handler):
     """One run. `play` raises AssertionError if a guarantee does not hold."""
 
+    SLOTS = 1
+
     def __init__(self, scenario: Scenario, faults: Iterable[Fault] = ()) -> None:
         super().__init__(logging.ERROR)
         self.scenario = scenario
@@ -436,7 +438,7 @@ class World(logging.Handler):
 
     def _start_executor(self) -> None:
         self._executors.append(process := Process(self.network, f"w{len(self._executors)}"))
-        first, runner = hello(process.id), Runner(self._app, SDK_SETTINGS)
+        first, runner = hello(process.id, self.SLOTS), Runner(self._app, SDK_SETTINGS)
 
         async def connect(*_: object) -> object:
             if self._dispatcher is None:

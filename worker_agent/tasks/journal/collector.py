@@ -25,7 +25,7 @@ from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, NotPrimary
-from coordinator.common.model.keys import JOURNAL_PREFIX
+from coordinator.common.model.keys import JOURNAL_PREFIX, TIMER_PREFIX
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.features.tasks.model import FINAL_STATES, REPLAYABLE_STATES
 from coordinator.features.tasks.settings import TaskSettings
@@ -92,6 +92,8 @@ class _Pass:
     open_journals: int = 0
     sample: list[str] = field(default_factory=list)
     """A random sample of their tasks."""
+    is_empty: bool = False
+    """Whether it found no journals at all."""
     skipped: int = 0
     over_budget: set[str] = field(default_factory=set)
 
@@ -149,6 +151,8 @@ class Collector:
         self._core.over_journal_budget = over_budget
 
     async def _may_skip(self, shard: HostedShard, last: _Pass) -> bool:
+        if last.is_empty and (last.epoch, last.applied) == (shard.epoch, _reader(shard).applied()):
+            return True
         if (
             last.skipped >= min(last.open_journals // OPEN_JOURNALS_PER_PASS, IDLE_PASSES_MAX)
             or last.over_budget
@@ -164,13 +168,14 @@ class Collector:
         after = ""
         while owners := _reader(shard).users(after, PAGE_ROWS):
             for owner in owners:
-                if _reader(shard).keys(owner, 1, JOURNAL_PREFIX):
+                if min(_reader(shard).keys(owner, 1, JOURNAL_PREFIX), default=TIMER_PREFIX) < TIMER_PREFIX:
                     await self._reconcile(shard, owner)
                     await self._collect_owner(shard, owner, 0)
                     usage[owner] = _journal_bytes(shard, owner)
                     await asyncio.sleep(0)
             after = owners[-1]
             await asyncio.sleep(0)
+        self._passes[shard.shard_id].is_empty = not usage
         budget_bytes = self._settings.history_bytes_max
         if sum(usage.values()) <= budget_bytes:
             return set()
