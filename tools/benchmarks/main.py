@@ -35,7 +35,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--json", action="store_true", help="one JSON object per line, as results come")
     parser.add_argument("--quick", action="store_true", help="a short version, where NAME has one: to see that it runs")
     parser.add_argument("--trace", type=Path, metavar="PATH", help="a CSV trace to replay (tasks, quota, scaling)")
-    parser.add_argument("--systems", metavar="A,B", help="measure only these systems (turn)")
+    parser.add_argument("--systems", metavar="A,B", help="measure only these systems (turn, waits)")
     options = parser.parse_args(arguments)
     if options.name is None:
         print("\n".join(modules))

@@ -16,7 +16,7 @@ from statistics import median
 from coordinator.common.model import HASH_SPACE, key_hash
 from tools.benchmarks.result import OURS, Emit, emit_quantiles
 from tools.benchmarks.tasks.systems import Testbed
-from tools.benchmarks.turn.systems import SHARDS, START_TIMEOUT_S, TurnError, start_cluster
+from tools.benchmarks.turn.systems import SHARDS, START_TIMEOUT_S, TurnError, launch_cluster
 from tools.benchmarks.turn.work import TAIL_MESSAGES
 
 LONG_MESSAGES = 100_000
@@ -28,7 +28,7 @@ WARM_UP_TURNS = 20
 async def measure(emit: Emit, directory: Path, turns: int) -> None:
     """Emit `history_turn_ms` at both lengths, and `history_ratio`. Raises TurnError."""
     async with Testbed(directory) as testbed:
-        client = start_cluster(testbed)
+        client = launch_cluster(testbed).client()
         names = (name for name in map("user{}".format, itertools.count()) if key_hash(name) < HASH_SPACE // SHARDS)
         long_user, *short_users = itertools.islice(names, 1 + WARM_UP_TURNS + turns)
         for _ in range(LONG_MESSAGES // BATCH_MESSAGES):

@@ -31,6 +31,7 @@ RESTATE_VERSION = "1.8.1"
 RESTATE_SDK = "restate-sdk==1.5.5"
 DBOS = "dbos==3.9.0"
 GRANIAN = "granian==2.8.10"
+APPS = "tools.benchmarks.turn"
 NODES = 3
 COPIES = 2
 SHARDS = 6
@@ -47,14 +48,14 @@ class TurnError(Exception):
     """A system did not start, or a turn failed."""
 
 
-def start_cluster(testbed: Testbed) -> ClusterClient:
-    """Start one master, and workers that each have a gateway and a handler process."""
+def launch_cluster(testbed: Testbed, package: str = APPS) -> LocalCluster:
+    """Start one master, and workers that each have a gateway and a process for the package's `app`."""
 
     def configure(config: ClusterConfig) -> ClusterConfig:
         return replace(
             config,
             placement=replace(config.placement, shards=SHARDS, replicas=COPIES),
-            workers=tuple(replace(each, app=f"{__package__}.app:app") for each in config.workers),
+            workers=tuple(replace(each, app=f"{package}.app:app") for each in config.workers),
         )
 
     cluster = testbed.enter_context(LocalCluster(testbed.directory, masters=1, workers=NODES, change=configure))
@@ -63,25 +64,30 @@ def start_cluster(testbed: Testbed) -> ClusterClient:
     cluster.wait_ready()
     client = cluster.client()
     wait_until(lambda: {pool.slots for pool in client.pools.list()} == {NODES * CLIENTS}, START_TIMEOUT_S, "slots")
-    return client
+    return cluster
+
+
+async def open_gateways(client: ClusterClient, http: aiohttp.ClientSession) -> tuple[list[str], dict[str, str]]:
+    """Return each gateway's URL for tasks, and headers that all of them accept."""
+    headers = {"Authorization": f"Bearer {client.tokens.create('bench')}"}
+    urls = [f"http://{each.gateway_address}/v1/tasks" for each in client.tasks.catalog().instances.values()]
+    for url in urls:
+        await when_ready(http.get, url, headers=headers)
+    return urls, headers
 
 
 async def start_ours(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
     """Start our cluster, and call it through its gateways."""
-    client = start_cluster(testbed)
-    headers = {"Authorization": f"Bearer {client.tokens.create('bench')}"}
-    urls = [f"http://{each.gateway_address}/v1/tasks" for each in client.tasks.catalog().instances.values()]
-    for url in urls:
-        await _when_ready(http.get, url, headers=headers)
+    urls, headers = await open_gateways(launch_cluster(testbed).client(), http)
 
     async def turn(node: int, user: str, steps: int | None) -> Any:
         url = urls[node % NODES]
         name, arguments = ("bare", {}) if steps is None else ("turn", {"steps": steps})
-        task = await _call(
+        task = await call(
             http.post, f"{url}/{name}?user={user}&attempts_max=1&wait_s=45", json=arguments, headers=headers
         )
         while task.get("state") not in ("succeeded", "failed", "cancelled", "expired"):
-            task = await _call(http.get, f"{url}/{task['id']}?wait_s=45", headers=headers)
+            task = await call(http.get, f"{url}/{task['id']}?wait_s=45", headers=headers)
         if task["state"] != "succeeded":
             raise TurnError(f"task {task['state']}: {task.get('error')}")
         return task.get("result")
@@ -89,10 +95,10 @@ async def start_ours(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
     return turn
 
 
-async def start_restate(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
-    """Start the nodes and one app process."""
+async def launch_restate(testbed: Testbed, http: aiohttp.ClientSession, package: str) -> tuple[list[str], list[Daemon]]:
+    """Start the nodes and one process for the package's `restate_app`. Return the ingress URLs and the processes."""
     server, granian = str(_install_restate()), _install_granian(RESTATE_SDK)
-    app, app_url = _serve(testbed, granian, "restate_app", "--interface=asgi", "--http=2")
+    app, app_url = _serve(testbed, granian, f"{package}.restate_app", "--interface=asgi", "--http=2")
     fabric, admin, ingress = (free_ports(NODES) for _ in range(3))
     nodes = []
     for number in range(NODES):
@@ -116,14 +122,18 @@ async def start_restate(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
         testbed.start(f"node {number}", nodes[-1])
     for node in nodes:  # Stop them together, so that no node takes over the partitions of another.
         testbed.callback(node.request_stop)
-    await _when_ready(http.post, f"http://127.0.0.1:{admin[0]}/deployments", app, *nodes, json={"uri": app_url})
-    for port in ingress:
-        await _when_ready(http.post, f"http://127.0.0.1:{port}/agent/ready/turn", app, *nodes, json={"steps": 0})
+    await when_ready(http.post, f"http://127.0.0.1:{admin[0]}/deployments", app, *nodes, json={"uri": app_url})
+    return [f"http://127.0.0.1:{port}" for port in ingress], [app, *nodes]
+
+
+async def start_restate(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
+    """Start Restate, and call it through its nodes."""
+    urls, daemons = await launch_restate(testbed, http, APPS)
+    for url in urls:
+        await when_ready(http.post, f"{url}/agent/ready/turn", *daemons, json={"steps": 0})
 
     async def turn(node: int, user: str, steps: int | None) -> Any:
-        return await _call(
-            http.post, f"http://127.0.0.1:{ingress[node % NODES]}/agent/{user}/turn", json={"steps": steps}
-        )
+        return await call(http.post, f"{urls[node % NODES]}/agent/{user}/turn", json={"steps": steps})
 
     return turn
 
@@ -132,11 +142,11 @@ async def start_dbos(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
     """Start one PostgreSQL server, which syncs its only copy, and one app process."""
     granian = _install_granian(DBOS)
     os.environ["TURN_BENCH_DATABASE"] = testbed.start_postgres().replace("postgresql:", "postgresql+psycopg:")
-    app, url = _serve(testbed, granian, "dbos_app", "--interface=asginl")
-    await _when_ready(http.post, f"{url}/ready", app, json={"steps": 0})
+    app, url = _serve(testbed, granian, f"{APPS}.dbos_app", "--interface=asginl")
+    await when_ready(http.post, f"{url}/ready", app, json={"steps": 0})
 
     async def turn(node: int, user: str, steps: int | None) -> Any:
-        return await _call(http.post, f"{url}/{user}", json={"steps": steps})
+        return await call(http.post, f"{url}/{user}", json={"steps": steps})
 
     return turn
 
@@ -172,12 +182,12 @@ def _install_granian(library: str) -> Path:
 def _serve(testbed: Testbed, granian: Path, module: str, *options: str) -> tuple[Daemon, str]:
     """Start a peer's app, and return its process and URL."""
     (port,) = free_ports(1)
-    arguments = (*options, f"--port={port}", "--workers-kill-timeout=1", f"{__package__}.{module}:app")
+    arguments = (*options, f"--port={port}", "--workers-kill-timeout=1", f"{module}:app")
     testbed.start("app", app := Command(testbed.directory / "app.log", str(granian), *arguments))
     return app, f"http://127.0.0.1:{port}"
 
 
-async def _call(method: Callable[..., Any], url: str, **options: Any) -> Any:
+async def call(method: Callable[..., Any], url: str, **options: Any) -> Any:
     """Send a request and return the JSON response. Raises TurnError."""
     try:
         async with method(url, **options) as response:
@@ -186,15 +196,15 @@ async def _call(method: Callable[..., Any], url: str, **options: Any) -> Any:
         raise TurnError(f"{url}: {error}") from None
     if not response.ok:
         raise TurnError(f"{url}: status {response.status}: {body[:300]}")
-    return json.loads(body)
+    return json.loads(body or "null")
 
 
-async def _when_ready(method: Callable[..., Any], url: str, *daemons: Daemon, **options: Any) -> None:
+async def when_ready(method: Callable[..., Any], url: str, *daemons: Daemon, **options: Any) -> None:
     """Repeat a request until it succeeds. Raises TurnError if one of the daemons exits, or after START_TIMEOUT_S."""
     deadline_s = time.monotonic() + START_TIMEOUT_S
     while True:
         try:
-            await _call(method, url, **options)
+            await call(method, url, **options)
             return
         except TurnError:
             if exited := next((each for each in daemons if each.process_id is None), None):
