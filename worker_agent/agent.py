@@ -50,6 +50,11 @@ from coordinator.features.auth.access.guard import Guard
 from coordinator.features.auth.keys.cache import KeyCache
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.auth.tokens.verifier import TokenVerifier
+from worker_agent.blobs.backup import BlobBackups
+from worker_agent.blobs.bucket import S3Bucket
+from worker_agent.blobs.collector import BlobCollector
+from worker_agent.blobs.service import BlobService
+from worker_agent.blobs.store import BlobRows
 from worker_agent.cron.launcher import Launcher, LaunchStats
 from worker_agent.cron.service import LaunchService
 from worker_agent.quotas.service import QuotaService
@@ -64,6 +69,7 @@ from worker_agent.session.machine import WorkerSession
 from worker_agent.shards.context import replica_settings
 from worker_agent.shards.host import Shards
 from worker_agent.state.service import StateService
+from worker_agent.tasks.blob_holders import released_holders
 from worker_agent.tasks.dispatcher.callers import Callers
 from worker_agent.tasks.dispatcher.host import Dispatchers
 from worker_agent.tasks.dispatcher.intake import Intake
@@ -223,7 +229,7 @@ class WorkerAgent:
         self._dispatchers.start()
         stack.push_async_callback(self._dispatchers.close)
         stack.push_async_callback(self._state.close)
-        stack.push_async_callback(_start_tasks(self._collector.run()))
+        stack.push_async_callback(_start_tasks(self._collector.run(), self._blob_collector.run()))
         readiness = Readiness(self._cluster, self._status)
         stack.push_async_callback(_start_tasks(readiness.run()))
         registry = make_registry(self._status)
@@ -365,6 +371,7 @@ class WorkerAgent:
             launches,
             TaskService(self._dispatchers, callers, intake),
             self._quotas,
+            BlobService(self._build_blobs(journals), callers.identify),
             self._guard,
         )
         recorded = self._executor.recorded if self._executor else RecordedMetrics(self._clock.monotonic())
@@ -385,6 +392,16 @@ class WorkerAgent:
             credentials=credentials,
         )
         return node
+
+    def _build_blobs(self, journals: Journals) -> BlobRows:
+        settings, bucket = self._config.blobs, None
+        if settings.url != "embedded" and not self._settings.stateless:
+            bucket = S3Bucket(settings.url, lambda: self._session.cluster_id)
+        rows = BlobRows(self._state.core, bucket, settings, self._cluster_clock)
+        self._state.external = BlobBackups(rows)
+        released = partial(released_holders, self._cluster.task_router, journals)
+        self._blob_collector = BlobCollector(lambda: self._shards.shards, rows, released)
+        return rows
 
     def _make_launcher(self) -> Launcher:
         session = self._config.session

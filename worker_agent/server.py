@@ -16,6 +16,8 @@ from grpc_reflection.v1alpha import reflection
 
 from coordinator.api.v1 import (
     access_pb2_grpc,
+    blob_pb2,
+    blob_pb2_grpc,
     dispatch_pb2,
     dispatch_pb2_grpc,
     launch_pb2,
@@ -54,6 +56,7 @@ class WorkerServer:
         launches: launch_pb2_grpc.LaunchServiceServicer,
         tasks: TaskService,
         quotas: quota_pb2_grpc.QuotaServiceServicer,
+        blobs: blob_pb2_grpc.BlobServiceServicer,
         guard: Guard,
     ) -> None:
         self._address = address
@@ -69,6 +72,7 @@ class WorkerServer:
         task_pb2_grpc.add_TaskServiceServicer_to_server(tasks, registrar)
         dispatch_pb2_grpc.add_DispatchServiceServicer_to_server(tasks, registrar)
         quota_pb2_grpc.add_QuotaServiceServicer_to_server(quotas, registrar)
+        blob_pb2_grpc.add_BlobServiceServicer_to_server(blobs, registrar)
         access_pb2_grpc.add_DaemonAccessServiceServicer_to_server(guard, registrar)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         files = (
@@ -77,6 +81,7 @@ class WorkerServer:
             launch_pb2.DESCRIPTOR,
             task_pb2.DESCRIPTOR,
             dispatch_pb2.DESCRIPTOR,
+            blob_pb2.DESCRIPTOR,
         )
         services = [file.services_by_name.values() for file in files]
         names = [service.full_name for found in services for service in found]

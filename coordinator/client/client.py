@@ -19,6 +19,7 @@ from coordinator.common.tls.credentials import Credentials
 from coordinator.features.auth.access.client import AccessClient, AsyncAccessClient
 from coordinator.features.auth.enrolment.client import AsyncJoinTokensClient, JoinTokensClient
 from coordinator.features.auth.tokens.client import AsyncTokensClient, TokensClient
+from coordinator.features.blobs.client import AsyncBlobsClient, BlobsClient
 from coordinator.features.cron.client import AsyncCronClient, CronClient
 from coordinator.features.monitoring.alerts.client import AlertsClient, AsyncAlertsClient
 from coordinator.features.monitoring.client import AsyncMetricsClient, MetricsClient
@@ -54,6 +55,7 @@ class AsyncClusterClient(AsyncAdminClient):
         connection = Connection(addresses, timeout_s=timeout_s, credentials=credentials, rng=rng)
         super().__init__(connection)
         self.state = connection.shared(AsyncStateClient)
+        self.blobs = connection.shared(AsyncBlobsClient)
         self.tasks = connection.shared(AsyncTasksClient)
         self.queues = connection.shared(AsyncQueuesClient)
         self.pools = connection.shared(AsyncPoolsClient)
@@ -102,6 +104,7 @@ class ClusterClient(AdminClient):
             connection = Connection(masters, timeout_s=timeout_s, credentials=credentials)
         super().__init__(connection)
         self.state = StateClient(connection)
+        self.blobs = BlobsClient(connection)
         self.tasks = TasksClient(connection)
         self.queues = QueuesClient(connection)
         self.pools = PoolsClient(connection)

@@ -1,7 +1,8 @@
 """The client namespace for user state.
 
 `timeout_s` bounds a call including its retries. Writes carry a request ID, so a retry applies at most once, even across
-a failover. Pass your own ID to retry safely yourself. Methods raise the exceptions in `coordinator.client`:
+a failover. Pass your own ID to retry safely yourself. Values above 1 MiB are transferred as blobs, outside that time
+limit. Methods raise the exceptions in `coordinator.client`:
 
     VersionConflict            A key's version differs from the expected one. Nothing changed.
     Refused                    The write would exceed the user's limits. Nothing changed.
@@ -15,6 +16,7 @@ from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from typing import Any
 
 from coordinator.api.v1 import state_pb2, types_pb2
+from coordinator.client.large_values import load_values, store_values
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, TimedOut
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
@@ -89,7 +91,8 @@ class AsyncStateClient(Namespace):
         0.0
         """
         request = read_message(user, keys, stale=stale)
-        return entries_of(await self._calls.call(request, self._timeout_s(timeout_s), any_replica=stale))
+        response = await self._calls.call(request, self._timeout_s(timeout_s), any_replica=stale)
+        return await load_values(self._calls, user, entries_of(response))
 
     async def scan(
         self,
@@ -119,7 +122,8 @@ class AsyncStateClient(Namespace):
 
     async def scan_page(self, scan: Scan, *, timeout_s: float | None = None) -> Page:
         """Return one page of entries and the key that starts the next page."""
-        return page_of(await self._calls.call(scan_message(scan), self._timeout_s(timeout_s), any_replica=scan.stale))
+        response = await self._calls.call(scan_message(scan), self._timeout_s(timeout_s), any_replica=scan.stale)
+        return await load_values(self._calls, scan.user, page_of(response))
 
     async def describe_user(self, user: str, *, timeout_s: float | None = None) -> UserDescription:
         """Return a user's storage usage, limits and shard.
@@ -182,6 +186,7 @@ class AsyncStateClient(Namespace):
         3
         """
         request = write_message(Write(user, mutations), request_id or new_request_id())
+        await store_values(self._calls, request)
         return written_of(await self._calls.call(request, self._timeout_s(timeout_s)))
 
     async def delete_user(self, user: str, *, request_id: str = "", timeout_s: float | None = None) -> Written:
@@ -229,14 +234,30 @@ class AsyncStateClient(Namespace):
         >>> wrote.version, read.entries[0].value
         (4, b'Bern')
         """
-        encoded = [_encode(operation) for operation in operations]
+        encoded = [await self._stored(_encode(operation)) for operation in operations]
         messages = [one for one in encoded if isinstance(one, state_pb2.Operation)]
         results: Iterator[Result | CoordinatorError] = iter(())
         if messages:
             time_s = self._timeout_s(timeout_s)
             clock = self._calls.clock(time_s)
             results = iter(await Batch(self._calls, messages, clock).run(await self._calls.map.table(time_s)))
-        return [one if isinstance(one, CoordinatorError) else next(results) for one in encoded]
+        return [one if isinstance(one, CoordinatorError) else await self._loaded(one, next(results)) for one in encoded]
+
+    async def _stored(self, one: state_pb2.Operation | CoordinatorError) -> state_pb2.Operation | CoordinatorError:
+        try:
+            if isinstance(one, state_pb2.Operation) and one.HasField("write"):
+                await store_values(self._calls, one.write)
+        except CoordinatorError as error:
+            return error
+        return one
+
+    async def _loaded(self, one: state_pb2.Operation, result: Result | CoordinatorError) -> Result | CoordinatorError:
+        try:
+            if isinstance(result, Entries):
+                return await load_values(self._calls, one.read.user, result)
+            return await load_values(self._calls, one.scan.user, result) if isinstance(result, Page) else result
+        except CoordinatorError as error:
+            return error
 
     # Backups (operator role); `coordinator.cli.backup` builds on these
 

@@ -136,6 +136,15 @@ FEATURES: tuple[Feature, ...] = (
         event_kinds=("instance",),
     ),
     Feature(
+        "blobs",
+        roles="coordinator.features.blobs.roles:ROLES",
+        commands=(
+            CliCommand(
+                "blobs", "coordinator.features.blobs.cli.commands:blobs", "Upload, download and list a user's files."
+            ),
+        ),
+    ),
+    Feature(
         "tasks",
         machine="coordinator.features.tasks.catalog:PART",
         server="coordinator.features.tasks.server:PART",

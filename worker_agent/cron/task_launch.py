@@ -56,7 +56,7 @@ class TaskLaunch:
         try:
             handle = await self._submission
             self._write(f"task {handle.id}\n".encode())
-            task = await handle.wait()
+            task = await handle.wait(load=False)
         except CoordinatorError as error:
             return types_pb2.LAUNCH_STATE_FAILED, str(error)
         try:

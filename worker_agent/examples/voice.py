@@ -8,7 +8,7 @@ Choose a model endpoint as in chat.py. Piper is under the GPL and runs as a sepa
     clusterctl dev --app worker_agent.examples.voice:app --workers 1
     python -m worker_agent.examples.voice ann question.wav answer.wav
 
-The audio travels in the task. The default `tasks.payload_bytes_max` holds 24 s at 8 kHz, or 12 s at 16 kHz.
+The audio travels in the task. It may have 32 MiB, which is 17 minutes at 16 kHz.
 """
 
 import base64

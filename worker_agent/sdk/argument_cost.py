@@ -16,8 +16,9 @@ from functools import lru_cache
 from typing import Any
 
 CPU_S_MAX = 0.5
-"""Arguments that take longer to validate in another process are refused."""
-TOO_COSTLY = f"validating them takes more than {CPU_S_MAX:g} s of CPU time; send fewer or simpler values"
+"""Arguments that take longer to validate in another process are refused. Large ones get this for every 4 MiB."""
+TOO_COSTLY = f"validating them takes more than {CPU_S_MAX:g} s of CPU time per 4 MiB; send fewer or simpler values"
+CHARS_MAX = 1 << 20
 BUDGET_US = 20_000
 SEPARATORS_MAX = 20_000
 """Commas, colons and opening brackets, which bound the time to parse the text."""
@@ -47,8 +48,15 @@ class _OverBudget(Exception):
     pass
 
 
+def cpu_s_max(size_bytes: int) -> float:
+    """Return the CPU time that arguments of this size may take to validate."""
+    return CPU_S_MAX * max(1, size_bytes / (4 << 20))
+
+
 def is_cheap(schema: str, arguments: str) -> bool:
     """Return whether JSON text can be parsed and validated within BUDGET_US, with a linear-time pattern engine."""
+    if len(arguments) > CHARS_MAX:
+        return False
     if len(schema) > SCHEMA_CHARS_MAX or sum(map(arguments.count, ",:[")) > SEPARATORS_MAX:
         return False
     try:

@@ -23,7 +23,7 @@ from cachetools import TTLCache
 from coordinator.common.model.errors import InvalidArguments
 from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.common.runtime.open_files import OPEN_FILES_MAX
-from worker_agent.sdk.argument_cost import CPU_S_MAX, TOO_COSTLY
+from worker_agent.sdk.argument_cost import TOO_COSTLY, cpu_s_max
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.handler import Handler
 from worker_agent.sdk.invoke import invoke
@@ -48,7 +48,7 @@ class ArgumentDecoder:
         async with self._turns.hold(user):
             if user and user in self._refused:
                 raise Throttled(PENALTY_S, "the user's previous arguments took too long to validate")
-            if await _exceeds_limit(lambda: handler.decode(arguments)):
+            if await _exceeds_limit(lambda: handler.decode(arguments), cpu_s_max(len(arguments))):
                 self._refused[user] = None
                 raise InvalidArguments(f"invalid arguments for {handler.definition.name}: {TOO_COSTLY}")
             started_s = time.thread_time()
@@ -58,7 +58,7 @@ class ArgumentDecoder:
                 await asyncio.sleep(2 * (time.thread_time() - started_s))  # Leave most of the time to other tasks.
 
 
-async def _exceeds_limit(work: Callable[[], object]) -> bool:
+async def _exceeds_limit(work: Callable[[], object], cpu_s: float) -> bool:
     if sys.platform == "win32":
         return False
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # About threads; see BLOCKED_S_MAX.
@@ -70,7 +70,7 @@ async def _exceeds_limit(work: Callable[[], object]) -> bool:
             for number in (signal.SIGPROF, signal.SIGALRM):
                 signal.signal(number, signal.SIG_DFL)
             signal.alarm(BLOCKED_S_MAX)
-            signal.setitimer(signal.ITIMER_PROF, CPU_S_MAX)
+            signal.setitimer(signal.ITIMER_PROF, cpu_s)
             work()
         finally:
             os._exit(0)

@@ -14,7 +14,10 @@ from uuid import UUID, uuid4
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import check_key
+from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
+from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import parse_priority
+from worker_agent.sdk.blobs import Blobs, BlockingBlobs
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.browser.api import BlockingBrowser, Browser
 from worker_agent.sdk.browser.pool import BrowserPool
@@ -27,7 +30,7 @@ from worker_agent.sdk.llm.client import Llm
 from worker_agent.sdk.llm.endpoint import Endpoint
 from worker_agent.sdk.payloads import ResultType, decoder, encode
 from worker_agent.sdk.quota import BlockingQuota, Quota
-from worker_agent.sdk.replay import STEP_BYTES_MAX, Replay
+from worker_agent.sdk.replay import Replay
 from worker_agent.sdk.resources import Resources
 from worker_agent.sdk.runtime import (
     CacheInvalidate,
@@ -39,6 +42,7 @@ from worker_agent.sdk.runtime import (
     Submit,
 )
 from worker_agent.sdk.state import BlockingState, State
+from worker_agent.sdk.values import TaskBlobs
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -82,6 +86,11 @@ class Context(_TaskInfo):
         self._payload_bytes_max = resources.settings.payload_bytes_max
         self._resources = resources
         self._replay = replay
+
+    @property
+    def blobs(self) -> Blobs:
+        """The user's named files."""
+        return Blobs(self.user, self._runtime, self._replay)
 
     @cached_property
     def llm(self) -> Llm:
@@ -136,7 +145,8 @@ class Context(_TaskInfo):
 
     async def emit(self, value: Any) -> None:
         """Stream a value to the caller. A replay does not repeat it."""
-        await self._replay.emit(encode(value, "the emitted value", self._payload_bytes_max))
+        bytes_max = min(self._payload_bytes_max, PAYLOAD_INLINE_BYTES_MAX)
+        await self._replay.emit(encode(value, "the emitted value", bytes_max))
 
     async def submit(
         self,
@@ -168,13 +178,13 @@ class Context(_TaskInfo):
         identity = Identity(f"ctx.submit {name}", digest(["ctx.submit", name, user, json.loads(text)]), is_checked=True)
         submission = Submission(
             name=str(name),
-            arguments=text,
             user=user,
             priority=parse_priority(priority),
             delay_s=float(delay_s),
             deadline_s=float(deadline_s),
             timeout_s=float(timeout_s),
             idempotency_key=await self._replay.child_key(identity),
+            arguments=await store_value(TaskBlobs(self._runtime, user), text, PAYLOAD_INLINE_BYTES_MAX),
             trace_context=trace_context,
         )
         return await self._runtime.call(Submit(submission))
@@ -189,8 +199,12 @@ class Context(_TaskInfo):
         """
         check_key(task_id, "task id")
         identity = Identity("ctx.result", digest(["ctx.result", task_id]))
-        wait = partial(self._runtime.call, Result(task_id))
-        return await self._replay.step(identity, wait, ResultType(), max(STEP_BYTES_MAX, self._payload_bytes_max))
+
+        async def wait() -> Any:
+            stored, user = await self._runtime.call(Result(task_id))
+            return json.loads(await load_value(TaskBlobs(self._runtime, user), stored))
+
+        return await self._replay.step(identity, wait, ResultType())
 
     async def call(self, /, name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> Any:
         """Submit a child task and wait for its result. Takes the options of `submit`."""
@@ -247,6 +261,11 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
         BlockingView.__init__(self, context, asyncio.get_running_loop())
         self.state = BlockingState(context.state, self._loop)
         self.quota = BlockingQuota(context.quota, self._loop)
+
+    @property
+    def blobs(self) -> BlockingBlobs:
+        """The user's named files."""
+        return BlockingBlobs(self._target.blobs, self._loop)
 
     @property
     def cache(self) -> BlockingCache:

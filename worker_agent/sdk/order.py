@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 
 GRACE_S = 0.1
 """How long later calls wait for one that this attempt has not made. It may never make it."""
@@ -19,8 +19,8 @@ class CompletionOrder:
         self._waiting = 0
         self._timer: asyncio.TimerHandle | None = None
 
-    async def wait(self, number: int) -> None:
-        """Wait until the earlier calls have returned."""
+    async def wait(self, number: int, load: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Wait until the earlier calls have returned. Then await `load`, for which the later calls wait too."""
         try:
             if number in self._pending and number != next(iter(self._pending)):
                 turn = self._pending[number] = asyncio.Event()
@@ -30,6 +30,10 @@ class CompletionOrder:
                     await turn.wait()
                 finally:
                     self._waiting -= 1
+            if load:
+                if number in self._pending:
+                    self._pending[number] = asyncio.Event()  # It is not missing.
+                await load()
         finally:
             self._pending.pop(number, None)
             self._advance()

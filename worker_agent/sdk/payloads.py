@@ -13,7 +13,8 @@ from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 import pydantic
 from pydantic_core import CoreConfig, SchemaValidator
 
-from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.blobs.reference import check_value_size
 from coordinator.features.tasks.payloads import to_json
 
 
@@ -27,10 +28,7 @@ def encode(value: object, what: str, bytes_max: int, *, converts_keys: bool = Fa
         text = to_json(value, converts_keys=converts_keys)
     except ValueError as error:
         raise InvalidRequest(f"cannot encode {what} as JSON: {error}") from None
-    if (size := len(text.encode())) > bytes_max:
-        raise PayloadTooLarge(
-            f"{what} has {size} bytes, over the limit of {bytes_max}; store it elsewhere and pass a reference"
-        )
+    check_value_size(len(text.encode()), what, bytes_max)
     return text
 
 

@@ -13,11 +13,13 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple, NoReturn
 from weakref import WeakKeyDictionary
 
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, VALUE_BYTES_MAX, parse_reference
+from coordinator.features.blobs.transfer import is_large, load_value, store_value
 from worker_agent.sdk.errors import NonDeterministic, Throttled, current_throttles
 from worker_agent.sdk.failures import restore_failure, store_failure
 from worker_agent.sdk.identity import Identity, digest
@@ -27,8 +29,8 @@ from worker_agent.sdk.output import Output, Position, to_ranges
 from worker_agent.sdk.payloads import ResultType
 from worker_agent.sdk.runtime import Append, Changes, JournalEntry, ReadJournal, Runtime, StartStep
 from worker_agent.sdk.survival import Survival, Survived
+from worker_agent.sdk.values import TaskBlobs
 
-STEP_BYTES_MAX = 1 << 20
 APPEND_BYTES = 2 << 20
 """Entries beyond this size go into another request."""
 UNUSED_NAMES_MAX = 20
@@ -159,7 +161,6 @@ class Replay:
         identity: Identity,
         function: Callable[[], Awaitable[Any]],
         result_type: ResultType,
-        bytes_max: int = STEP_BYTES_MAX,
     ) -> Any:
         """Return a call's recorded result or raise its recorded failure. If there is neither, run and record it."""
         scope, caller = self._scope, current_caller()
@@ -175,9 +176,8 @@ class Replay:
         await self._load()
         self.check()
         if recorded := self._unused.pop(path, None):
-            await self._orders[scope.path].wait(recorded.number)
+            entry = await self._in_order(scope, recorded)
             self._last_used = max(self._last_used, recorded.number)
-            entry = recorded.entry
             failure = restore_failure(entry.value) if entry.kind == "failure" else None
             if failure is not None or entry.kind == "step":
                 originals = [index for start, stop in recorded.output for index in range(start, stop)]
@@ -193,7 +193,7 @@ class Replay:
         elif identity.is_checked and caller is self._root.owner:
             self._check_determinism(identity.name)
         step = _Scope(caller, scope, identity.name, path, step=path)
-        return await self._execute(step, survived, function, result_type, bytes_max)
+        return await self._execute(step, survived, function, result_type)
 
     async def run_loader(self, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
         """Run code that a retry may skip, in a scope of its own so that this does not renumber the calls after it."""
@@ -227,13 +227,23 @@ class Replay:
         names = (each.entry.name for path, each in self._unused.items() if path.rpartition("/")[0] in self._entered)
         return list(dict.fromkeys(names))[:UNUSED_NAMES_MAX]
 
+    async def _in_order(self, scope: _Scope, recorded: _Recorded) -> JournalEntry:
+        """Return a recorded entry when its turn has come, with its value downloaded if that is large."""
+        entry = recorded.entry
+
+        async def load() -> None:
+            nonlocal entry
+            entry = replace(entry, value=await self._required(load_value(TaskBlobs(self._runtime), entry.value)))
+
+        await self._orders[scope.path].wait(recorded.number, load if parse_reference(entry.value) else None)
+        return entry
+
     async def _execute(
         self,
         step: _Scope,
         survived: Survived,
         function: Callable[[], Awaitable[Any]],
         result_type: ResultType,
-        bytes_max: int,
     ) -> Any:
         self._may_differ = True
         self._output.restart_step(step.path)
@@ -253,7 +263,9 @@ class Replay:
                     self.check()
                     raise
                 self.check()
-            text, value = result_type.store(value, f"the result of step {step.name!r}", bytes_max)
+            text, value = result_type.store(value, f"the result of step {step.name!r}", VALUE_BYTES_MAX)
+            if is_large(text, ROW_INLINE_BYTES_MAX):
+                text = await self._required(store_value(TaskBlobs(self._runtime), text))
         except (Exception, asyncio.CancelledError) as error:
             self._survival.fail(step.owner, scope, entry("failure", store_failure(error)))
             raise

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager, nullcontext
 
 from coordinator.common.model.errors import QuotaTooSmall
+from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
+from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk.app import App
 from worker_agent.sdk.argument_trial import ArgumentDecoder
@@ -20,6 +22,7 @@ from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay import Replay
 from worker_agent.sdk.resources import Resources, SdkSettings
 from worker_agent.sdk.runtime import Changes, Invocation, Runtime
+from worker_agent.sdk.values import TaskBlobs, store_changes
 
 
 def describe_error(error: BaseException) -> str:
@@ -62,14 +65,15 @@ class Runner:
     async def run(self, invocation: Invocation, runtime: Runtime) -> tuple[str, Changes, list[str]]:
         """Run one attempt. Return its JSON result, uncommitted changes, and the names of unused recorded steps.
 
+        Large values among them are references.
+
         Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
         """
         handler, replay = self._app.handlers[invocation.name], Replay(runtime)
         context = Context(invocation, runtime, replay, self._resources)
         with _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext(), replay.attempt():
-            arguments = handler.bind(
-                context, await self._decoder.decode(handler, invocation.arguments, invocation.user)
-            )
+            text = await load_value(blobs := TaskBlobs(runtime), invocation.arguments)
+            arguments = handler.bind(context, await self._decoder.decode(handler, text, invocation.user))
             try:
                 if handler.batch_size:
                     result = await self._batchers[invocation.name].run(arguments)
@@ -87,6 +91,8 @@ class Runner:
                 raise
             replay.check()
             text = encode(result, "the result", self._resources.settings.payload_bytes_max)
+            text = await store_value(blobs, text, PAYLOAD_INLINE_BYTES_MAX)
+            await store_changes(runtime, replay.changes)
             return text, replay.changes, await replay.finish(is_retry=invocation.attempt > 1)
 
     async def check_dependencies(self, timeout_s: float) -> dict[str, str]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 from dataclasses import dataclass, field
-from typing import Any, Generic, Literal, NamedTuple, NewType, Protocol, TypeAlias, TypeVar, cast
+from typing import Generic, Literal, NamedTuple, NewType, Protocol, TypeAlias, TypeVar, cast
 
 from coordinator.features.tasks.model import Priority
 from worker_agent.sdk.cache.tuning import CacheTuning
@@ -67,7 +67,7 @@ class Changes:
 
 @dataclass(frozen=True)
 class ReadState(Request[str | None]):
-    """Return the committed value of one of the user's keys."""
+    """Return the committed value of one of the user's keys, which may be a reference (values.py)."""
 
     key: str
 
@@ -146,14 +146,63 @@ class Submit(Request[str]):
 
 
 @dataclass(frozen=True)
-class Result(Request[Any]):
-    """Wait for a task and return its decoded result."""
+class Result(Request[tuple[str, str]]):
+    """Wait for a task. Return its result, which may be a reference, and its user."""
 
     task_id: str
 
 
+@dataclass(frozen=True)
+class OpenBlob(Request[tuple[str, bool]]):
+    """See `BlobStore.open` and `TaskBlobs`. In all blob requests, a `user` of None is the task's own."""
+
+    user: str | None
+    digest: str
+    is_temporary: bool
+
+
+@dataclass(frozen=True)
+class WriteBlobPart(Request[None]):
+    """Store a compressed part, given as base64."""
+
+    user: str | None
+    blob_id: str
+    index: int
+    data: str
+
+
+@dataclass(frozen=True)
+class FinishBlob(Request[None]):
+    """Complete an upload."""
+
+    user: str | None
+    blob_id: str
+    size_bytes: int
+
+
+@dataclass(frozen=True)
+class ReadBlobPart(Request[str]):
+    """Return a compressed part as base64."""
+
+    user: str | None
+    blob_id: str
+    index: int
+
+
+@dataclass(frozen=True)
+class ListBlobs(Request[tuple[dict[str, int], str]]):
+    """Return a page of committed names with their sizes, and the first name of the next page or ""."""
+
+    user: str | None
+    prefix: str
+    from_name: str
+
+
+BlobRequest: TypeAlias = OpenBlob | WriteBlobPart | FinishBlob | ReadBlobPart | ListBlobs
+
 RuntimeRequest: TypeAlias = (
     ReadState
+    | BlobRequest
     | CacheVersion
     | CacheInvalidate
     | ReadJournal

@@ -8,10 +8,13 @@ from typing import Any
 
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
+from coordinator.features.blobs.reference import REFERENCE_CHARS_MAX, ROW_INLINE_BYTES_MAX
+from coordinator.features.blobs.transfer import load_value
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay import Replay
-from worker_agent.sdk.runtime import ReadState, Runtime
+from worker_agent.sdk.runtime import Changes, ReadState, Runtime
+from worker_agent.sdk.values import TaskBlobs
 
 WRITE_KEYS_MAX = 900
 WRITE_BYTES_MAX = 6 << 20
@@ -34,6 +37,7 @@ class State:
             text = writes[key]
         else:
             text = await self._replay.read(key, partial(self._runtime.call, ReadState(key)))
+        text = text and await load_value(TaskBlobs(self._runtime), text)
         try:
             return default if text is None else json.loads(text)
         except ValueError as error:
@@ -51,15 +55,7 @@ class State:
         self._check(key)
         if step := self._replay.step_name:
             raise InvalidRequest(f"step {step!r} changes ctx.state, but a retry would skip it; write after the step")
-        changes = self._replay.changes
-        writes = changes.writes
-        size = changes.size_bytes + _size(key, text) - (_size(key, writes[key]) if key in writes else 0)
-        if size > WRITE_BYTES_MAX or len(writes) + (key not in writes) > WRITE_KEYS_MAX:
-            raise PayloadTooLarge(
-                f"with state key {key!r}, the task changes more than {WRITE_KEYS_MAX} keys or {WRITE_BYTES_MAX} bytes; "
-                "divide the work among several tasks"
-            )
-        writes[key], changes.size_bytes = text, size
+        add_write(self._replay.changes, key, text)
 
     def _check(self, key: str) -> None:
         if not self._user:
@@ -69,8 +65,21 @@ class State:
             raise InvalidRequest(f"state key {key!r} is reserved; use one that does not start with {SYSTEM_PREFIX!r}")
 
 
+def add_write(changes: Changes, key: str, text: str | None) -> None:
+    """Add a put or a deletion to uncommitted changes. Raises PayloadTooLarge if they would not fit one write."""
+    writes = changes.writes
+    size = changes.size_bytes + _size(key, text) - (_size(key, writes[key]) if key in writes else 0)
+    if size > WRITE_BYTES_MAX or len(writes) + (key not in writes) > WRITE_KEYS_MAX:
+        raise PayloadTooLarge(
+            f"with state key {key!r}, the task changes more than {WRITE_KEYS_MAX} keys or {WRITE_BYTES_MAX} bytes; "
+            "divide the work among several tasks"
+        )
+    writes[key], changes.size_bytes = text, size
+
+
 def _size(key: str, text: str | None) -> int:
-    return len(key.encode()) + len((text or "").encode())
+    size_bytes = len((text or "").encode())
+    return len(key.encode()) + (size_bytes if size_bytes <= ROW_INLINE_BYTES_MAX else REFERENCE_CHARS_MAX)
 
 
 class BlockingState(BlockingView[State]):

@@ -19,11 +19,13 @@ from typing import Any, Self, assert_never, cast
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed, TaskNotFound, UnknownTask
 from coordinator.common.model.scope import Scope
+from coordinator.features.blobs.reference import NAME_PREFIX
 from worker_agent.sdk.app import App
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.errors import NonDeterministic, Throttled
 from worker_agent.sdk.failures import restore_failure
 from worker_agent.sdk.identity import digest
+from worker_agent.sdk.memory_blobs import MemoryBlobs
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
@@ -32,9 +34,13 @@ from worker_agent.sdk.runtime import (
     CacheInvalidate,
     CacheVersion,
     Changes,
+    FinishBlob,
     Invocation,
     JournalEntry,
+    ListBlobs,
+    OpenBlob,
     R,
+    ReadBlobPart,
     ReadJournal,
     ReadState,
     Request,
@@ -45,6 +51,7 @@ from worker_agent.sdk.runtime import (
     SettleTokens,
     StartStep,
     Submit,
+    WriteBlobPart,
 )
 
 PAGE_ENTRIES = 100
@@ -82,6 +89,9 @@ class AppTester:
         self._child_runs: dict[str, asyncio.Task[Any]] = {}
         self.state: defaultdict[str, dict[str, Any]] = defaultdict(dict)
         """Committed values by user and key. Tests may change them."""
+        self._blobs = MemoryBlobs()
+        self.blobs = self._blobs.named
+        """The content of the committed `ctx.blobs`, by user and name. Tests may change it."""
         self.cache_versions: dict[str, int] = {}
         """The versions of cache keys. Testers that share this dictionary act as instances of one cluster."""
         self.cache_tuning = CacheTuning()
@@ -133,11 +143,13 @@ class AppTester:
             await _Rehearsal(self, runtime.invocation, task, dict(runtime.reads)).compare(runtime, unused)
         self.unused_steps = unused
         for key, written in changes.writes.items():
-            if written is None:
+            if key.startswith(NAME_PREFIX):
+                self._blobs.write_name(user, key, written)
+            elif written is None:
                 self.state[user].pop(key, None)
             else:
-                self.state[user][key] = json.loads(written)
-        return json.loads(result)
+                self.state[user][key] = self._blobs.decode(written)
+        return self._blobs.decode(result)
 
     async def result(self, task_id: str) -> Any:
         """Run a child task unless it has run, and return its result. Raises TaskFailed."""
@@ -206,7 +218,14 @@ class _MemoryRuntime:
         match request:
             case ReadState(key):
                 text = json.dumps(tester.state[user][key]) if key in tester.state[user] else None
+                if key.startswith(NAME_PREFIX):
+                    text = await tester._blobs.read_name(user, key)
                 return request.respond(self.reads.setdefault(key, text))
+            case ListBlobs():
+                page = await tester._blobs.serve(request, user)
+                return request.respond(json.loads(self.reads.setdefault(repr(request), json.dumps(page)) or ""))
+            case OpenBlob() | WriteBlobPart() | FinishBlob() | ReadBlobPart():
+                return await tester._blobs.serve(request, user)
             case CacheVersion(key):
                 return request.respond((tester.cache_versions.get(key, 0), tester.cache_tuning))
             case CacheInvalidate(key):
@@ -234,12 +253,12 @@ class _MemoryRuntime:
             case Submit(child):
                 self._scope.check(child.user)
                 task_id = self._child_id(child.idempotency_key)
-                tester.children[task_id] = (child.name, json.loads(child.arguments), child.user)
+                tester.children[task_id] = (child.name, tester._blobs.decode(child.arguments), child.user)
                 return request.respond(task_id)
             case Result(task_id):
                 if not (known := tester.children.get(task_id)) or not self._scope.covers(known[2], known[0]):
                     raise TaskNotFound(f"task {task_id} not found")
-                return request.respond(await tester.result(task_id))
+                return request.respond((json.dumps(await tester.result(task_id)), known[2]))
             case _:
                 assert_never(request)
 

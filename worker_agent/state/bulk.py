@@ -66,15 +66,15 @@ def _user_pages(snapshot: Reader, user: str) -> Iterator[state_pb2.UserItems]:
         raise CorruptData(f"the store is corrupt: user {user!r} has {found} keys, expected {expected}")
 
 
-def import_payloads(request: state_pb2.ImportUsersRequest, shard: HostedShard) -> list[bytes]:
-    """Validate an import and return its log payloads.
+def check_import(request: state_pb2.ImportUsersRequest, shard: HostedShard) -> None:
+    """Validate an import.
 
     Per-user limits are not applied: a restore must not drop data because the new cluster has lower limits.
 
     Raises:
         NotPrimary: This worker's assignment has a different shard for the range.
         Refused: The shard is not being restored from this backup.
-        InvalidRequest: The batch is too large, or has an invalid key or a user from another shard.
+        InvalidRequest: The batch is too large, or has a user from another shard.
     """
     if shard.shard_id != request.shard_id:
         raise NotPrimary(f"the key range of shard {request.shard_id} belongs to shard {shard.shard_id} on this worker")
@@ -85,10 +85,16 @@ def import_payloads(request: state_pb2.ImportUsersRequest, shard: HostedShard) -
         )
     if len(request.users) > BATCH_ITEMS or request.ByteSize() > IMPORT_BYTES_MAX:
         raise InvalidRequest(f"import batch too large; send at most {BATCH_ITEMS} users and {IMPORT_BYTES_MAX} bytes")
-    payloads = []
     for page in request.users:
         if not shard.lo <= key_hash(page.user) < shard.hi:
             raise InvalidRequest(f"user {page.user!r} does not belong to shard {shard.shard_id}")
+
+
+def import_payloads(request: state_pb2.ImportUsersRequest, shard: HostedShard) -> list[bytes]:
+    """Return an import's log payloads. Raises like `check_import`, or InvalidRequest for an invalid key."""
+    check_import(request, shard)
+    payloads = []
+    for page in request.users:
         record = replication_pb2.Effects(user=page.user)
         for item in page.items:
             check_key(item.key)

@@ -155,10 +155,18 @@ class StateCore:
             # Only the client can retry: it has to discard the batches that it has received.
             raise reroute.cause from None
 
-    async def import_users(self, request: state_pb2.ImportUsersRequest, scope: Scope) -> None:
-        """Commit a batch of backup data to a shard that is being restored from that backup."""
+    async def import_users(
+        self,
+        request: state_pb2.ImportUsersRequest,
+        scope: Scope,
+        prepare: Callable[[state_pb2.ImportUsersRequest], Awaitable[None]] | None = None,
+    ) -> None:
+        """Commit a batch of backup data to a shard that is being restored from that backup. `prepare` may change it."""
 
         async def run_locally(shard: HostedShard) -> None:
+            if prepare:
+                bulk.check_import(request, shard)
+                await prepare(request)
             submitted = [shard.submit(payload) for payload in bulk.import_payloads(request, shard)]
 
             async def replicated() -> int:

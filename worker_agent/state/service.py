@@ -11,7 +11,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
-from typing import Any
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Protocol
 
 from grpc import aio
 
@@ -52,6 +53,14 @@ CheckGrant = Callable[[Any, str], None]
 """Raises Forbidden unless the instance with this id may make a read, scan or write request."""
 
 
+class ExternalData(Protocol):
+    """Data that rows only name, which a backup must contain. See worker_agent/blobs/backup.py."""
+
+    def exporting(self) -> AbstractContextManager[None]: ...
+    def export(self, batch: state_pb2.ExportUsersResponse) -> AsyncIterator[state_pb2.ExportUsersResponse]: ...
+    async def restore(self, request: state_pb2.ImportUsersRequest) -> None: ...
+
+
 class StateService(state_pb2_grpc.StateServiceServicer):
     """Serves user state over gRPC. Local applications use `core` directly."""
 
@@ -70,6 +79,7 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         self._operations = Operations(self.core)
         self._pipelines: set[Pipeline] = set()
         self._is_closed = False
+        self.external: ExternalData | None = None
 
     def register(self, server: aio.Server) -> None:
         """Add the service to a server that has not started yet."""
@@ -126,8 +136,14 @@ class StateService(state_pb2_grpc.StateServiceServicer):
             except TimeoutError:
                 raise TimedOut(f"export aborted: the client read nothing for {CALL_TIMEOUT_S:g} s") from None
 
+        async def send_complete(batch: state_pb2.ExportUsersResponse) -> None:
+            assert self.external is not None
+            async for part in self.external.export(batch):
+                await send(part)
+
         scope = Scope(request_deadline_s(context.time_remaining()), is_forwarded=True)
-        await self.core.export_users(request.from_hash, scope, send)
+        with self.external.exporting() if self.external else nullcontext():
+            await self.core.export_users(request.from_hash, scope, send_complete if self.external else send)
 
     async def ImportUsers(
         self, request: state_pb2.ImportUsersRequest, context: Context
@@ -136,7 +152,7 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         scope = Scope(
             request_deadline_s(context.time_remaining()), is_forwarded=True, size=request.ByteSize(), is_import=True
         )
-        await self.core.import_users(request, scope)
+        await self.core.import_users(request, scope, self.external.restore if self.external else None)
         return state_pb2.ImportUsersResponse()
 
     async def Execute(self, request: state_pb2.ExecuteRequest, context: Context) -> state_pb2.ExecuteResponse:

@@ -26,6 +26,8 @@ from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import KEY_BYTES_MAX, check_key
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused, VersionConflict
 from coordinator.common.model.keys import CACHE_PREFIX, JOURNAL_PREFIX, SYSTEM_PREFIX
+from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, parse_reference
+from worker_agent.state.references import with_holders
 from worker_agent.storage.interface import Reader, StateItem, UserSize
 
 MUTATIONS_MAX = 1_000
@@ -136,6 +138,9 @@ def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, 
             return WaitFor(touching)
         if conflict := _conflict(user, conditional, reader):
             return Refuse(conflict)
+    if isinstance(held := with_holders(request, reader), Refused):
+        return Refuse(held)
+    request = held
     write = _pending_write(request)
     size = reader.size(user)
     keys_bound = size.keys + write.keys_put + sum(other.keys_put for other in pending)
@@ -265,11 +270,8 @@ def check_write(request: state_pb2.WriteRequest, settings: StateSettings) -> Non
         seen.add(mutation.key)
         if mutation.WhichOneof("operation") is None or not (mutation.HasField("put") or mutation.delete):
             raise InvalidRequest(f"the mutation of key {mutation.key!r} sets neither put nor delete; set one")
-        if len(mutation.put) > settings.value_bytes_max and not mutation.key.startswith(JOURNAL_PREFIX):
-            raise InvalidRequest(
-                f"the value of key {mutation.key!r} has {len(mutation.put)} bytes, above the limit of "
-                f"{settings.value_bytes_max}; split it across several keys"
-            )
+        if mutation.key < JOURNAL_PREFIX:
+            _check_value(mutation, settings)
         total += item_bytes(mutation.key, mutation.put)
     if total > WRITE_BYTES_MAX:
         raise InvalidRequest(
@@ -277,6 +279,17 @@ def check_write(request: state_pb2.WriteRequest, settings: StateSettings) -> Non
         )
     if (size := len(request.request_id.encode("utf-8"))) > REQUEST_ID_BYTES_MAX:
         raise InvalidRequest(f"a request id must have at most {REQUEST_ID_BYTES_MAX} bytes, got {size}")
+
+
+def _check_value(mutation: state_pb2.Mutation, settings: StateSettings) -> None:
+    size_bytes, bytes_max = len(value := mutation.put), min(settings.value_bytes_max, ROW_INLINE_BYTES_MAX)
+    if reference := parse_reference(value):  # Named blobs, whose keys are hidden, may have any size.
+        size_bytes, bytes_max = reference.size_bytes * (mutation.key < SYSTEM_PREFIX), settings.value_bytes_max
+    if size_bytes > bytes_max:
+        raise InvalidRequest(
+            f"the value of key {mutation.key!r} has {size_bytes} bytes, above the limit of {bytes_max}; "
+            "store it as a blob"
+        )
 
 
 def check_read(request: state_pb2.ReadRequest) -> None:

@@ -18,6 +18,7 @@ from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, TASK_STATE_UNSPECI
 from coordinator.common.model.errors import Forbidden, TaskNotFound
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.auth.keys.grants import Grants, submission_digest
+from coordinator.features.blobs.reference import NAME_PREFIX
 from coordinator.features.tasks.model import task_partition
 from worker_agent.tasks.executor.cache_versions import VERSION_BYTES, is_version_row
 from worker_agent.tasks.journal.layout import DONE, HEAD, OPEN, ROWS, Address, token_prefix
@@ -48,6 +49,8 @@ def check_access(grants: Grants, request: Request, instance_id: str) -> None:
 
 
 def _may_reach(grant: Grant, user: str, key: str) -> bool:
+    if key.startswith(NAME_PREFIX):
+        return user == grant.user
     if not key.startswith(SYSTEM_PREFIX):
         return user == grant.user or is_version_row(user, key)
     task_id = grant.task_id
@@ -63,7 +66,7 @@ def _may_write(grant: Grant, user: str, mutation: Mutation) -> bool:
     key = mutation.key
     if not _may_reach(grant, user, key):
         return False
-    if not key.startswith(SYSTEM_PREFIX):
+    if not key.startswith(SYSTEM_PREFIX) or key.startswith(NAME_PREFIX):
         return user == grant.user or len(mutation.put) == VERSION_BYTES
     try:
         return not mutation.HasField("put") or key.startswith(ROWS) or _is_valid_row(grant, key, mutation.put)

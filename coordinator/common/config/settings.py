@@ -26,6 +26,7 @@ from coordinator.common.model.options import (
     TableName,
     matches,
 )
+from coordinator.features.blobs.settings import BlobSettings
 from coordinator.features.cron.settings import CronSettings
 from coordinator.features.monitoring.alerts.settings import AlertSettings
 from coordinator.features.monitoring.settings import MonitoringSettings
@@ -268,8 +269,9 @@ class StateSettings:
     """Keys per user."""
     user_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 67_108_864
     """Total size of one user's keys and values."""
-    value_bytes_max: Annotated[int, Range(1, 1 << 22), Compare("at most", "user_bytes_max")] = 1_048_576
-    """Largest value. It shares a 16 MiB message with the rest of its batch."""
+    value_bytes_max: Annotated[int, Range(1, 44 << 20)] = 46_137_344
+    """Largest value. One above 1 MiB is stored as a blob, and counts towards `blobs.user_bytes_max`
+    instead of `user_bytes_max`."""
     request_id_ttl_s: Annotated[float, Range(1, 30 * DAY_S)] = 3600.0
     """How long request ids are kept to deduplicate retried writes, up to 100,000 per shard."""
     log_records_kept: Annotated[int, Range(1, 10_000_000)] = 10_000
@@ -359,6 +361,7 @@ class ClusterConfig:
     placement: PlacementSettings = field(default_factory=PlacementSettings)
     moves: MoveSettings = field(default_factory=MoveSettings)
     state: StateSettings = field(default_factory=StateSettings)
+    blobs: BlobSettings = field(default_factory=BlobSettings)
     cron: CronSettings = field(default_factory=CronSettings)
     alerts: AlertSettings = field(default_factory=AlertSettings)
     tasks: TaskSettings = field(default_factory=TaskSettings)

@@ -108,7 +108,7 @@ class InvalidArguments(InvalidRequest):
 
 
 class PayloadTooLarge(InvalidRequest):
-    """A task payload exceeds `tasks.payload_bytes_max`."""
+    """A value exceeds its limit, such as `tasks.payload_bytes_max`, or the user's blobs are full."""
 
 
 class WaitCycle(InvalidRequest):

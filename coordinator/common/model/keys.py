@@ -22,6 +22,8 @@ CACHE_PREFIX = f"{SYSTEM_PREFIX}cache/"
 JOURNAL_PREFIX = f"{SYSTEM_PREFIX}journal/"
 """The hidden keys of task journals, which sort last and do not count towards a user's size. It also starts the system
 keys that hold the journals of tasks without a user, which `include_hidden` can reach like those of the cache."""
+BLOB_PREFIX = f"{SYSTEM_PREFIX}stored/"
+"""The hidden keys that store blobs. They sort after the journals, and have a limit of their own."""
 HASH_SPACE = 1 << 64
 """Number of key hashes; the `hi` of the last shard."""
 

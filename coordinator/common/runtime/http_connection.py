@@ -29,6 +29,8 @@ SLICE_BYTES = 4 << 10
 HEAD_S = 10.0
 """For the TLS handshake and the first head, and for a later head from its first byte."""
 BODY_S = 20.0
+PROGRESS_BYTES = 64 << 10
+"""A streamed body has BODY_S for each piece of this size."""
 WRITE_S = 30.0
 """How long a full send buffer may stay full, and the time for a connection's last response."""
 IDLE_S = 150.0
@@ -124,6 +126,23 @@ class HttpConnection(asyncio.Protocol):
         self.is_authenticated = True
         if request.body_exists:
             self._allow_body(request, request.client_max_size)
+
+    def extend_body(self, request: web.Request, consumed_bytes: int) -> None:
+        """Pass on more of a streamed body, and restart its deadline. The handler has consumed this much of it."""
+        allowed_bytes = consumed_bytes + request.client_max_size
+        if request.content_length is None:  # With room for the framing of the chunks, which aiohttp does not keep.
+            allowed_bytes = (
+                self._passed_bytes + request.client_max_size - (request.content.total_bytes - consumed_bytes)
+            )
+            self._allowed_bytes = min(allowed_bytes, 2 * (consumed_bytes + request.client_max_size) + SLICE_BYTES)
+        else:
+            self._allowed_bytes = min(allowed_bytes, request.content_length)
+        self._set_deadline(BODY_S, f"less than {PROGRESS_BYTES} bytes of the body within {BODY_S:g} s")
+        self._pass_on()
+
+    def pause_body(self) -> None:
+        """Stop the body's deadline until `extend_body`, because the handler is busy with what has arrived."""
+        self._deadline.cancel()
 
     def end(self) -> None:
         """Note that the handler has returned. Its response may not be sent yet."""

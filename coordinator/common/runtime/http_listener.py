@@ -6,10 +6,11 @@ accepts: it closes the oldest connection of whoever holds the most, so that nobo
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 
 from aiohttp import web
@@ -18,7 +19,7 @@ from aiohttp.typedefs import Handler
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import Overloaded
 from coordinator.common.runtime.background import BackgroundTasks
-from coordinator.common.runtime.http_connection import HttpConnection
+from coordinator.common.runtime.http_connection import PROGRESS_BYTES, HttpConnection
 from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.runtime.open_files import open_file_limit
 from coordinator.common.runtime.sockets import accept_forever, listen
@@ -236,3 +237,24 @@ def admit_caller(request: web.Request, caller: str) -> None:
         Overloaded: The caller already holds its share of the port's connections or memory.
     """
     request.app[_LISTENER]._admit(request, caller)
+
+
+async def stream_body(request: web.Request) -> AsyncIterator[bytes]:
+    """Yield an admitted caller's body, of any length. At most the application's `client_max_size` is buffered.
+
+    Raises:
+        ConnectionError: The caller has gone, or was too slow.
+        RequestPayloadError: The body is malformed.
+    """
+    connection, consumed_bytes = request.app[_LISTENER]._connections.get(request.protocol), 0
+    if connection is None:
+        raise ConnectionResetError
+    while True:
+        try:
+            data = await request.content.readexactly(PROGRESS_BYTES)
+        except asyncio.IncompleteReadError as end:
+            yield end.partial
+            return
+        connection.pause_body()
+        yield data
+        connection.extend_body(request, consumed_bytes := consumed_bytes + len(data))

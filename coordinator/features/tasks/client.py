@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import builtins
+import json
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
+from copy import copy
 from typing import Any, Required, TypedDict, Unpack
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
@@ -15,6 +17,8 @@ from coordinator.common.rpc.blocking import Blocking, blocking, blocking_handle,
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
 from coordinator.common.rpc.loop_thread import LoopThread
 from coordinator.common.rpc.masters import new_request_id
+from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference, split_reference
+from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks import model, router
 from coordinator.features.tasks.history import LogLine, OutputDecoder, Overview, Step
 from coordinator.features.tasks.payloads import to_json
@@ -73,14 +77,17 @@ class AsyncTaskHandle:
             TaskError: It finished without a result: TaskFailed, TaskCancelled or TaskExpired.
             TimedOut: It did not finish within `timeout_s`. The task is not cancelled.
         """
-        return router.task_result(await self.wait(timeout_s))
+        task = await self.wait(timeout_s, load=False)
+        return json.loads(await load_value(self._router.blobs(task.user), router.task_result(task)))
 
-    async def wait(self, timeout_s: float | None = None) -> task_pb2.Task:
-        """Wait for the task and return its final record, whatever the outcome. Raises TimedOut."""
+    async def wait(self, timeout_s: float | None = None, *, load: bool = True) -> task_pb2.Task:
+        """Wait for the task and return its final record, whatever the outcome. Raises TimedOut. See `get`."""
         if timeout_s is None:
-            return await self._router.wait(self.id)
-        async with self._time_limit(timeout_s, asyncio.get_running_loop().time()):
-            return await self._router.wait(self.id)
+            task = await self._router.wait(self.id)
+        else:
+            async with self._time_limit(timeout_s, asyncio.get_running_loop().time()):
+                task = await self._router.wait(self.id)
+        return await self._loaded(task) if load else task
 
     async def stream(self, timeout_s: float | None = None) -> AsyncGenerator[Any, None]:
         """Yield the values passed to `ctx.emit` until the task finishes.
@@ -110,6 +117,9 @@ class AsyncTaskHandle:
         async with aclosing(self._router.journal(self.id, "steps")) as pages:
             async for stage, entries in pages:
                 for entry in entries:
+                    if parse_reference(entry.value):
+                        blobs = self._router.blobs((await self._router.get(self.id)).user)
+                        entry.value = await load_value(blobs, entry.value)
                     yield Step.from_entry(stage, entry)
 
     async def logs(self, follow: bool = False) -> AsyncGenerator[LogLine, None]:
@@ -123,13 +133,26 @@ class AsyncTaskHandle:
         """Return the first steps and each attempt's last log lines, shortened for display."""
         return await self._router.overview(self.id)
 
-    async def get(self) -> task_pb2.Task:
-        """Return the task's record: its state, attempts, and why it is waiting."""
-        return await self._router.get(self.id)
+    async def get(self, *, load: bool = True) -> task_pb2.Task:
+        """Return the task's record: its state, attempts, and why it is waiting.
+
+        With `load=False`, large arguments and results are not downloaded, and appear as "<blob ID, SIZE bytes>".
+        """
+        task = await self._router.get(self.id)
+        return await self._loaded(task) if load else task
 
     async def cancel(self) -> task_pb2.Task:
-        """Cancel the task and return its record. A running task is asked to stop and may still succeed."""
+        """Cancel the task and return its record. A running task is asked to stop and may still succeed.
+
+        Large values in the record are not downloaded; see `get`.
+        """
         return await self._router.cancel(self.id)
+
+    async def _loaded(self, task: task_pb2.Task) -> task_pb2.Task:
+        if split_reference(task.arguments) or split_reference(task.result):
+            task, blobs = copy(task), self._router.blobs(task.user)  # Waiters share the record.
+            task.arguments, task.result = await load_value(blobs, task.arguments), await load_value(blobs, task.result)
+        return task
 
     @asynccontextmanager
     async def _time_limit(self, timeout_s: float | None, started_s: float) -> AsyncGenerator[None, None]:
@@ -179,7 +202,7 @@ class AsyncTasksClient(Namespace):
             DefiniteError: It was refused: UnknownTask, InvalidArguments, PayloadTooLarge, QueueFull and others.
             IndefiniteError: It may have been accepted. Submitting again is safe with an idempotency key.
         """
-        return self._accepted(await self._router.submit(_submission(name, arguments, **options)))
+        return self._accepted(await self._router.submit(await self._stored(_submission(name, arguments, **options))))
 
     async def submit_many(self, requests: Iterable[TaskRequest]) -> builtins.list[AsyncTaskHandle | CoordinatorError]:
         """Submit independent tasks in order, and return a handle or an error for each.
@@ -187,7 +210,14 @@ class AsyncTasksClient(Namespace):
         Raises:
             InvalidRequest: A request cannot be encoded. Nothing was submitted.
         """
-        outcomes = await self._router.submit_many([_submission(**request) for request in requests])
+        prepared: builtins.list[task_pb2.TaskSubmission | CoordinatorError] = []
+        for submission in [_submission(**request) for request in requests]:
+            try:
+                prepared.append(await self._stored(submission))
+            except CoordinatorError as error:
+                prepared.append(error)
+        sent = iter(await self._router.submit_many([each for each in prepared if not isinstance(each, Exception)]))
+        outcomes = [each if isinstance(each, CoordinatorError) else next(sent) for each in prepared]
         return [each if isinstance(each, CoordinatorError) else self._accepted(each) for each in outcomes]
 
     def handle(self, task_id: str) -> AsyncTaskHandle:
@@ -224,6 +254,12 @@ class AsyncTasksClient(Namespace):
         request = catalog_pb2.DeleteDefinitionsRequest(names=names, request_id=new_request_id())
         await self._masters.call(lambda link: link.stub(CatalogServiceStub).DeleteDefinitions, request)
         await self._router.catalog.refresh()
+
+    async def _stored(self, submission: task_pb2.TaskSubmission) -> task_pb2.TaskSubmission:
+        if submission.ByteSize() > PAYLOAD_INLINE_BYTES_MAX:
+            blobs = self._router.blobs(submission.user)
+            submission.arguments = await store_value(blobs, submission.arguments, PAYLOAD_INLINE_BYTES_MAX)
+        return submission
 
     def _accepted(self, outcome: task_pb2.SubmitOutcome) -> AsyncTaskHandle:
         return AsyncTaskHandle(self._router, outcome.id, outcome.is_duplicate)

@@ -9,12 +9,22 @@ from dataclasses import dataclass, field
 from typing import Any, Self
 
 from coordinator.api.v1.task_pb2 import JournalEntry, TaskOutput
+from coordinator.features.blobs.reference import split_reference
 
 OVERVIEW_STEPS = 100
 OVERVIEW_LINES = 50
 """Per attempt."""
 OVERVIEW_CHARS = 500
 """Per step name, step result and line."""
+
+
+class Unloaded(str):
+    """A large value that has not been downloaded. The text is its reference."""
+
+
+def decode_value(stored: str) -> Any:
+    """Return the value of JSON text, or `Unloaded` for a reference."""
+    return Unloaded(stored) if split_reference(stored) else json.loads(stored)
 
 
 @dataclass(frozen=True)
@@ -32,7 +42,7 @@ class Step:
     @classmethod
     def from_entry(cls, stage: int, entry: JournalEntry) -> Self:
         """Convert an entry of kind step or failure."""
-        result, error = json.loads(entry.value), ""
+        result, error = decode_value(entry.value), ""
         if entry.kind == "failure":
             error = f"{result['type']}: {result['message']}".removesuffix(": ")
             result = None

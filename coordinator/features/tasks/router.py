@@ -10,7 +10,6 @@ it under the caller's id.
 from __future__ import annotations
 
 import asyncio
-import json
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
@@ -31,6 +30,8 @@ from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLink
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.tls import attribution
+from coordinator.features.blobs.reference import split_reference
+from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.tasks import catalog_cache, history, model
 
 T = TypeVar("T")
@@ -48,12 +49,14 @@ BROKER_CHECK_S = 2.0
 JOURNAL_POLL_S = 0.5
 STATS_TIMEOUT_S = 3.0
 WAITS_TIMEOUT_S = 2.0
+LARGE_TIMEOUT_S = 120.0
+"""Added for each submission with large arguments, which the dispatcher downloads and validates in turn."""
 
 
-def task_result(task: Task) -> Any:
-    """Return the decoded result of a finished task. Raises TaskFailed, TaskCancelled or TaskExpired."""
+def task_result(task: Task) -> str:
+    """Return a finished task's result as it is stored. Raises TaskFailed, TaskCancelled or TaskExpired."""
     if task.state == task_pb2.TASK_STATE_SUCCEEDED:
-        return json.loads(task.result or "null")
+        return task.result or "null"
     kinds = {task_pb2.TASK_STATE_CANCELLED: errors.TaskCancelled, task_pb2.TASK_STATE_EXPIRED: errors.TaskExpired}
     message = f"task {task.id} ({task.name}) {model.state_name(task.state)}: {task.error}"
     raise kinds.get(task.state, errors.TaskFailed)(message)
@@ -99,6 +102,10 @@ class TaskRouter:
         view._credential = credential
         return view
 
+    def blobs(self, user: str) -> RemoteBlobs:
+        """Return a user's blobs, which hold the large values of the user's tasks, with this router's authority."""
+        return RemoteBlobs(self._calls, user, self._credential)
+
     # Submitting
 
     async def submit(self, submission: TaskSubmission) -> SubmitOutcome:
@@ -139,7 +146,7 @@ class TaskRouter:
             partition = model.choose_partition(submission, catalog)
             # The dispatcher applies the configured limit. This one keeps a huge task from failing its whole batch.
             if (size := original.ByteSize()) > model.BATCH_BYTES:
-                raise errors.PayloadTooLarge(f"the task has {size} bytes, over tasks.payload_bytes_max; send less")
+                raise errors.PayloadTooLarge(f"the task has {size} bytes, too many for one message; send less")
         except CoordinatorError as error:
             future.set_result(error)
             return future
@@ -208,8 +215,10 @@ class TaskRouter:
                 return errors.OutcomeUnknown(f"the task may have been accepted: {error}")
             return error
 
+        large = 0 if may_defer else sum(split_reference(each.arguments) is not None for each in submissions)
+        timeout_s = self._timeout_s + large * LARGE_TIMEOUT_S
         try:
-            response = await self._calls.call_primary(_partition_hash(partition), attempt, self._timeout_s)
+            response = await self._calls.call_primary(_partition_hash(partition), attempt, timeout_s)
         except CoordinatorError as error:
             raise qualify(error) from None
         return [qualify(error_of_detail(each.error)) if each.HasField("error") else each for each in response.outcomes]

@@ -97,8 +97,9 @@ class TaskSettings:
     """Wait before the first retry, plus up to 25% jitter. It doubles with each failure."""
     backoff_s_max: Annotated[float, Range(0, DAY_S)] = 60.0
     """Longest wait before a retry."""
-    payload_bytes_max: Annotated[int, Range(1 << 10, 1 << 20)] = 524_288
-    """Limit for each of a task's arguments, result and stored output, as JSON."""
+    payload_bytes_max: Annotated[int, Range(1 << 10, 44 << 20)] = 46_137_344
+    """Limit for each of a task's arguments and result, as JSON; the default fits 32 MiB of bytes. Above 512 KiB they
+    are stored as blobs. One emitted value may have 512 KiB at most."""
     result_ttl_s: Annotated[float, Range(1, 366 * DAY_S)] = 86_400.0
     """How long a finished task, and with it its idempotency key, is kept."""
     dead_letter_ttl_s: Annotated[float, Range(1, 366 * DAY_S)] = 604_800.0

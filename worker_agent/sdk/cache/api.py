@@ -12,6 +12,7 @@ from typing import Any
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import check_key
 from coordinator.common.model.options import DAY_S
+from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX
 from worker_agent.sdk.cache.tiered import TieredCache, Versions
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.resources import SdkSettings
@@ -82,7 +83,9 @@ class Cache:
         return hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
 
     def _encode(self, key: str, value: Any) -> str:
-        return encode(value, f"the value of cache key {key!r}", self._settings.value_bytes_max)
+        return encode(
+            value, f"the value of cache key {key!r}", min(self._settings.value_bytes_max, ROW_INLINE_BYTES_MAX)
+        )
 
     def _ttl_s(self, ttl_s: float | None) -> float:
         if ttl_s is None:

@@ -60,7 +60,7 @@ class Dispatchers:
         self.router = router
         self.grants = grants
         self.instance_weight = instance_weight
-        self.arguments = ArgumentChecker(config.tasks.payload_bytes_max)
+        self.arguments = ArgumentChecker(config.tasks.payload_bytes_max, router.blobs)
         self.metrics = TaskMetrics(self.stats)
         self._config = config
         self._journals = journals

@@ -31,8 +31,12 @@ from worker_agent.sdk.runtime import (
     CacheInvalidate,
     CacheVersion,
     Changes,
+    FinishBlob,
     Invocation,
     JournalEntry,
+    ListBlobs,
+    OpenBlob,
+    ReadBlobPart,
     ReadJournal,
     ReadState,
     ReserveTokens,
@@ -42,7 +46,9 @@ from worker_agent.sdk.runtime import (
     SettleTokens,
     StartStep,
     Submit,
+    WriteBlobPart,
 )
+from worker_agent.tasks.executor.blobs import AttemptBlobs
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.cycles import Waits
@@ -108,6 +114,7 @@ class Attempt:
             on_failure=lambda error: self._stop_with(_result_of(error)),
         )
         self._lines = LineLimiter(self._journal.add_line)
+        self._blobs = AttemptBlobs(lambda user: self._router.blobs(user), assignment.task_id, assignment.user)
         self._stopped: AttemptResult | None = None
         self._is_interruptible = False
         self._result: AttemptResult | None = None
@@ -251,7 +258,9 @@ class Attempt:
         cache = self._services.cache
         match request:
             case ReadState(key):
-                return request.respond(await self._read_state(key))
+                return request.respond(await self._blobs.keep(await self._read_state(key)))
+            case OpenBlob() | WriteBlobPart() | FinishBlob() | ReadBlobPart() | ListBlobs():
+                return await self._blobs.serve(request)
             case CacheVersion(key):
                 return request.respond((await cache.read(key, self.grant), cache.tuning))
             case CacheInvalidate(key):
@@ -323,11 +332,12 @@ class Attempt:
         submission.caller_id = submission.parent_id = self._assignment.task_id
         return (await self._router.submit(submission)).id
 
-    async def _wait_for_child(self, task_id: str) -> Any:
+    async def _wait_for_child(self, task_id: str) -> tuple[str, str]:
         self.awaited_children += 1
         self._stream.send_status()
         try:
-            return task_result(await self.quotas.wait_unallocated(self._child_outcome(task_id)))
+            task = await self.quotas.wait_unallocated(self._child_outcome(task_id))
+            return task_result(task), task.user
         finally:
             self.awaited_children -= 1
             self._stream.send_status()

@@ -10,7 +10,7 @@ from aiohttp.typedefs import Handler
 from coordinator.common.model.errors import Forbidden
 
 _PREFLIGHT = {
-    "Access-Control-Allow-Methods": "GET, POST",
+    "Access-Control-Allow-Methods": "GET, POST, PUT, DELETE",
     "Access-Control-Allow-Headers": "Authorization, Cache-Control, Content-Type, Idempotency-Key, Last-Event-ID, "
     "traceparent, tracestate, baggage",
     "Access-Control-Max-Age": "7200",

@@ -32,7 +32,15 @@ _EVENTS = {"text/event-stream": {"schema": _EVENT}}
 def openapi_document(catalog: Catalog, scope: Scope) -> Json:
     """Describe the gateway's API, with only the tasks in a token's scope."""
     bodies = TypeAdapter(
-        tuple[schema.Accepted, schema.TaskList, schema.StepPage, schema.LogPage, schema.UserToken, schema.Error]
+        tuple[
+            schema.Accepted,
+            schema.TaskList,
+            schema.StepPage,
+            schema.LogPage,
+            schema.UserToken,
+            schema.BlobPage,
+            schema.Error,
+        ]
     )
     schemas = bodies.json_schema(ref_template=_SCHEMAS + "{model}")["$defs"]
     options = [*_query(schema.SubmitQuery), _header("Idempotency-Key", "Repeated submissions return the same task.")]
@@ -55,7 +63,7 @@ def openapi_document(catalog: Catalog, scope: Scope) -> Json:
         "openapi": "3.1.0",
         "info": {"title": "Fleet Coordinator tasks", "version": __version__},
         "security": [{"token": []}],
-        "paths": paths | _common_paths(),
+        "paths": paths | _common_paths() | (_blob_paths(scope) if scope.tasks is None else {}),
         "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
     }
 
@@ -79,6 +87,25 @@ def _common_paths() -> Json:
         "/v1/tasks/{id}/steps": {"get": _operation("get_task_steps", "Get a page of its steps.", page, steps)},
         "/v1/tasks/{id}/logs": {"get": _operation("get_task_logs", "Get a page of its log.", page, lines)},
         "/v1/tasks/{id}/events": {"get": _operation("stream_task", "Stream its output.", [task_id, resume], events)},
+    }
+
+
+def _blob_paths(scope: Scope) -> Json:
+    def query(kind: type[schema.Query]) -> list[Json]:
+        return [{**each, "required": scope.user is None and each["name"] == "user"} for each in _query(kind)]
+
+    one = [{"name": "name", "in": "path", "required": True, "schema": {"type": "string"}}, *query(schema.BlobQuery)]
+    content: Json = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
+    put = _operation(
+        "put_blob", "Upload a blob. The name changes once all of it has arrived.", one, _response(schema.Blob)
+    )
+    get = _operation("get_blob", "Download a blob.", one, {"description": "Its content.", "content": content})
+    delete = _operation("delete_blob", "Delete a blob.", one, {"description": "It does not exist now."})
+    delete["responses"]["204"] = delete["responses"].pop("200")
+    listing = _operation("list_blobs", "List a user's blobs.", query(schema.BlobListQuery), _response(schema.BlobPage))
+    return {
+        "/v1/blobs": {"get": listing},
+        "/v1/blobs/{name}": {"put": put | {"requestBody": {"content": content}}, "get": get, "delete": delete},
     }
 
 

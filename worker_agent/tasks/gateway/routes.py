@@ -19,9 +19,7 @@ from coordinator.api.v1 import task_pb2
 from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
-    InvalidArguments,
     InvalidRequest,
-    PayloadTooLarge,
     Unauthenticated,
     UnknownTask,
 )
@@ -31,10 +29,15 @@ from coordinator.common.tls import audit
 from coordinator.features.auth.tokens.model import SECRET_PREFIX, Token
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
 from coordinator.features.auth.tokens.verifier import TokenVerifier
+from coordinator.features.blobs import transfer
+from coordinator.features.blobs.client import PAGE_NAMES
+from coordinator.features.blobs.reference import name_key, parse_reference
+from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.tasks.history import LogLine, Step
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.router import TaskRouter
-from worker_agent.tasks.gateway import schema
+from worker_agent.blobs.service import check_may_name
+from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.openapi import openapi_document
 from worker_agent.tasks.gateway.responses import describe_error, encode_event, encode_output, json_response
 
@@ -44,12 +47,14 @@ EVENT_STREAM = "text/event-stream"
 TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
 
 Query = TypeVar("Query", bound=schema.Query)
+BlobQuery = TypeVar("BlobQuery", bound=schema.BlobQuery)
 
 
 class TaskRoutes:
     """Translates HTTP requests to router calls."""
 
-    def __init__(self, router: TaskRouter, verifier: TokenVerifier) -> None:
+    def __init__(self, router: TaskRouter, verifier: TokenVerifier, payload_bytes_max: int) -> None:
+        self._payload_bytes_max = payload_bytes_max
         self._unrestricted_router = router
         self._verifier = verifier
         self._released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -66,6 +71,10 @@ class TaskRoutes:
             web.get("/v1/tasks/{id}/steps", self._steps),
             web.get("/v1/tasks/{id}/logs", self._logs),
             web.get("/v1/tasks/{id}/events", self._events, allow_head=False),
+            web.get("/v1/blobs", self._list_blobs),
+            web.put("/v1/blobs/{name:.+}", self._put_blob),
+            web.get("/v1/blobs/{name:.+}", self._get_blob),
+            web.delete("/v1/blobs/{name:.+}", self._delete_blob),
         ]
 
     def release_waiters(self) -> None:
@@ -112,7 +121,11 @@ class TaskRoutes:
         with _audited(request, "SubmitTasks", token):
             token.scope.check(query.user, name)
         try:
-            outcome = await router.submit(await _read_submission(request, query))
+            submission = _parse_submission(request, query)
+            submission.arguments = await blobs.read_arguments(
+                request, router.blobs(query.user), self._payload_bytes_max
+            )
+            outcome = await router.submit(submission)
         except UnknownTask:
             if token.scope.tasks is None:
                 raise
@@ -123,30 +136,34 @@ class TaskRoutes:
         # The task exists now. An error response would make the caller submit it again.
         with suppress(CoordinatorError):
             if task := await self._wait(router, outcome.id, query.wait_s):
-                return json_response(schema.Task.from_proto(task))
+                return await _respond(request, router, schema.Task.from_proto(task))
         return json_response(accepted, 202, {"Location": f"/v1/tasks/{outcome.id}"})
 
-    async def _get(self, request: web.Request) -> web.Response:
+    async def _get(self, request: web.Request) -> web.StreamResponse:
         _, router = await self._authorize(request, "GetTask")
         task_id, query = request.match_info["id"], _parse_query(request, schema.WaitQuery)
         task = await self._wait(router, task_id, query.wait_s) or await router.get(task_id)
-        return json_response(schema.Task.from_proto(task))
+        return await _respond(request, router, schema.Task.from_proto(task))
 
-    async def _cancel(self, request: web.Request) -> web.Response:
+    async def _cancel(self, request: web.Request) -> web.StreamResponse:
         _, router = await self._authorize(request, "CancelTask")
-        return json_response(schema.Task.from_proto(await router.cancel(request.match_info["id"])))
+        return await _respond(request, router, schema.Task.from_proto(await router.cancel(request.match_info["id"])))
 
-    async def _steps(self, request: web.Request) -> web.Response:
-        stage, entries, end = await self._read_page(request, "steps")
-        return json_response(schema.StepPage([Step.from_entry(stage, entry) for entry in entries], end))
+    async def _steps(self, request: web.Request) -> web.StreamResponse:
+        _, router = await self._authorize(request, "ReadJournal")
+        stage, entries, end = await self._read_page(request, router, "steps")
+        steps = [schema.step_with_placeholder(Step.from_entry(stage, entry)) for entry in entries]
+        return await _respond(request, router, schema.StepPage(steps, end))
 
     async def _logs(self, request: web.Request) -> web.Response:
-        stage, entries, end = await self._read_page(request, "lines")
+        _, router = await self._authorize(request, "ReadJournal")
+        stage, entries, end = await self._read_page(request, router, "lines")
         return json_response(schema.LogPage([LogLine.from_entry(stage, entry) for entry in entries], end))
 
-    async def _read_page(self, request: web.Request, log: str) -> tuple[int, list[task_pb2.JournalEntry], str]:
+    async def _read_page(
+        self, request: web.Request, router: TaskRouter, log: str
+    ) -> tuple[int, list[task_pb2.JournalEntry], str]:
         """Return the stage, entries and end position of the requested page."""
-        _, router = await self._authorize(request, "ReadJournal")
         after = _parse_query(request, schema.PageQuery).after
         stage, index = map(int, after.split("."))
         async with aclosing(router.journal(request.match_info["id"], log, (stage, index))) as pages:
@@ -159,6 +176,43 @@ class TaskRoutes:
         after = _parse_event_id(request.headers.get("Last-Event-ID", ""))
         task = await router.get(request.match_info["id"])  # Report an unknown id before sending status 200.
         return await self._stream(request, router, task.id, b": connected\n\n", after)
+
+    async def _list_blobs(self, request: web.Request) -> web.Response:
+        store, query = await self._authorize_blobs(request, schema.BlobListQuery)
+        page, next_name = await store.list_page(query.prefix, query.start, PAGE_NAMES)
+        return json_response(
+            schema.BlobPage([schema.Blob(name, each.size_bytes) for name, each in page.items()], next_name)
+        )
+
+    async def _put_blob(self, request: web.Request) -> web.Response:
+        store, _ = await self._authorize_blobs(request, schema.BlobQuery)
+        await store.set_name(
+            name := request.match_info["name"], stored := await transfer.upload(store, blobs.read_body(request))
+        )
+        return json_response(schema.Blob(name, stored.size_bytes))
+
+    async def _get_blob(self, request: web.Request) -> web.StreamResponse:
+        store, _ = await self._authorize_blobs(request, schema.BlobQuery)
+        headers = {"Content-Type": "application/octet-stream", "X-Content-Type-Options": "nosniff"}
+        return await blobs.respond(request, store, [await store.find(request.match_info["name"])], headers)
+
+    async def _delete_blob(self, request: web.Request) -> web.Response:
+        store, _ = await self._authorize_blobs(request, schema.BlobQuery)
+        await store.set_name(request.match_info["name"], None)
+        return web.Response(status=204)
+
+    async def _authorize_blobs(self, request: web.Request, kind: type[BlobQuery]) -> tuple[RemoteBlobs, BlobQuery]:
+        """Return the blobs of the request's user, and its query."""
+        token, router = await self._authorize(request, "SubmitTasks")
+        query = _parse_query(request, kind)
+        if not (user := query.user or token.scope.user):
+            raise InvalidRequest("query parameter 'user' is missing; add it")
+        with _audited(request, "Blobs", token):
+            token.scope.check(user)
+            check_may_name(token.scope)
+        if name := request.match_info.get("name"):
+            name_key(name)
+        return router.blobs(user), query
 
     async def _authorize(self, request: web.Request, method: str) -> tuple[Token, TaskRouter]:
         """Return the caller's token, and a router that has only its authority."""
@@ -202,8 +256,8 @@ class TaskRoutes:
                 while not await self._wait_or_release(sender, KEEPALIVE_S):
                     await self._authorize(request, "StreamTask")
                     await response.write(b": keepalive\n\n")
-                if sender.done():
-                    sender.result()
+                if sender.done() and (task := sender.result()):
+                    await _send_large_result(request, response, router, task)
             finally:
                 sender.cancel()
         except ConnectionError:
@@ -214,14 +268,38 @@ class TaskRoutes:
 
     async def _send_events(
         self, router: TaskRouter, response: web.StreamResponse, task_id: str, after: task_pb2.TaskOutput | None
-    ) -> None:
+    ) -> task_pb2.Task | None:
+        """Send all events, except a `done` with a large result, which a keepalive could split. Return its task."""
+        large = None
         async with aclosing(router.stream(task_id, after)) as updates:
             async for update in updates:
                 events = list(map(encode_output, update.output))
-                if update.HasField("task"):
+                if parse_reference(update.task.result):
+                    large = update.task
+                elif update.HasField("task"):
                     events.append(encode_event("done", schema.encode(schema.Task.from_proto(update.task))))
                 if events:
                     await response.write(b"".join(events))
+        return large
+
+
+async def _send_large_result(
+    request: web.Request, response: web.StreamResponse, router: TaskRouter, task: task_pb2.Task
+) -> None:
+    event = encode_event("done", schema.encode(schema.Task.from_proto(task))).decode()
+    try:
+        await blobs.write_pieces(response, router.blobs(task.user), blobs.split_pieces(event))
+    except CoordinatorError:
+        blobs.abort(request)  # The caller discards the incomplete event, and reconnects.
+
+
+async def _respond(request: web.Request, router: TaskRouter, body: schema.Task | schema.StepPage) -> web.StreamResponse:
+    """Return a JSON response about a task, with its large values streamed into it."""
+    if schema.PLACEHOLDER not in (text := schema.encode(body) + "\n"):
+        return web.json_response(text=text)
+    user = body.user if isinstance(body, schema.Task) else (await router.get(request.match_info["id"])).user
+    headers = {"Content-Type": "application/json; charset=utf-8"}
+    return await blobs.respond(request, router.blobs(user), blobs.split_pieces(text), headers)
 
 
 def _secret(request: web.Request) -> str:
@@ -239,18 +317,11 @@ def _audited(request: web.Request, method: str, token: Token | None = None) -> I
         raise
 
 
-async def _read_submission(request: web.Request, query: schema.SubmitQuery) -> task_pb2.TaskSubmission:
-    """Build a submission. The body is passed on as text, because the dispatcher parses and validates it."""
-    try:
-        arguments = (await request.read()).decode("utf-8-sig")
-    except web.HTTPRequestEntityTooLarge:
-        raise PayloadTooLarge("the request body exceeds tasks.payload_bytes_max; send less") from None
-    except (UnicodeError, web.RequestPayloadError):
-        raise InvalidArguments("cannot read the request body; send an uncompressed JSON object in UTF-8") from None
+def _parse_submission(request: web.Request, query: schema.SubmitQuery) -> task_pb2.TaskSubmission:
+    """Build a submission without its arguments."""
     try:
         return task_pb2.TaskSubmission(
             name=request.match_info["name"],
-            arguments=arguments,
             priority=parse_priority(query.priority),
             idempotency_key=request.headers.get("Idempotency-Key", ""),
             trace_context={name: request.headers[name] for name in TRACE_HEADERS if name in request.headers},

@@ -1,21 +1,26 @@
 """The gateway's query parameters and response bodies. They drive both parsing and the OpenAPI document."""
 
 import json
-from dataclasses import dataclass
+import secrets
+from dataclasses import dataclass, replace
 from typing import Any, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field
 
 from coordinator.api.v1 import task_pb2
 from coordinator.features.auth.tokens.user_tokens import DEFAULT_USER_TTL_S, USER_TTL_S_MAX
+from coordinator.features.blobs.reference import Reference, parse_reference
 from coordinator.features.tasks import model
-from coordinator.features.tasks.history import LogLine, Step
+from coordinator.features.tasks.history import LogLine, Step, Unloaded, decode_value
 
 WAIT_S_MAX = 45
 """With up to 10 s for the submission, a response arrives within the 60 s that proxies allow."""
 
 POSITION = r"([0-9]{1,9})\.([0-9]{1,9})"
 """STAGE.INDEX: an event id, or the end of a page."""
+
+PLACEHOLDER = secrets.token_hex(16)
+"""Surrounds the reference of a large value in an encoded body. No caller ever sees it, so no value can contain it."""
 
 State = Literal[
     "waiting", "running", "forwarding", "forwarded", "sealing", "succeeded", "failed", "cancelled", "expired"
@@ -68,6 +73,35 @@ class ListQuery(Query):
     pool: str = ""
     state: State | None = None
     limit: int = Field(model.LIST_TASKS_DEFAULT, ge=1, le=1_000)
+
+
+class BlobQuery(Query):
+    """The owner of a blob."""
+
+    user: str = Field("", description="The user whose blob it is. A user's token implies it.")
+
+
+class BlobListQuery(BlobQuery):
+    """The filter and position of a listing."""
+
+    prefix: str = Field("", description="Only names that begin with this.")
+    start: str = Field("", description="The `next` of the previous page.")
+
+
+@dataclass(frozen=True)
+class Blob:
+    """A named blob, which handlers see in `ctx.blobs`."""
+
+    name: str
+    size_bytes: int
+
+
+@dataclass(frozen=True)
+class BlobPage:
+    """Blobs in the order of their names. Unless `next` is empty, pass it as `start` to continue."""
+
+    blobs: list[Blob]
+    next: str
 
 
 @dataclass(frozen=True)
@@ -125,7 +159,7 @@ class Task:
         return cls(
             id=task.id,
             state=model.state_name(task.state),
-            result=json.loads(task.result or "null"),
+            result=with_placeholder(decode_value(task.result or "null")),
             error=task.error,
             waiting_reason=task.waiting_reason,
             name=task.name,
@@ -174,4 +208,23 @@ class Error:
 
 def encode(body: object) -> str:
     """Encode a response body as one line of JSON."""
-    return json.dumps(body, default=vars)
+    return (
+        json.dumps(body, default=vars).replace(f'"{PLACEHOLDER}', PLACEHOLDER).replace(f'{PLACEHOLDER}"', PLACEHOLDER)
+    )
+
+
+def with_placeholder(value: Any) -> Any:
+    """Mark a large value, so that it can be streamed into its place in an encoded body."""
+    return f"{PLACEHOLDER}{value}{PLACEHOLDER}" if isinstance(value, Unloaded) and parse_reference(value) else value
+
+
+def step_with_placeholder(step: Step) -> Step:
+    """Mark a step's result if it is large."""
+    return replace(step, result=with_placeholder(step.result))
+
+
+def parse_placeholder(text: str) -> Reference:
+    """Return the reference between two placeholders."""
+    reference = parse_reference(text)
+    assert reference is not None
+    return reference

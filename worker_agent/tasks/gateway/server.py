@@ -22,6 +22,7 @@ from coordinator.common.runtime.http_listener import PUBLIC_PORT, HttpListener
 from coordinator.common.tls import audit
 from coordinator.common.tls.credentials import Credentials
 from coordinator.features.auth.tokens.verifier import TokenVerifier
+from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from worker_agent.tasks.gateway.cors import allow_origins
 from worker_agent.tasks.gateway.responses import json_response, report_errors
 from worker_agent.tasks.gateway.routes import TaskRoutes
@@ -51,11 +52,11 @@ class Gateway:
         self._health = health
         self._catalog = cluster.task_router.catalog
         self._tls = _tls_context(credentials) if settings.gateway_tls else None
-        self._routes = TaskRoutes(cluster.task_router, verifier)
+        self._routes = TaskRoutes(cluster.task_router, verifier, payload_bytes_max)
         self._is_stopping = False
         self._probed_at_s = -math.inf
-        # aiohttp's limit is exclusive in some versions. The dispatcher enforces the exact one.
-        application = web.Application(middlewares=[report_errors], client_max_size=payload_bytes_max + 1)
+        # Bodies are streamed, so this limits only what is buffered.
+        application = web.Application(middlewares=[report_errors], client_max_size=PAYLOAD_INLINE_BYTES_MAX)
         application.add_routes([web.get("/health", self._handle_health), *self._routes.table()])
         application.on_response_prepare.append(self._add_headers)
         allow_origins(application, settings.gateway_origins)

@@ -27,6 +27,7 @@ from coordinator.features.tasks.model import FINAL_STATES, REPLAYABLE_STATES
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.state.core import StateCore
 from worker_agent.state.interface import HostedShard
+from worker_agent.state.references import blob_row_bytes
 from worker_agent.state.writes import MUTATIONS_MAX, state_size
 from worker_agent.storage.interface import Reader, StateItem
 from worker_agent.tasks.journal.layout import DONE, HEAD, OPEN, ROWS
@@ -214,7 +215,8 @@ def _reader(shard: HostedShard) -> Reader:
 
 
 def _journal_bytes(shard: HostedShard, owner: str) -> int:
-    return _reader(shard).size(owner).bytes - state_size(_reader(shard), owner).bytes
+    hidden_bytes = _reader(shard).size(owner).bytes - state_size(_reader(shard), owner).bytes
+    return max(0, hidden_bytes - blob_row_bytes(_reader(shard), owner))
 
 
 async def _heads(

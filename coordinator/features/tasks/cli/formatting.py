@@ -11,7 +11,7 @@ from coordinator.common.console.output import join_lines, join_sections, json_te
 from coordinator.common.console.session import now_unix_ms
 from coordinator.common.console.structure import Plain, to_plain
 from coordinator.common.console.table import Column, facts, paragraph, table
-from coordinator.features.tasks.history import LogLine, Overview, Retraction, Step, shorten
+from coordinator.features.tasks.history import LogLine, Overview, Retraction, Step, decode_value, shorten
 from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, Priority, state_name
 from coordinator.features.tasks.summary import PoolSummary, QueueSummary
 
@@ -28,8 +28,8 @@ def value_text(value: object) -> str:
 def task_to_plain(task: task_pb2.Task) -> dict[str, Plain]:
     """Convert a task for `-o json` and `-o yaml`, with its payloads decoded."""
     return to_plain(task) | {
-        "arguments": json.loads(task.arguments or "{}"),
-        "result": json.loads(task.result or "null"),
+        "arguments": decode_value(task.arguments or "{}"),
+        "result": decode_value(task.result or "null"),
     }
 
 

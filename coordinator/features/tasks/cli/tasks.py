@@ -142,7 +142,7 @@ def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow:
         notice.cancel()
     text, exit_status = "", 0
     try:
-        text = formatting.value_text(task_result(task))
+        text = formatting.value_text(json.loads(task_result(task)))
     except TaskError as error:
         echo(f"error: {error}", err=True)
         exit_status = EXIT_FAILED
@@ -152,7 +152,7 @@ def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow:
 
 def _explain_wait(handle: TaskHandle) -> None:
     with suppress(CoordinatorError):
-        if reason := handle.get().waiting_reason:
+        if reason := handle.get(load=False).waiting_reason:
             echo(f"task {handle.id} is waiting: {reason}", err=True)
 
 
@@ -188,7 +188,7 @@ def show(session: Session, task_id: str) -> None:
       clusterctl tasks show "$id"
     """
     handle = session.client(TasksClient).handle(task_id)
-    task, overview = handle.get(), Overview()
+    task, overview = handle.get(load=session.output != "table"), Overview()
     try:
         overview = handle.overview()
     except CoordinatorError as error:  # The journal is in another shard, whose outage may be why the task waits.

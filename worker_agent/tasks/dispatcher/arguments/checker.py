@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from coordinator.api.v1.catalog_pb2 import Catalog
@@ -19,8 +19,11 @@ from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.common.runtime.grpc_errors import encode_error
 from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.tls import audit
+from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, split_reference
+from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.tasks import model
 from worker_agent.sdk.argument_cost import TOO_COSTLY, is_cheap
+from worker_agent.tasks.dispatcher.arguments.large import LargeArguments
 from worker_agent.tasks.dispatcher.arguments.process import CheckerProcess
 from worker_agent.tasks.dispatcher.arguments.schema import compile_schema, find_problem
 
@@ -33,15 +36,16 @@ BATCH_S_MAX = 6.0
 class ArgumentChecker:
     """One worker's checks. Users take turns at the checker process."""
 
-    def __init__(self, payload_bytes_max: int) -> None:
+    def __init__(self, payload_bytes_max: int, blobs_of: Callable[[str], RemoteBlobs]) -> None:
+        self._large = LargeArguments(blobs_of)
         self._bytes_max = payload_bytes_max
         self._process = CheckerProcess()
         self._turns = FairLock()
         self._budget = LoopBudget()
 
     async def close(self) -> None:
-        """Stop the checker process."""
-        await self._process.close()
+        """Stop the checker processes."""
+        await asyncio.gather(self._process.close(), self._large.close())
 
     async def screen(
         self, submissions: Sequence[TaskSubmission], catalog: Catalog, may_defer: bool
@@ -70,15 +74,20 @@ class ArgumentChecker:
         """Return True for valid arguments, or False if they are costly and there is no deadline to wait for."""
         definition, text = model.find_definition(catalog, submission.name), submission.arguments or "{}"
         name, schema = definition.name, definition.arguments_schema
-        if (size := len(text.encode())) > self._bytes_max:
+        large = split_reference(text)
+        if (size := large[1].size_bytes if large else len(text.encode())) > self._bytes_max:
             raise PayloadTooLarge(
                 f"the arguments of {name} have {size} bytes, but tasks.payload_bytes_max is {self._bytes_max}; "
-                "pass a reference to the data instead"
+                "store the data as a blob and pass its name"
             )
-        if is_cheap(schema, text) and (not schema or compile_schema(schema, False)):
+        if not large and size > ROW_INLINE_BYTES_MAX:
+            raise PayloadTooLarge(f"the arguments of {name} have {size} bytes; upload them and send the reference")
+        if not large and is_cheap(schema, text) and (not schema or compile_schema(schema, False)):
             problem = find_problem(schema, text, may_backtrack=False)
         elif deadline_s is None:
             return False
+        elif large:
+            problem = await self._large.find_problem(submission, schema, large)
         else:
             problem = await self._check_in_process(submission.user, schema, text, deadline_s)
         if problem == TOO_COSTLY:

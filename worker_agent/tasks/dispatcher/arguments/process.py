@@ -16,7 +16,7 @@ import psutil
 
 from coordinator.common.model.errors import Overloaded
 from worker_agent.process.environment import without_secrets
-from worker_agent.sdk.argument_cost import CPU_S_MAX, TOO_COSTLY
+from worker_agent.sdk.argument_cost import TOO_COSTLY, cpu_s_max
 from worker_agent.tasks.dispatcher.arguments import schema
 
 POLL_S = 0.05
@@ -29,15 +29,15 @@ class CheckerProcess:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="arguments")
         self._child: subprocess.Popen[bytes] | None = None
 
-    async def find_problem(self, arguments_schema: str, text: str) -> str:
+    async def find_problem(self, arguments_schema: str, text: str | schema.CompressedText, size_bytes: int = 0) -> str:
         """Return why the arguments are refused, or "". Raises Overloaded if the process cannot be started."""
         loop = asyncio.get_running_loop()
         try:
             child = await loop.run_in_executor(self._thread, self._ensure_child)
-            limit_s = _cpu_s(child) + CPU_S_MAX
+            limit_s = _cpu_s(child) + (allowed_s := cpu_s_max(size_bytes))
         except (OSError, EOFError, psutil.Error) as error:
             raise Overloaded(f"cannot start a process to validate the arguments ({error}); try again later") from None
-        answer = loop.run_in_executor(self._thread, self._exchange, child, (arguments_schema, text, CPU_S_MAX))
+        answer = loop.run_in_executor(self._thread, self._exchange, child, (arguments_schema, text, allowed_s))
         try:
             with suppress(psutil.Error):
                 while not answer.done() and _cpu_s(child) < limit_s:

@@ -10,10 +10,33 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
+
+from coordinator.common.model.errors import CorruptData
+from coordinator.features.blobs.reference import Reference
+from coordinator.features.blobs.transfer import decompress
 
 PROBLEM_CHARS_MAX = 300
 NICENESS = 5
+MEMORY_BYTES_MAX = 2 << 30
+"""Parsed JSON can take thirty times the size of its text."""
+
+
+class CompressedText(NamedTuple):
+    """Arguments that are stored as a blob. See `split_reference`."""
+
+    before: str
+    reference: Reference
+    parts: list[bytes]
+    after: str
+
+    def find_problem(self, schema: str) -> str:
+        """Return why the text is not an object that matches the schema, or ""."""
+        try:
+            text = b"".join(decompress(self.reference, *each) for each in enumerate(self.parts)).decode()
+        except (CorruptData, UnicodeError):
+            return "expected a JSON object in UTF-8"
+        return find_problem(schema, self.before + text + self.after, may_backtrack=True)
 
 
 def find_problem(schema: str, text: str, *, may_backtrack: bool) -> str:
@@ -63,16 +86,22 @@ def serve() -> None:
     """Report readiness, then answer each (schema, text, CPU seconds) with its problem, until the input closes."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the worker.
     if sys.platform != "win32":
+        import resource
+
         os.nice(NICENESS)
+        with suppress(ValueError, OSError):  # A lower limit is in force, or the system has none.
+            resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
     problem = find_problem("{}", "{}", may_backtrack=True)
-    with suppress(EOFError, BrokenPipeError):
+    with suppress(EOFError, BrokenPipeError, MemoryError):
         while True:
             pickle.dump(problem, sys.stdout.buffer)
             sys.stdout.buffer.flush()
             schema, text, cpu_s_max = pickle.load(sys.stdin.buffer)
             if sys.platform != "win32":  # The worker kills this process, unless the worker is killed first.
                 signal.setitimer(signal.ITIMER_PROF, 2 * cpu_s_max)
-            problem = find_problem(schema, text, may_backtrack=True)
+            is_plain = isinstance(text, str)
+            problem = find_problem(schema, text, may_backtrack=True) if is_plain else text.find_problem(schema)
+            del text
 
 
 if __name__ == "__main__":

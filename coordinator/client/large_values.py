@@ -1,0 +1,41 @@
+"""Transfer the large values of the state client's writes and reads as blobs."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TypeVar
+
+from coordinator.api.v1.state_pb2 import WriteRequest
+from coordinator.common.rpc.state.calls import StateCalls
+from coordinator.common.rpc.state.types import Entries, Entry, Page
+from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, check_value_size, parse_reference
+from coordinator.features.blobs.remote import RemoteBlobs
+from coordinator.features.blobs.transfer import download_value, upload
+
+Found = TypeVar("Found", Entries, Page)
+
+PAGE_BYTES = 8 << 20
+
+
+async def store_values(calls: StateCalls, request: WriteRequest) -> None:
+    """Replace a write's large values with references, and also those that would be mistaken for one."""
+    for mutation in request.mutations:
+        if (len(value := mutation.put) > ROW_INLINE_BYTES_MAX or parse_reference(value)) and request.user:
+            check_value_size(len(value), f"the value of key {mutation.key!r}")
+            mutation.put = str(await upload(RemoteBlobs(calls, request.user), value)).encode()
+
+
+async def load_values(calls: StateCalls, user: str, found: Found) -> Found:
+    """Return entries with the content of their references. A page ends once it has PAGE_BYTES of large values."""
+    if not any(parse_reference(entry.value) for entry in found.entries):
+        return found
+    entries: list[Entry] = []
+    size_bytes = 0
+    for entry in found.entries:
+        if isinstance(found, Page) and size_bytes >= PAGE_BYTES:
+            return replace(found, entries=tuple(entries), next_key=entry.key)
+        if reference := parse_reference(entry.value):
+            entry = replace(entry, value=await download_value(RemoteBlobs(calls, user), reference))
+            size_bytes += reference.size_bytes
+        entries.append(entry)
+    return replace(found, entries=tuple(entries))

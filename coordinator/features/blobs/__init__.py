@@ -1,0 +1,1 @@
+"""Large values and named blobs: their references, their transfer, and the client."""

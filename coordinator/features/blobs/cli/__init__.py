@@ -1,0 +1,1 @@
+"""The `clusterctl blobs` commands."""

@@ -1,0 +1,58 @@
+"""The rows that store blobs, which are hidden keys of their user. Pure.
+
+    usage             the BlobUsage
+    head/ID           a BlobHead
+    holder/ID/HASH    a BlobHolder
+    part/ID/N         the hash of a chunk
+    chunk/HASH        a BlobChunk
+    data/HASH/N       a piece of an embedded chunk
+    trash/OBJECT      when an object that no chunk names may be deleted from the bucket
+
+They sort after the journals, and do not count towards the user's limits on state.
+"""
+
+from __future__ import annotations
+
+import hashlib
+
+from coordinator.api.v1.blob_pb2 import BlobHolder
+from coordinator.common.model.keys import BLOB_PREFIX, JOURNAL_PREFIX, key_hash
+
+USAGE = f"{BLOB_PREFIX}usage"
+HEAD, HOLDER, PART, CHUNK, DATA, TRASH = (
+    f"{BLOB_PREFIX}{name}/" for name in ("head", "holder", "part", "chunk", "data", "trash")
+)
+SYSTEM_KEYS = 8
+"""Tasks without a user share this many system keys, each with the limit of one user."""
+PIECE_BYTES = 16 << 10
+"""SQLite loads a whole row to compare its key, so large rows would slow down the lookups of their neighbours."""
+
+
+def owner_of(user: str, blob_id: str) -> str:
+    """Return the user or system key whose rows hold a blob."""
+    return user or f"{JOURNAL_PREFIX}{key_hash(blob_id) % SYSTEM_KEYS}"
+
+
+def holder_row(blob_id: str, holder: BlobHolder, now_ms: int = 0) -> tuple[str, bytes]:
+    """Return the key and value of a holder's row."""
+    row = BlobHolder(key=holder.key, task_id=holder.task_id, task_user=holder.task_user)
+    row.is_temporary = holder.is_temporary
+    key = f"{HOLDER}{blob_id}/{hashlib.blake2b(row.SerializeToString(), digest_size=16).hexdigest()}"
+    row.opened_unix_ms = now_ms
+    return key, row.SerializeToString()
+
+
+def part_key(blob_id: str, index: int) -> str:
+    """Return the key of a part."""
+    return f"{PART}{blob_id}/{index:010d}"
+
+
+def piece_keys(chunk_hash: str, size_bytes: int) -> list[str]:
+    """Return the keys of an embedded chunk's data."""
+    return [f"{DATA}{chunk_hash}/{index:02d}" for index in range(-(-size_bytes // PIECE_BYTES))]
+
+
+def piece_rows(chunk_hash: str, data: bytes) -> dict[str, bytes]:
+    """Return the rows of an embedded chunk's data."""
+    keys = piece_keys(chunk_hash, len(data))
+    return {key: data[index * PIECE_BYTES : (index + 1) * PIECE_BYTES] for index, key in enumerate(keys)}

@@ -1,0 +1,85 @@
+"""The text that stands in for a large value, and the limits that every party must agree on. Pure.
+
+A reference is not valid JSON, so it cannot be mistaken for a value.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
+from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
+
+PART_BYTES = 256 << 10
+"""Before compression. A worker's event loop spends about a millisecond on one part."""
+PAYLOAD_INLINE_BYTES_MAX = 512 << 10
+"""Larger arguments and results become blobs."""
+ROW_INLINE_BYTES_MAX = 1 << 20
+"""Larger state values and step results become blobs."""
+VALUE_BYTES_MAX = 44 << 20
+"""The limit for a value that is loaded as a whole. As JSON, 32 MiB of bytes take 43 MiB."""
+NAME_PREFIX = f"{SYSTEM_PREFIX}blobs/"
+"""A named blob is a hidden state key whose value is a reference."""
+NAME_BYTES_MAX = 400
+REFERENCE_CHARS_MAX = 64
+
+_REFERENCE = r"<blob ([0-9a-f]{32}), (0|[1-9][0-9]{0,15}) bytes>"
+_PLAIN = re.compile(_REFERENCE)
+_WRAPPED = re.compile(rf'(\{{"[\w\\]{{1,1000}}":){_REFERENCE}\}}', re.ASCII)
+
+
+class Reference(NamedTuple):
+    """A complete blob of a user that the context gives."""
+
+    id: str
+    size_bytes: int
+
+    def __str__(self) -> str:
+        return f"<blob {self.id}, {self.size_bytes} bytes>"
+
+    @property
+    def parts(self) -> int:
+        """The number of its parts."""
+        return -(-self.size_bytes // PART_BYTES)
+
+
+def parse_reference(value: str | bytes) -> Reference | None:
+    """Return the reference that a stored value is, or None for an ordinary value."""
+    if len(value) > REFERENCE_CHARS_MAX:
+        return None
+    match = _PLAIN.fullmatch(value if isinstance(value, str) else value.decode("latin-1"))
+    return Reference(match[1], int(match[2])) if match else None
+
+
+def split_reference(text: str) -> tuple[str, Reference, str] | None:
+    """Return the reference in a payload with the text before and after it, or None for an ordinary payload.
+
+    A pipeline passes a result on as `{"PARAMETER":REFERENCE}`.
+    """
+    if reference := parse_reference(text):
+        return "", reference, ""
+    match = _WRAPPED.fullmatch(text)
+    return (match[1], Reference(match[2], int(match[3])), "}") if match else None
+
+
+def check_value_size(size_bytes: int, what: str, bytes_max: int = VALUE_BYTES_MAX) -> None:
+    """Raise PayloadTooLarge if a value is too large to be loaded as a whole."""
+    if size_bytes > bytes_max:
+        raise PayloadTooLarge(
+            f"{what} has {size_bytes} bytes, over the limit of {bytes_max}; store it as a blob and pass its name"
+        )
+
+
+def name_key(name: str) -> str:
+    """Return the state key of a named blob. Raises InvalidRequest."""
+    if (size := len(check_key(name, "blob name"))) > NAME_BYTES_MAX:
+        raise InvalidRequest(f"a blob name must have at most {NAME_BYTES_MAX} bytes of UTF-8, got {size}")
+    return NAME_PREFIX + name
+
+
+class BlobInfo(NamedTuple):
+    """A named blob."""
+
+    name: str
+    size_bytes: int

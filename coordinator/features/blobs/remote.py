@@ -1,0 +1,96 @@
+"""Send BlobService calls to the primary of a user's shard."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from coordinator.api.v1 import blob_pb2
+from coordinator.api.v1.blob_pb2_grpc import BlobServiceStub
+from coordinator.api.v1.task_pb2 import TaskCredential
+from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.model.keys import check_key, key_hash
+from coordinator.common.rpc.masters import new_request_id
+from coordinator.common.rpc.state.calls import StateCalls
+from coordinator.common.rpc.workers import WorkerLink
+from coordinator.features.blobs.layout import owner_of
+from coordinator.features.blobs.reference import Reference, name_key, parse_reference
+
+TIMEOUT_S = 30.0
+"""For one part, with retries. It outlasts a failover, so that a long transfer need not start again."""
+ATTEMPT_S_MAX = 10.0
+
+
+@dataclass(frozen=True)
+class RemoteBlobs:
+    """One user's blobs, as a `BlobStore`. The user is empty for tasks without one. Methods raise CoordinatorError."""
+
+    calls: StateCalls
+    user: str
+    credential: Callable[[], TaskCredential] | None = None
+    timeout_s: float = TIMEOUT_S
+
+    def __post_init__(self) -> None:
+        if self.user != "":
+            check_key(self.user, "user")
+
+    async def open(self, digest: str) -> tuple[str, bool]:
+        """Start an upload under a random id."""
+        blob_id = secrets.token_hex(16)
+        return blob_id, await self.open_as(blob_id)
+
+    async def open_as(self, blob_id: str, holder: blob_pb2.BlobHolder | None = None) -> bool:
+        """Start or resume an upload, and return whether it is complete."""
+        return bool((await self.call("OpenBlob", blob_pb2.OpenBlobRequest(id=blob_id, holder=holder))).is_complete)
+
+    async def hold(self, reference: Reference, holder: blob_pb2.BlobHolder | None = None) -> None:
+        """Keep a complete blob for a task, or else for another `blobs.grace_s`. Raises Refused if it does not exist."""
+        request = blob_pb2.OpenBlobRequest(id=reference.id, holder=holder, size_bytes=reference.size_bytes)
+        await self.call("OpenBlob", request)
+
+    async def write_part(self, blob_id: str, index: int, data: bytes) -> None:
+        """Store a compressed part."""
+        await self.call("WriteBlobPart", blob_pb2.WriteBlobPartRequest(id=blob_id, index=index, data=data))
+
+    async def finish(self, reference: Reference) -> None:
+        """Complete an upload."""
+        await self.call("FinishBlob", blob_pb2.FinishBlobRequest(id=reference.id, size_bytes=reference.size_bytes))
+
+    async def read_part(self, blob_id: str, index: int) -> bytes:
+        """Return a compressed part."""
+        return bytes((await self.call("ReadBlobPart", blob_pb2.ReadBlobPartRequest(id=blob_id, index=index))).data)
+
+    async def set_name(self, name: str, reference: Reference | None) -> None:
+        """Give a blob a name, or delete the name."""
+        name_key(name)
+        request = blob_pb2.NameBlobRequest(name=name, reference=str(reference or ""), request_id=new_request_id())
+        await self.call("NameBlob", request)
+
+    async def list_page(self, prefix: str, from_name: str, limit: int) -> tuple[dict[str, Reference], str]:
+        """Return a page of named blobs, and the first name of the next page or ""."""
+        for name in filter(None, (prefix, from_name)):
+            name_key(name)
+        page = await self.call("ListBlobs", blob_pb2.ListBlobsRequest(prefix=prefix, from_name=from_name, limit=limit))
+        return {each.name: found for each in page.blobs if (found := parse_reference(each.reference))}, page.next_name
+
+    async def find(self, name: str) -> Reference:
+        """Return the blob that has a name. Raises Refused if there is none."""
+        name_key(name)
+        if not (reference := (await self.list_page(name, "", 1))[0].get(name)):
+            raise Refused(RefusalReason.NOT_FOUND, f"user {self.user[:100]!r} has no blob {name!r}; check the name")
+        return reference
+
+    async def call(self, method: str, request: Any) -> Any:
+        """Complete a request with the user and the credential, and send it."""
+
+        def attempt(link: WorkerLink, attempt_s: float) -> Any:
+            if self.credential:
+                request.credential.CopyFrom(self.credential())
+            return getattr(BlobServiceStub(link.channel), method)(request, timeout=min(attempt_s, ATTEMPT_S_MAX))
+
+        request.user = self.user
+        owner = owner_of(self.user, request.id) if hasattr(request, "id") else self.user
+        check_key(owner, "user")
+        return await self.calls.call_primary(key_hash(owner), attempt, self.timeout_s)

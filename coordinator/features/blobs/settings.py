@@ -1,0 +1,29 @@
+"""The [blobs] section of cluster.toml."""
+
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from coordinator.common.model.options import DAY_S, Range, matches
+
+_OPTION = r"(endpoint=https?://[\w.:\[\]-]+|region=[\w-]+)"
+BUCKET_URL = matches(
+    rf"embedded|s3://([\w.~%+=-]+:[\w.~%+=-]+@)?[a-z0-9][a-z0-9.-]+(/[\w.-]+)*/?(\?{_OPTION}(&{_OPTION})?)?",
+    'is not a blob store; use "embedded" or s3://KEY:SECRET@BUCKET/PREFIX?endpoint=URL&region=NAME with a '
+    "percent-encoded secret",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class BlobSettings:
+    """Large values and `ctx.blobs`. Only workers that hold shards use these settings."""
+
+    url: Annotated[str, BUCKET_URL] = field(default="embedded", repr=False)
+    """Where new chunks go: "embedded" (the user's shard), or s3://KEY:SECRET@BUCKET/PREFIX?endpoint=URL&region=NAME,
+    in which only the bucket is required. All workers must agree. Embedded chunks stay readable after a change."""
+    user_bytes_max: Annotated[int, Range(1 << 20, 1 << 50)] = 2_147_483_648
+    """Compressed size of one user's blobs and large values, including those that await collection."""
+    grace_s: Annotated[float, Range(1, 30 * DAY_S)] = 300.0
+    """How long an upload may pause, and how long a download may continue after its blob was deleted or replaced."""
+    bytes_per_s: Annotated[int, Range(1 << 20, 1 << 40)] = 33_554_432
+    """Rate at which one worker stores chunks and, separately, serves them. Users take turns. A higher rate leaves less
+    CPU time and disk bandwidth for small requests."""

@@ -1,0 +1,190 @@
+"""Upload and download blobs part by part, and turn possibly large values into references and back.
+
+The client, the gateway, handler processes and `AppTester` all use these functions, each with its own `BlobStore`.
+Compression and hashing run in threads, and a transfer holds at most `WINDOW` parts in memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing
+from functools import partial
+from typing import IO, Any, Protocol, TypeAlias, TypeVar
+
+import zstandard
+
+from coordinator.common.model.errors import CorruptData, InvalidRequest
+from coordinator.features.blobs.reference import (
+    PART_BYTES,
+    ROW_INLINE_BYTES_MAX,
+    Reference,
+    check_value_size,
+    split_reference,
+)
+
+T = TypeVar("T")
+Source: TypeAlias = bytes | bytearray | memoryview | IO[bytes] | Iterable[bytes] | AsyncIterable[bytes]
+
+WINDOW = 4
+
+_pool = ThreadPoolExecutor(2, thread_name_prefix="blobs")
+
+
+class BlobStore(Protocol):
+    """The blobs of one user. See blob.proto."""
+
+    async def open(self, digest: str) -> tuple[str, bool]:
+        """Return the id for an upload, and whether it is already complete. `digest` of the content may be empty."""
+
+    async def write_part(self, blob_id: str, index: int, data: bytes) -> None: ...
+
+    async def finish(self, reference: Reference) -> None: ...
+
+    async def read_part(self, blob_id: str, index: int) -> bytes: ...
+
+
+async def store_value(store: BlobStore, text: str, inline_bytes_max: int = ROW_INLINE_BYTES_MAX) -> str:
+    """Return JSON text unchanged if it is small. Otherwise upload it and return its reference.
+
+    Raises:
+        PayloadTooLarge: It exceeds VALUE_BYTES_MAX, or the user's blobs are full.
+    """
+    if not is_large(text, inline_bytes_max):
+        return text
+    data = text.encode()
+    check_value_size(len(data), "the value")
+    return str(await upload(store, data))
+
+
+async def load_value(store: BlobStore, stored: str) -> str:
+    """Return the JSON text for a result of `store_value`. Raises Refused if its blob no longer exists."""
+    if not (found := split_reference(stored)):
+        return stored
+    before, reference, after = found
+    return before + (await download_value(store, reference)).decode(errors="surrogateescape") + after
+
+
+def is_large(text: str, inline_bytes_max: int) -> bool:
+    """Return whether `store_value` would upload a text."""
+    return 4 * len(text) > inline_bytes_max and (len(text) > inline_bytes_max or len(text.encode()) > inline_bytes_max)
+
+
+async def upload(store: BlobStore, source: Source) -> Reference:
+    """Store bytes, a binary file, or an iterable of bytes. Raises InvalidRequest for anything else."""
+
+    async def write(index: int, part: bytes) -> None:
+        await store.write_part(blob_id, index, await in_bulk_thread(_compress, part))
+
+    if isinstance(source, str) or not (isinstance(source, Iterable | AsyncIterable) or hasattr(source, "read")):
+        raise _not_bytes(source)
+    blob_id, is_complete = await store.open(await in_bulk_thread(sha256, source) if isinstance(source, bytes) else "")
+    if is_complete and isinstance(source, bytes):
+        return Reference(blob_id, len(source))
+    size_bytes, writes = 0, deque[asyncio.Task[None]]()
+    try:
+        async with aclosing(_parts(source)) as parts:
+            async for part in parts:
+                writes.append(asyncio.create_task(write(size_bytes // PART_BYTES, part)))
+                size_bytes += len(part)
+                if len(writes) == WINDOW:
+                    await writes.popleft()
+        while writes:
+            await writes.popleft()
+    finally:
+        _abandon(writes)
+    await store.finish(reference := Reference(blob_id, size_bytes))
+    return reference
+
+
+async def download(store: BlobStore, reference: Reference) -> AsyncGenerator[bytes, None]:
+    """Yield a blob's content. Raises CorruptData, or Refused if it no longer exists."""
+
+    async def read(index: int) -> bytes:
+        return await in_bulk_thread(decompress, reference, index, await store.read_part(reference.id, index))
+
+    reads = deque[asyncio.Task[bytes]]()
+    try:
+        for index in range(reference.parts):
+            reads.append(asyncio.create_task(read(index)))
+            if len(reads) == WINDOW:
+                yield await reads.popleft()
+        while reads:
+            yield await reads.popleft()
+    finally:
+        _abandon(reads)
+
+
+async def download_value(store: BlobStore, reference: Reference) -> bytes:
+    """Return a whole blob. Raises like `download`, or PayloadTooLarge above VALUE_BYTES_MAX."""
+    check_value_size(reference.size_bytes, "the value")
+    return b"".join([part async for part in download(store, reference)])
+
+
+def decompress(reference: Reference, index: int, data: bytes) -> bytes:
+    """Return the content of one part. Raises CorruptData, and never allocates more than a part."""
+    size_bytes = min(PART_BYTES, reference.size_bytes - index * PART_BYTES)
+    try:
+        if zstandard.frame_content_size(data) == size_bytes:
+            return zstandard.decompress(data)
+    except zstandard.ZstdError:
+        pass
+    raise CorruptData(f"part {index} of {reference} is corrupt; upload the blob again")
+
+
+def sha256(data: bytes) -> str:
+    """Return a hash in hexadecimal."""
+    return hashlib.sha256(data).hexdigest()
+
+
+async def in_bulk_thread(function: Callable[..., T], *args: Any) -> T:
+    """Run CPU-bound work that releases the GIL, in threads that nothing urgent needs."""
+    return await asyncio.get_running_loop().run_in_executor(_pool, function, *args)
+
+
+def _compress(part: bytes) -> bytes:
+    return zstandard.ZstdCompressor(level=1, write_checksum=True).compress(part)
+
+
+async def _parts(source: Source) -> AsyncGenerator[bytes, None]:
+    buffer = bytearray()
+    async with aclosing(_pieces(source)) as pieces:
+        async for piece in pieces:
+            if not isinstance(piece, bytes | bytearray | memoryview):
+                raise _not_bytes(piece)
+            rest = memoryview(piece).cast("B")
+            while len(rest) >= (room := PART_BYTES - len(buffer)):
+                yield bytes(buffer) + rest[:room]
+                buffer.clear()
+                rest = rest[room:]
+            buffer += rest
+            rest.release()  # The source may reuse and resize its buffer.
+    if buffer:
+        yield bytes(buffer)
+
+
+async def _pieces(source: Any) -> AsyncGenerator[object, None]:
+    if isinstance(source, bytes | bytearray | memoryview):
+        yield source
+    elif isinstance(source, AsyncIterable):
+        async for piece in source:
+            yield piece
+    else:
+        pieces, end = iter(partial(source.read, PART_BYTES), b"") if hasattr(source, "read") else iter(source), object()
+        while (piece := await asyncio.to_thread(next, pieces, end)) is not end:  # A file or a generator may block.
+            yield piece
+
+
+def _not_bytes(value: object) -> InvalidRequest:
+    return InvalidRequest(
+        f"cannot store {type(value).__name__} in a blob; pass bytes, a binary file, or an iterable of bytes"
+    )
+
+
+def _abandon(tasks: Iterable[asyncio.Task[Any]]) -> None:
+    for task in tasks:
+        task.cancel()
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())

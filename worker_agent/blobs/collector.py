@@ -1,0 +1,131 @@
+"""Collect the blobs that nothing holds, in this worker's primary shards.
+
+A blob that has been idle for `blobs.grace_s` and has no holder is first marked. From then on no key can begin to refer
+to it (state/references.py), and a task can only hold it by opening it, which removes the mark. It is deleted if it
+still has its mark and no holder another `grace_s` later. So a holder that appears at any moment either is seen or is
+refused. When in doubt, as when a dispatcher does not answer, the blob stays.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+
+from coordinator.api.v1.blob_pb2 import BlobHead, BlobHolder
+from coordinator.api.v1.state_pb2 import Item, Mutation
+from coordinator.common.model.errors import CoordinatorError, NotPrimary, VersionConflict
+from coordinator.common.model.keys import BLOB_PREFIX
+from coordinator.features.blobs.layout import HEAD, HOLDER, TRASH
+from coordinator.features.blobs.reference import NAME_PREFIX, parse_reference
+from worker_agent.blobs.store import PAGE_ROWS, BlobRows
+from worker_agent.state.interface import HostedShard
+from worker_agent.storage.interface import Reader
+
+INTERVAL_S_MAX = 60.0
+
+Released = Callable[[Sequence[BlobHolder]], Awaitable[Collection[int]]]
+"""Returns the positions of the holders whose tasks are certain not to need their blobs any more."""
+
+_log = logging.getLogger(__name__)
+
+
+class BlobCollector:
+    """The blob collector of one worker."""
+
+    def __init__(self, shards: Callable[[], Iterable[HostedShard]], rows: BlobRows, released: Released) -> None:
+        self._shards = shards
+        self._rows = rows
+        self._released = released
+
+    async def run(self) -> None:
+        """Collect periodically until cancelled."""
+        while True:
+            await asyncio.sleep(min(INTERVAL_S_MAX, self._rows.settings.grace_s / 2))
+            try:
+                await self.collect()
+            except Exception:
+                _log.exception("internal error while collecting blobs")
+
+    async def collect(self) -> None:
+        """Make one pass over the shards. What fails is left for the next pass."""
+        for shard in self._shards():
+            with suppress(CoordinatorError):
+                after = ""
+                while owners := _reader(shard).users(after, PAGE_ROWS):
+                    for owner in [each for each in owners if _reader(shard).keys(each, 1, BLOB_PREFIX)]:
+                        with suppress(CoordinatorError):
+                            await self._collect_owner(owner)
+                    after = owners[-1]
+                    await asyncio.sleep(0)
+
+    async def _collect_owner(self, owner: str) -> None:
+        rows = self._rows
+        idle_ms = rows.clock.wall_ms() - round(1000 * rows.settings.grace_s)
+        async for page in rows.pages(owner, HEAD):
+            for item in page:
+                head, blob_id = BlobHead.FromString(item.value), item.key.removeprefix(HEAD)
+                is_held = not head.is_deleted and await self._prune_holders(owner, blob_id, idle_ms)
+                is_due = not is_held and head.changed_unix_ms <= idle_ms
+                if head.is_deleted or (head.is_marked and is_due):
+                    while await rows.delete_some(owner, blob_id, item.version):
+                        pass
+                elif is_due or (head.is_marked and is_held):
+                    await rows.set_marked(owner, blob_id, item.version, is_due)
+                await asyncio.sleep(0)
+        async for page in rows.pages(owner, TRASH):
+            for item in page:
+                if int(item.value) <= rows.clock.wall_ms():
+                    await rows.delete_object(owner, item)
+
+    async def _prune_holders(self, owner: str, blob_id: str, idle_ms: int) -> bool:
+        """Delete the holders that have let go of a blob, and return whether any remains."""
+        is_held = False
+        async for page in self._rows.pages(owner, f"{HOLDER}{blob_id}/"):
+            stale = await self._stale(owner, blob_id, page, idle_ms)
+            is_held |= len(stale) < len(page)
+            if stale:
+                try:
+                    deletions = [Mutation(key=each.key, delete=True, expected_version=each.version) for each in stale]
+                    await self._rows.write(owner, deletions)
+                except VersionConflict:  # One of them holds it again.
+                    return True
+        return is_held
+
+    async def _stale(self, owner: str, blob_id: str, page: Sequence[Item], idle_ms: int) -> list[Item]:
+        stale: list[Item] = []
+        tasks: list[tuple[Item, BlobHolder]] = []
+        for item in page:
+            if (holder := BlobHolder.FromString(item.value)).task_id:
+                if holder.opened_unix_ms <= idle_ms:  # A newer one may belong to a task that is about to be queued.
+                    tasks.append((item, holder))
+                continue
+            value = (await self._rows.read(owner, [holder.key])).get(holder.key, Item()).value
+            if not (reference := parse_reference(value)) or reference.id != blob_id:
+                stale.append(item)
+        if tasks:
+            stale += [tasks[index][0] for index in await self._released([holder for _, holder in tasks])]
+        return stale
+
+
+async def erase_some(rows: BlobRows, user: str) -> bool:
+    """Delete a few of a user's names, blobs or objects, and return whether any were left."""
+    if names := (await rows.scan(user, NAME_PREFIX)).items:
+        await rows.write(user, [Mutation(key=each.key, delete=True) for each in names])
+    elif heads := (await rows.scan(user, HEAD, limit=1)).items:
+        await rows.delete_some(user, heads[0].key.removeprefix(HEAD), None)
+    elif trash := (await rows.scan(user, TRASH, limit=1)).items:
+        if not await rows.delete_object(user, trash[0]):
+            raise CoordinatorError(
+                "cannot delete the user's objects while a backup runs or blobs.url is not set; erase the user again"
+            )
+    else:
+        return False
+    return True
+
+
+def _reader(shard: HostedShard) -> Reader:
+    if not shard.is_serving or shard.restoring_from or shard.reader is None:
+        raise NotPrimary(f"shard {shard.shard_id} is not served here")
+    return shard.reader

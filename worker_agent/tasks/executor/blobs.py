@@ -1,0 +1,73 @@
+"""Serve a handler's blob requests with its attempt's grant. The handler process does the costly work itself."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import secrets
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeVar, assert_never
+
+from coordinator.api.v1.blob_pb2 import BlobHolder
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.rpc.retry import may_retry
+from coordinator.features.blobs.client import PAGE_NAMES
+from coordinator.features.blobs.reference import Reference, parse_reference
+from coordinator.features.blobs.remote import RemoteBlobs
+from coordinator.features.blobs.transfer import sha256
+from worker_agent.sdk.runtime import BlobRequest, FinishBlob, ListBlobs, OpenBlob, ReadBlobPart, Response, WriteBlobPart
+
+T = TypeVar("T")
+
+RETRY_S = 0.2
+
+
+class AttemptBlobs:
+    """The blobs of one attempt. Calls wait through an outage until the attempt ends, like those for its journal."""
+
+    def __init__(self, blobs_of: Callable[[str], RemoteBlobs], task_id: str, user: str) -> None:
+        self._blobs_of = blobs_of
+        self._task_id = task_id
+        self._user = user
+
+    async def serve(self, request: BlobRequest) -> Response:
+        """Perform a request. See sdk/runtime.py."""
+        store = self._blobs_of(self._user if request.user is None else request.user)
+        match request:
+            case OpenBlob(_, digest, is_temporary):
+                # A retry or a replay finds what this task has uploaded before.
+                blob_id = sha256(f"{self._task_id}/{digest}".encode())[:32] if digest else secrets.token_hex(16)
+                is_complete = await _retry(partial(store.open_as, blob_id, self._holder(is_temporary)))
+                return request.respond((blob_id, is_complete))
+            case WriteBlobPart(_, blob_id, index, data):
+                return request.respond(await _retry(partial(store.write_part, blob_id, index, base64.b64decode(data))))
+            case FinishBlob(_, blob_id, size_bytes):
+                return request.respond(await _retry(partial(store.finish, Reference(blob_id, size_bytes))))
+            case ReadBlobPart(_, blob_id, index):
+                part = await _retry(partial(store.read_part, blob_id, index))
+                return request.respond(base64.b64encode(part).decode())
+            case ListBlobs(_, prefix, from_name):
+                page, next_name = await _retry(partial(store.list_page, prefix, from_name, PAGE_NAMES))
+                return request.respond(({name: each.size_bytes for name, each in page.items()}, next_name))
+            case _:
+                assert_never(request)
+
+    async def keep(self, stored: str | None) -> str | None:
+        """Return a state value as it is stored. If it is a reference, keep its blob for as long as the task can run."""
+        if stored and (reference := parse_reference(stored)):
+            await _retry(partial(self._blobs_of(self._user).hold, reference, self._holder(is_temporary=True)))
+        return stored
+
+    def _holder(self, is_temporary: bool) -> BlobHolder:
+        return BlobHolder(task_id=self._task_id, task_user=self._user, is_temporary=is_temporary)
+
+
+async def _retry(call: Callable[[], Awaitable[T]]) -> T:
+    while True:
+        try:
+            return await call()
+        except CoordinatorError as error:
+            if not may_retry(error):
+                raise
+        await asyncio.sleep(RETRY_S)

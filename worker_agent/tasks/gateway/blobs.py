@@ -1,0 +1,101 @@
+"""Stream large bodies between HTTP and the blob service. The gateway never holds or parses one as a whole."""
+
+from __future__ import annotations
+
+import codecs
+from collections.abc import AsyncGenerator, Iterable, Mapping
+from contextlib import aclosing
+
+from aiohttp import web
+
+from coordinator.common.model.errors import CoordinatorError, InvalidArguments, InvalidRequest, PayloadTooLarge
+from coordinator.common.runtime.http_listener import stream_body
+from coordinator.features.blobs import transfer
+from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, Reference, split_reference
+from coordinator.features.blobs.transfer import BlobStore
+from worker_agent.tasks.gateway import schema
+
+Piece = bytes | Reference
+"""Part of a response."""
+
+
+async def read_body(request: web.Request) -> AsyncGenerator[bytes, None]:
+    """Yield a request's body. Raises InvalidRequest, or ConnectionError if it is cut off."""
+    if request.headers.get("Content-Encoding", "identity") != "identity":
+        raise InvalidRequest("the request body has a Content-Encoding; send it uncompressed")
+    try:
+        async for data in stream_body(request):
+            yield data
+    except web.RequestPayloadError:
+        raise InvalidRequest("the request body is malformed or incomplete; send it again") from None
+
+
+async def read_arguments(request: web.Request, store: BlobStore, bytes_max: int) -> str:
+    """Return a body as text, or upload a large one and return its reference. The dispatcher validates either."""
+    too_large = PayloadTooLarge(f"the request body exceeds tasks.payload_bytes_max ({bytes_max} bytes); send less")
+
+    async def limited() -> AsyncGenerator[bytes, None]:
+        size_bytes = 0
+        async for data in read_body(request):
+            if (size_bytes := size_bytes + len(data)) > bytes_max:
+                raise too_large
+            yield data
+
+    async def whole() -> AsyncGenerator[bytes, None]:
+        yield bytes(start).removeprefix(codecs.BOM_UTF8)
+        async for data in body:
+            yield data
+
+    if (request.content_length or 0) > bytes_max:
+        raise too_large
+    start = bytearray()
+    async with aclosing(limited()) as body:
+        async for data in body:
+            start += data
+            if len(start) > PAYLOAD_INLINE_BYTES_MAX:
+                return str(await transfer.upload(store, whole()))
+    try:
+        if not split_reference(text := start.decode("utf-8-sig")):
+            return text
+    except UnicodeError:
+        pass
+    raise InvalidArguments("cannot read the request body; send an uncompressed JSON object in UTF-8")
+
+
+def split_pieces(text: str) -> list[Piece]:
+    """Split the result of `schema.encode` at its large values."""
+    return [
+        each.encode() if index % 2 == 0 else schema.parse_placeholder(each)
+        for index, each in enumerate(text.split(schema.PLACEHOLDER))
+    ]
+
+
+async def write_pieces(response: web.StreamResponse, store: BlobStore, pieces: Iterable[Piece]) -> None:
+    """Send pieces, with the content of each reference in its place. Raises the errors of `download`."""
+    for piece in pieces:
+        if isinstance(piece, bytes):
+            await response.write(piece)
+            continue
+        async with aclosing(transfer.download(store, piece)) as parts:
+            async for part in parts:
+                await response.write(part)
+
+
+async def respond(
+    request: web.Request, store: BlobStore, pieces: list[Piece], headers: Mapping[str, str]
+) -> web.StreamResponse:
+    """Send a response that has references in it. If a download fails, the body ends before its Content-Length."""
+    response = web.StreamResponse(headers=headers)
+    response.content_length = sum(len(each) if isinstance(each, bytes) else each.size_bytes for each in pieces)
+    await response.prepare(request)
+    try:
+        await write_pieces(response, store, pieces if request.method != "HEAD" else ())
+    except CoordinatorError:
+        abort(request)
+    return response
+
+
+def abort(request: web.Request) -> None:
+    """Close the connection of a response that cannot be completed."""
+    if request.transport:
+        request.transport.abort()
