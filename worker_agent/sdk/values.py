@@ -43,7 +43,8 @@ class TaskBlobs(NamedTuple):
 
     async def read_part(self, blob_id: str, index: int) -> bytes:
         """See `BlobStore`."""
-        return base64.b64decode(await self.runtime.call(ReadBlobPart(self.user, blob_id, index)))
+        text = await self.runtime.call(ReadBlobPart(self.user, blob_id, index))
+        return base64.b64decode(text)
 
 
 async def store_changes(runtime: Runtime, changes: Changes) -> None:

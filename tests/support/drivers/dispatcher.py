@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from typing import Any, Self
+from unittest.mock import Mock
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame, TaskAssignment
@@ -136,7 +137,7 @@ class LocalPool:
     async def submit(self, submission: TaskSubmission) -> task_pb2.SubmitOutcome:
         """Submit one task, retrying once if the dispatcher stops. Raises its refusal."""
         submission.id = submission.id or _new_id(submission)
-        if refusal := (await ArgumentChecker(1 << 20).screen([submission], CATALOG, may_defer=False))[0]:
+        if refusal := (await ArgumentChecker(1 << 20, Mock()).screen([submission], CATALOG, may_defer=False))[0]:
             raise error_of_detail(refusal.error)
         try:
             (outcome,) = await (await self.dispatcher()).submit([submission], CATALOG)

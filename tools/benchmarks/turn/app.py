@@ -20,3 +20,9 @@ async def turn(ctx: Context, steps: int) -> int:
 @app.task
 async def bare() -> None:
     """Use neither steps nor state."""
+
+
+@app.task
+async def receive(recording: bytes) -> int:
+    """Take a large argument."""
+    return len(recording)

@@ -3,6 +3,7 @@
 - `turn_ms`, `turns_per_s`: short turns from one client and from many. The systems run side by side and alternate.
 - `step_ms`, `written_kib_per_step`: the same number of steps, divided into short or long turns. Each case has a new
   system to itself, and its bytes are counted until a clean stop, which flushes whatever the system has deferred.
+- `turn_beside_uploads_ms`, `upload_p99_ratio`, `upload_s`: short turns alone, and while other users send 32 MiB.
 - `failed`: a case that has no result. The reason goes to standard error.
 """
 
@@ -27,7 +28,8 @@ import aiohttp
 from coordinator.dev.local_cluster import WaitTimeout
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 from tools.benchmarks.tasks.systems import Testbed
-from tools.benchmarks.turn.systems import START_TIMEOUT_S, SYSTEMS, Turn, TurnError
+from tools.benchmarks.turn.systems import START_TIMEOUT_S, SYSTEMS, Turn, TurnError, start_cluster, turns_of
+from tools.benchmarks.turn.uploads import keep_uploading
 from tools.benchmarks.turn.work import CLIENTS
 from tools.dev.environment import InstallError
 
@@ -93,6 +95,9 @@ class Caller:
 def run(emit: Emit, systems: Sequence[str] = tuple(SYSTEMS), sizes: Sizes = FULL) -> None:
     """Run all measurements. The first run installs the peers."""
     installed = asyncio.run(short_turns(emit, systems, sizes))
+    if OURS in installed:
+        with reporting_failure(emit, OURS, {"uploads": 1}):
+            asyncio.run(turns_beside_uploads(emit, sizes))
     for name, steps in itertools.product(installed, sizes.lengths):
         with reporting_failure(emit, name, {"steps": steps}):
             asyncio.run(long_turns(emit, name, steps, sizes))
@@ -131,6 +136,30 @@ async def short_turns(emit: Emit, systems: Sequence[str], sizes: Sizes) -> list[
 
 def _short_params(steps: int | None) -> Params:
     return {"turn": "no steps or state"} if steps is None else {"steps": steps}
+
+
+async def turns_beside_uploads(emit: Emit, sizes: Sizes) -> None:
+    """Measure one client's short turns on our system, in rounds with and without a stream of 32 MiB arguments."""
+    alone_ms: list[float] = []
+    beside_ms: list[float] = []
+    uploads_s: list[float] = []
+    with scratch() as directory:
+        async with Testbed(directory) as testbed, aiohttp.ClientSession() as http:
+            caller = Caller(turns_of(run_task := await start_cluster(testbed, http)))
+            await caller.load(CLIENTS, SHORT_STEPS, sizes.round_s / 2)
+            for _ in range(sizes.rounds):
+                async with asyncio.timeout(sizes.timeout_s):
+                    alone_ms += (await caller.load(1, SHORT_STEPS, 2 * sizes.round_s))[0]
+                    uploads = asyncio.create_task(keep_uploading(run_task, stop := asyncio.Event()))
+                    asyncio.get_running_loop().call_later(2 * sizes.round_s, stop.set)
+                    while not uploads.done():  # Cover every phase of the last upload too.
+                        beside_ms.append(await caller.time_ms(f"user{len(beside_ms) % CLIENTS}", SHORT_STEPS))
+                    uploads_s += uploads.result()
+    for count, times_ms in enumerate((alone_ms, beside_ms)):
+        emit_quantiles(emit, OURS, "turn_beside_uploads_ms", "ms", {"uploads": count}, times_ms)
+    alone, beside = (sorted(each)[int(0.99 * len(each))] for each in (alone_ms, beside_ms))
+    emit(OURS, "upload_p99_ratio", beside / alone, "x", {})
+    emit(OURS, "upload_s", median(uploads_s), "s", {"mib": 32}, uploads_s)
 
 
 async def long_turns(emit: Emit, name: str, steps: int, sizes: Sizes) -> None:

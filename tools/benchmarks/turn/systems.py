@@ -40,6 +40,8 @@ Turn = Callable[[int, str, int | None], Awaitable[Any]]
 
 With None for the steps, our system runs a task without steps or state.
 """
+RunTask = Callable[[int, str, str, object], Awaitable[Any]]
+"""Run a task on our system, given the node to call, the user, the task's name and the body, and return its result."""
 
 
 class TurnError(Exception):
@@ -47,6 +49,21 @@ class TurnError(Exception):
 
 
 async def start_ours(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
+    """Start our system."""
+    return turns_of(await start_cluster(testbed, http))
+
+
+def turns_of(run_task: RunTask) -> Turn:
+    """Return the turns of our system."""
+
+    async def turn(node: int, user: str, steps: int | None) -> Any:
+        name, arguments = ("bare", {}) if steps is None else ("turn", {"steps": steps})
+        return await run_task(node, user, name, json.dumps(arguments))
+
+    return turn
+
+
+async def start_cluster(testbed: Testbed, http: aiohttp.ClientSession) -> RunTask:
     """Start one master, and workers that each have a gateway and a handler process."""
 
     def configure(config: ClusterConfig) -> ClusterConfig:
@@ -67,19 +84,16 @@ async def start_ours(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
     for url in urls:
         await _when_ready(http.get, url, headers=headers)
 
-    async def turn(node: int, user: str, steps: int | None) -> Any:
+    async def run_task(node: int, user: str, name: str, body: object) -> Any:
         url = urls[node % NODES]
-        name, arguments = ("bare", {}) if steps is None else ("turn", {"steps": steps})
-        task = await _call(
-            http.post, f"{url}/{name}?user={user}&attempts_max=1&wait_s=45", json=arguments, headers=headers
-        )
+        task = await _call(http.post, f"{url}/{name}?user={user}&attempts_max=1&wait_s=45", data=body, headers=headers)
         while task.get("state") not in ("succeeded", "failed", "cancelled", "expired"):
             task = await _call(http.get, f"{url}/{task['id']}?wait_s=45", headers=headers)
         if task["state"] != "succeeded":
             raise TurnError(f"task {task['state']}: {task.get('error')}")
         return task.get("result")
 
-    return turn
+    return run_task
 
 
 async def start_restate(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:

@@ -41,9 +41,11 @@ class AttemptBlobs:
                 is_complete = await _retry(partial(store.open_as, blob_id, self._holder(is_temporary)))
                 return request.respond((blob_id, is_complete))
             case WriteBlobPart(_, blob_id, index, data):
-                return request.respond(await _retry(partial(store.write_part, blob_id, index, base64.b64decode(data))))
+                await _retry(partial(store.write_part, blob_id, index, base64.b64decode(data)))
+                return request.respond(None)
             case FinishBlob(_, blob_id, size_bytes):
-                return request.respond(await _retry(partial(store.finish, Reference(blob_id, size_bytes))))
+                await _retry(partial(store.finish, Reference(blob_id, size_bytes)))
+                return request.respond(None)
             case ReadBlobPart(_, blob_id, index):
                 part = await _retry(partial(store.read_part, blob_id, index))
                 return request.respond(base64.b64encode(part).decode())

@@ -80,7 +80,7 @@ async def test_every_task_finishes_once(backend: str, tmp_path: Path, request: p
                 results = asyncio.gather(*map(router.wait, ids))
                 await router.wait(ids[0])
                 await asyncio.to_thread(fault)
-                assert [task_result(task) for task in await results] == [sum(range(n + 1)) for _, n in items]
+                assert [int(task_result(task)) for task in await results] == [sum(range(n + 1)) for _, n in items]
 
             count = len(faults) * ROUND
             for user in USERS:

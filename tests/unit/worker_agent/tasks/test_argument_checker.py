@@ -7,6 +7,7 @@ import json
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -33,7 +34,7 @@ def job(user: str, arguments: str = "") -> TaskSubmission:
 
 
 async def screen(submissions: Sequence[TaskSubmission]) -> list[SubmitOutcome | None]:
-    return await ArgumentChecker(500_000).screen(submissions, CATALOG, may_defer=True)
+    return await ArgumentChecker(500_000, Mock()).screen(submissions, CATALOG, may_defer=True)
 
 
 @pytest.mark.parametrize(
