@@ -29,6 +29,8 @@ PARTS_MAX = 1 << 31
 OWNER_CALLS_MAX = 32
 CALLS_MAX = 256
 """Calls in progress in each direction. Their parts take 64 MiB."""
+CALL_COST_BYTES = PART_BYTES // 4
+"""What a call with little or no data counts against the rate."""
 ERASE_S = 2.0
 
 
@@ -50,12 +52,12 @@ class _Lane:
     """Limits the calls of one direction, and spaces them evenly. Owners take turns."""
 
     def __init__(self, bytes_per_s: int) -> None:
-        self._interval_s = PART_BYTES / bytes_per_s
+        self._bytes_per_s = bytes_per_s
         self._turns = FairLock()
         self._next_s = 0.0
         self._calls = Counter[str]()
 
-    async def run(self, owner: str, work: Callable[[], Awaitable[Any]]) -> Any:
+    async def run(self, owner: str, work: Callable[[], Awaitable[Any]], size_bytes: int = 0) -> Any:
         """Return the result of `work` after waiting for a turn. Raises Overloaded."""
         # An owner's first call may exceed the total, so that a few owners cannot lock the others out.
         limit = CALLS_MAX if self._calls[owner] else 2 * CALLS_MAX
@@ -66,7 +68,7 @@ class _Lane:
         try:
             async with self._turns.hold(owner):
                 await asyncio.sleep(self._next_s - loop.time())
-                self._next_s = loop.time() + self._interval_s
+                self._next_s = loop.time() + max(size_bytes, CALL_COST_BYTES) / self._bytes_per_s
             return await work()
         finally:
             self._calls -= Counter([owner])
@@ -99,7 +101,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         owner, data = _owner(request), request.data
         if not 0 < len(data) <= DATA_BYTES_MAX or request.index >= PARTS_MAX:
             raise InvalidRequest(f"part {request.index} has {len(data)} bytes; send 1 to {DATA_BYTES_MAX}")
-        await self._writes.run(owner, lambda: self._rows.write_part(owner, request.id, request.index, data))
+        await self._writes.run(owner, lambda: self._rows.write_part(owner, request.id, request.index, data), len(data))
         return blob_pb2.WriteBlobPartResponse()
 
     async def FinishBlob(self, request: blob_pb2.FinishBlobRequest, context: Context) -> blob_pb2.FinishBlobResponse:
@@ -113,7 +115,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
     ) -> blob_pb2.ReadBlobPartResponse:
         await self._authorize(request, context, is_write=False)
         owner = _owner(request)
-        data = await self._reads.run(owner, lambda: self._rows.read_part(owner, request.id, request.index))
+        data = await self._reads.run(owner, lambda: self._rows.read_part(owner, request.id, request.index), PART_BYTES)
         return blob_pb2.ReadBlobPartResponse(data=data)
 
     async def NameBlob(self, request: blob_pb2.NameBlobRequest, context: Context) -> blob_pb2.NameBlobResponse:

@@ -79,7 +79,7 @@ def create(session: Session, file: Path, keys: tuple[str, ...], masters_only: bo
 
     The cluster stays online. The backup contains every write acknowledged before it started, and each user's keys are
     from one point in time. It fails if a shard is unavailable. An existing FILE is replaced only after the new backup
-    has been verified.
+    has been verified. It includes all blobs, also those in a bucket.
 
     A backup holds users' data and secrets. With --recipient it is encrypted with age, and the private key of any one
     recipient can restore it.

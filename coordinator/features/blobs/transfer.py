@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import threading
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import aclosing
+from contextlib import aclosing, contextmanager
 from functools import partial
 from typing import IO, Any, Protocol, TypeAlias, TypeVar
 
@@ -30,8 +31,11 @@ T = TypeVar("T")
 Source: TypeAlias = bytes | bytearray | memoryview | IO[bytes] | Iterable[bytes] | AsyncIterable[bytes]
 
 WINDOW = 4
+WIDE_TRANSFERS_MAX = 16
+"""Further transfers of one process handle one part at a time, so that a crowded gateway needs little memory."""
 
 _pool = ThreadPoolExecutor(2, thread_name_prefix="blobs")
+_wide_transfers = threading.Semaphore(WIDE_TRANSFERS_MAX)
 
 
 class BlobStore(Protocol):
@@ -85,17 +89,15 @@ async def upload(store: BlobStore, source: Source) -> Reference:
     if is_complete and isinstance(source, bytes):
         return Reference(blob_id, len(source))
     size_bytes, writes = 0, deque[asyncio.Task[None]]()
-    try:
+    with _window(writes) as window:
         async with aclosing(_parts(source)) as parts:
             async for part in parts:
                 writes.append(asyncio.create_task(write(size_bytes // PART_BYTES, part)))
                 size_bytes += len(part)
-                if len(writes) == WINDOW:
+                if len(writes) == window:
                     await writes.popleft()
         while writes:
             await writes.popleft()
-    finally:
-        _abandon(writes)
     await store.finish(reference := Reference(blob_id, size_bytes))
     return reference
 
@@ -107,15 +109,13 @@ async def download(store: BlobStore, reference: Reference) -> AsyncGenerator[byt
         return await in_bulk_thread(decompress, reference, index, await store.read_part(reference.id, index))
 
     reads = deque[asyncio.Task[bytes]]()
-    try:
+    with _window(reads) as window:
         for index in range(reference.parts):
             reads.append(asyncio.create_task(read(index)))
-            if len(reads) == WINDOW:
+            if len(reads) == window:
                 yield await reads.popleft()
         while reads:
             yield await reads.popleft()
-    finally:
-        _abandon(reads)
 
 
 async def download_value(store: BlobStore, reference: Reference) -> bytes:
@@ -184,7 +184,15 @@ def _not_bytes(value: object) -> InvalidRequest:
     )
 
 
-def _abandon(tasks: Iterable[asyncio.Task[Any]]) -> None:
-    for task in tasks:
-        task.cancel()
-        task.add_done_callback(lambda done: done.cancelled() or done.exception())
+@contextmanager
+def _window(tasks: Iterable[asyncio.Task[Any]]) -> Iterator[int]:
+    """Yield how many tasks a transfer may have at once, and cancel those that it leaves."""
+    is_wide = _wide_transfers.acquire(blocking=False)
+    try:
+        yield WINDOW if is_wide else 1
+    finally:
+        if is_wide:
+            _wide_transfers.release()
+        for task in tasks:
+            task.cancel()
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())

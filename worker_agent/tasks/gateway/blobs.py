@@ -43,6 +43,7 @@ async def read_arguments(request: web.Request, store: BlobStore, bytes_max: int)
 
     async def whole() -> AsyncGenerator[bytes, None]:
         yield bytes(start).removeprefix(codecs.BOM_UTF8)
+        start.clear()
         async for data in body:
             yield data
 

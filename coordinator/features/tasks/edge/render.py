@@ -52,7 +52,7 @@ upstream agent_backend {{
 
 server {{
 {_indent(settings)}
-    client_max_body_size 2m;
+    client_max_body_size 45m;
     # A reload closes idle client connections, which would fail a request sent at that moment.
     keepalive_timeout 0;
 
@@ -68,6 +68,13 @@ server {{
     location / {{
         proxy_pass {_scheme(edge)}://agent_backend;
         proxy_next_upstream error timeout non_idempotent;
+    }}
+
+    location /v1/blobs/ {{
+        client_max_body_size 0;
+        proxy_request_buffering off;
+        proxy_buffering off;
+        proxy_pass {_scheme(edge)}://agent_backend;
     }}
 
     location /health {{

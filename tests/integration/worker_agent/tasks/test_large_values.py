@@ -212,7 +212,8 @@ async def test_an_instance_needs_a_credential_for_the_user(
     client.blobs.put("guarded", "a", b"secret")
     (reference,) = client.blobs.stored("guarded")
     (address,) = (each.node.grpc_address for each in client.nodes.list().nodes if each.node.id == "w2")
-    credentials = daemon_credentials(cluster.config, Role.INSTANCE, "w1")
+    security = replace(cluster.config.security, directory=str(cluster.certificates))
+    credentials = daemon_credentials(replace(cluster.config, security=security), Role.WORKER, "w1")
     async with open_channel(address, [], credentials, Role.WORKER) as channel:
         read = blob_pb2_grpc.BlobServiceStub(channel).ReadBlobPart
         request = blob_pb2.ReadBlobPartRequest(user="guarded", id=reference.id)

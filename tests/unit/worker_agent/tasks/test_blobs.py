@@ -20,6 +20,7 @@ from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent import App, Context
 from worker_agent.blobs.collector import BlobCollector, erase_some
 from worker_agent.blobs.store import BlobRows
+from worker_agent.sdk.handler import Handler
 from worker_agent.sdk.order import GRACE_S, CompletionOrder
 from worker_agent.sdk.testing import AppTester
 
@@ -179,7 +180,8 @@ async def test_a_replay_keeps_its_order_while_a_large_result_downloads() -> None
     assert returned == [0, 1]
 
 
-async def test_the_tester_takes_large_values_through_a_retry() -> None:
+async def test_the_tester_takes_large_values_through_a_retry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Handler, "is_cheap", lambda *_: True)  # The trial of large arguments forks.
     tester, size_bytes = AppTester(app), 2 << 20
     tester.state["ann"]["text"] = "x" * size_bytes
     with pytest.raises(RuntimeError):

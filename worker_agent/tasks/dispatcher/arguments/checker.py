@@ -67,7 +67,9 @@ class ArgumentChecker:
                     deferred_users.add(user)
             except CoordinatorError as error:
                 outcomes.append(SubmitOutcome(error=encode_error(error)))
-            spent_s[user] += time.monotonic() - started_s
+            spent_s[user] += (elapsed_s := time.monotonic() - started_s)
+            if split_reference(submission.arguments):  # The router allows extra time for these.
+                deadline_s += elapsed_s
         return outcomes
 
     async def _check(self, submission: TaskSubmission, catalog: Catalog, deadline_s: float | None) -> bool:
