@@ -31,6 +31,8 @@ CALLS_MAX = 256
 """Calls in progress in each direction. Their parts take 64 MiB."""
 CALL_COST_BYTES = PART_BYTES // 4
 """What a call with little or no data counts against the rate."""
+BUSY_WRITE_SHARE, BUSY_READ_SHARE = 1 / 4, 1 / 2
+"""The part of the rate that is left while the worker serves other writes. A write also occupies the replicas."""
 ERASE_S = 2.0
 
 
@@ -51,8 +53,9 @@ Identify = Callable[[Identity | None, TaskCredential, str], Awaitable[Caller]]
 class _Lane:
     """Limits the calls of one direction, and spaces them evenly. Owners take turns."""
 
-    def __init__(self, bytes_per_s: int) -> None:
-        self._bytes_per_s = bytes_per_s
+    def __init__(self, rows: BlobRows, busy_share: float) -> None:
+        self._rows = rows
+        self._busy_share = busy_share
         self._turns = FairLock()
         self._next_s = 0.0
         self._calls = Counter[str]()
@@ -68,7 +71,8 @@ class _Lane:
         try:
             async with self._turns.hold(owner):
                 await asyncio.sleep(self._next_s - loop.time())
-                self._next_s = loop.time() + max(size_bytes, CALL_COST_BYTES) / self._bytes_per_s
+                bytes_per_s = self._rows.settings.bytes_per_s * (self._busy_share if self._rows.is_worker_busy else 1)
+                self._next_s = loop.time() + max(size_bytes, CALL_COST_BYTES) / bytes_per_s
             return await work()
         finally:
             self._calls -= Counter([owner])
@@ -80,7 +84,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
     def __init__(self, rows: BlobRows, identify: Identify) -> None:
         self._rows = rows
         self._identify = identify
-        self._writes, self._reads = _Lane(rows.settings.bytes_per_s), _Lane(rows.settings.bytes_per_s)
+        self._writes, self._reads = _Lane(rows, BUSY_WRITE_SHARE), _Lane(rows, BUSY_READ_SHARE)
 
     async def OpenBlob(self, request: blob_pb2.OpenBlobRequest, context: Context) -> blob_pb2.OpenBlobResponse:
         caller = await self._authorize(request, context, is_write=True)

@@ -46,6 +46,7 @@ BLOB_COST_BYTES = 16 << 10
 PART_COST_BYTES = 4 << 10
 """Charged besides the data. They limit the rows of a user whose blobs are empty or compress to nothing."""
 PART_ROW_BYTES = 256
+BUSY_S = 0.25
 PAGE_ROWS = 200
 PARTS_DELETED_TOGETHER = 4
 
@@ -76,6 +77,11 @@ class BlobRows:
         self._core = core
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._exports = 0
+
+    @property
+    def is_worker_busy(self) -> bool:
+        """Whether the worker has just served other writes."""
+        return asyncio.get_running_loop().time() - self._core.ordinary_write_at_s < BUSY_S
 
     # Uploads and downloads
 

@@ -19,6 +19,7 @@ which makes batches cheap.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
@@ -37,6 +38,7 @@ from coordinator.common.model.errors import (
     TimedOut,
     TooFewReplicas,
 )
+from coordinator.common.model.keys import BLOB_PREFIX
 from worker_agent.state import bulk
 from worker_agent.state import writes as user_state
 from worker_agent.state.admission import Admission
@@ -68,6 +70,8 @@ class StateCore:
         """Writes that are waiting for earlier writes, by user."""
         self.write_times = WriteTimes()
         """Latency of the writes submitted on this worker."""
+        self.ordinary_write_at_s = -math.inf
+        """When a write other than a blob's was last submitted, on the event loop's clock."""
         self.over_journal_budget: Collection[str] = ()
         """The users who may not start another task journal. The journal collector sets this."""
 
@@ -411,6 +415,8 @@ class StateCore:
         shard_id, size_bytes = shard.shard_id, len(payload)
         self.admission.begin_write(shard_id, size_bytes)
         submitted, number = shard.submit(payload), self.write_times.begin(loop.time())
+        if min(write.keys, default="") < BLOB_PREFIX:
+            self.ordinary_write_at_s = loop.time()
         self._overlay.add(write)
         self._submitted[write] = submitted
 

@@ -25,5 +25,5 @@ class BlobSettings:
     grace_s: Annotated[float, Range(1, 30 * DAY_S)] = 300.0
     """How long an upload may pause, and how long a download may continue after its blob was deleted or replaced."""
     bytes_per_s: Annotated[int, Range(1 << 20, 1 << 40)] = 33_554_432
-    """Rate at which one worker stores chunks and, separately, serves them. Users take turns. A higher rate leaves less
-    CPU time and disk bandwidth for small requests."""
+    """Rate at which one worker stores chunks and, separately, serves them. Users take turns. While the worker has
+    other writes, it stores at a quarter of this rate and serves at half of it, so that they stay quick."""
