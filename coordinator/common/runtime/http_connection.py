@@ -24,6 +24,8 @@ HEAD_BYTES_MAX = 32 << 10
 ANONYMOUS_BODY_BYTES_MAX = 16 << 10
 DISCARDED_BYTES_MAX = 16 << 20
 """Many clients read the response only after they have sent the whole body."""
+AUTHENTICATED_DISCARDED_BYTES_MAX = 128 << 20
+"""Covers a body that exceeds the gateway's limit."""
 SLICE_BYTES = 4 << 10
 """Parsed in one go. As chunks of one byte each, it takes about a millisecond."""
 HEAD_S = 10.0
@@ -151,7 +153,8 @@ class HttpConnection(asyncio.Protocol):
             self._enter(_Phase.IDLE, HEAD_BYTES_MAX)
             self._set_deadline(IDLE_S, "")
         else:
-            self._enter(_Phase.CLOSING, DISCARDED_BYTES_MAX)
+            bytes_max = AUTHENTICATED_DISCARDED_BYTES_MAX if self.is_authenticated else DISCARDED_BYTES_MAX
+            self._enter(_Phase.CLOSING, bytes_max)
             self._set_deadline(WRITE_S, "")
         self._pass_on()
 

@@ -78,7 +78,7 @@ async def reject(ctx: Context, how: str) -> Any:
     await ctx.state.put("count", 1)
     match how:
         case "large":
-            return "x" * (1 << 20)
+            return "x" * (44 << 20)
         case "object":
             return object()
         case "permanent":

@@ -108,7 +108,7 @@ async def test_bad_requests_get_typed_errors(http: Http) -> None:
         ("POST /v1/tasks/invert", b"{", 400, "InvalidArguments"),
         ("POST /v1/tasks/invert", b"\xff", 400, "InvalidArguments"),
         ("POST /v1/tasks/invert", b"[" * 100_000, 400, "InvalidArguments"),
-        ("POST /v1/tasks/invert", b" " * 600_000, 413, "PayloadTooLarge"),
+        ("POST /v1/tasks/invert", b" " * (45 << 20), 413, "PayloadTooLarge"),
         *(
             (f"POST /v1/tasks/invert?{query}", b'{"number": 1}', 400, "InvalidRequest")
             for query in ("usr=a", "user=a&user=b", "user=%FF", "priority=P9", "wait_s=nan", "delay_s=1e300")

@@ -88,7 +88,7 @@ def test_submit_many_reports_each_outcome(client: ClusterClient) -> None:
             {"name": "chat", "arguments": {"message": "a"}, "user": "bob"},
             {"name": "chta"},
             {"name": "chat", "arguments": {"text": "b"}, "user": "bob"},
-            {"name": "chat", "arguments": {"message": "x" * 600_000}, "user": "bob"},
+            {"name": "chat", "arguments": {"message": "x" * (44 << 20)}, "user": "bob"},
             {"name": "chat", "arguments": {"message": "c"}, "user": "bob"},
         ]
     )[1:]

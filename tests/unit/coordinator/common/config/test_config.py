@@ -196,10 +196,9 @@ CONFLICTS = [
         id="min-in-sync",
     ),
     pytest.param(
-        "[state]\nuser_bytes_max = 2000",
-        "state.value_bytes_max = 1048576 (the default) must be at most 2000 because "
-        "state.user_bytes_max = 2000 (line 6)",
-        id="value-bytes",
+        "[tasks]\nbackoff_s_max = 0.5",
+        "tasks.backoff_s = 1.0 (the default) must be at most 0.5 because tasks.backoff_s_max = 0.5 (line 6)",
+        id="backoff",
     ),
     pytest.param(
         "[moves]\ncopy_deadline_s = 2", "moves.handoff_deadline_s = 5.0 (the default) must be at most 2", id="handoff"
