@@ -1,11 +1,11 @@
 """Which roles may call the blob methods."""
 
-from coordinator.common.tls.authorization import SUBMITTERS
 from coordinator.common.tls.certificates import WORKER_ROLES, Role
 
 _BLOBS = "/coordinator.api.v1.BlobService/"
-# Blobs are user data, so readers get nothing. An instance must send a grant or a token with each call.
-_CALLERS = SUBMITTERS | frozenset(WORKER_ROLES)
+# Blobs are user data, so readers and masters get nothing. An instance must send a grant or a token with each call.
+_CLIENTS = frozenset({Role.OPERATOR, Role.SERVICE})
+_CALLERS = _CLIENTS | frozenset(WORKER_ROLES)
 
 ROLES = {
     _BLOBS + "OpenBlob": _CALLERS,
@@ -14,6 +14,6 @@ ROLES = {
     _BLOBS + "ReadBlobPart": _CALLERS,
     _BLOBS + "NameBlob": _CALLERS,
     _BLOBS + "ListBlobs": _CALLERS,
-    _BLOBS + "ListStoredBlobs": SUBMITTERS,
+    _BLOBS + "ListStoredBlobs": _CLIENTS,
     _BLOBS + "EraseBlobs": frozenset({Role.OPERATOR}),
 }

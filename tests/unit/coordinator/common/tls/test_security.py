@@ -16,6 +16,7 @@ from grpc_reflection.v1alpha import reflection_pb2
 from coordinator.api.v1 import (
     access_pb2,
     alert_pb2,
+    blob_pb2,
     bottleneck_pb2,
     catalog_pb2,
     cluster_pb2,
@@ -193,6 +194,7 @@ def services() -> list[ServiceDescriptor]:
         *own,
         access_pb2,
         keys_pb2,
+        blob_pb2,
         bottleneck_pb2,
         scaling_pb2,
         alert_pb2,
@@ -231,7 +233,11 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
     for method in authorization.allowed_roles():
         name = method.rsplit("/", 1)[1]
         for role in Role:
-            if role is Role.INSTANCE:
+            if name in ("ListStoredBlobs", "EraseBlobs"):
+                expected = role is Role.OPERATOR or (role, name) == (Role.SERVICE, "ListStoredBlobs")
+            elif "BlobService" in method:
+                expected = role not in (Role.READER, Role.MASTER)
+            elif role is Role.INSTANCE:
                 expected = name in for_instances or any(
                     each in method for each in ("Session", "Health", ".TaskService")
                 )
