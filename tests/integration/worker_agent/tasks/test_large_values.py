@@ -259,7 +259,7 @@ def test_blobs_survive_a_failover_collection_and_a_restore(tmp_path: Path, has_b
             client.blobs.erase_user("bob")
             wait_until(lambda: not client.blobs.usage("ann").used_bytes and not s3.objects(), "all is collected")
             for log in cluster.directory.rglob("*.log"):
-                assert PASSWORD not in (text := log.read_text())
+                assert PASSWORD not in (text := log.read_text(errors="replace"))
                 assert ENCODED_PASSWORD not in text
 
             for daemon_id in (*cluster.worker_ids, "m1"):
