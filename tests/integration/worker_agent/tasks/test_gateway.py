@@ -1,6 +1,7 @@
 """The HTTP gateway and its tokens, on a real cluster."""
 
 import asyncio
+import io
 import json
 import os
 import re
@@ -122,7 +123,7 @@ async def test_bad_requests_get_typed_errors(http: Http) -> None:
         (f"POST {MISSING}/cancel", b"", 404, "TaskNotFound"),
         (f"PUT {MISSING}", b"", 405, "InvalidRequest"),
     ]:
-        error = await call(http, request, status, data=body)
+        error = await call(http, request, status, data=io.BytesIO(body) if body else body)
         assert (error["code"], error["definite"]) == (code, True), request
     await call(http, f"GET {MISSING}/events", 400, headers={"Last-Event-ID": "x"})
 
