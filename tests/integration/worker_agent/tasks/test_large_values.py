@@ -267,6 +267,7 @@ def test_blobs_survive_a_failover_collection_and_a_restore(tmp_path: Path, has_b
             shutil.rmtree(cluster.directory / "data")
             clusterctl(cluster, "restore", backup, "--all", "--user-state")
             cluster.start()
+            cluster.wait_leader()
             clusterctl(cluster, "restore", backup, "--load")
             client = cluster.client()
             wait_for_instances(cluster)
