@@ -121,7 +121,7 @@ async def download(store: BlobStore, reference: Reference) -> AsyncGenerator[byt
 async def download_value(store: BlobStore, reference: Reference) -> bytes:
     """Return a whole blob. Raises like `download`, or PayloadTooLarge above VALUE_BYTES_MAX."""
     check_value_size(reference.size_bytes, "the value")
-    return b"".join([part async for part in download(store, reference)])
+    return await in_bulk_thread(b"".join, [part async for part in download(store, reference)])
 
 
 def decompress(reference: Reference, index: int, data: bytes) -> bytes:
