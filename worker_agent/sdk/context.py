@@ -17,10 +17,13 @@ from uuid import UUID, uuid4
 
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound, UnknownTask
 from coordinator.common.model.keys import check_key
+from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
+from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.schedules.model import ScheduleOptions, define
 from coordinator.features.tasks.children import ENTRY_PREFIX
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.waits import WAIT_S_MAX, check_duration, check_signal_name, new_signal
+from worker_agent.sdk.blobs import Blobs, BlockingBlobs
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.browser.api import BlockingBrowser, Browser
 from worker_agent.sdk.browser.pool import BrowserPool
@@ -35,7 +38,7 @@ from worker_agent.sdk.llm.endpoint import Endpoint
 from worker_agent.sdk.outbox import Outbox
 from worker_agent.sdk.payloads import ResultType, decoder, encode
 from worker_agent.sdk.quota import BlockingQuota, Quota
-from worker_agent.sdk.replay import STEP_BYTES_MAX, Replay
+from worker_agent.sdk.replay import Replay
 from worker_agent.sdk.resources import Resources
 from worker_agent.sdk.runtime import (
     CacheInvalidate,
@@ -49,6 +52,7 @@ from worker_agent.sdk.runtime import (
     Submission,
 )
 from worker_agent.sdk.state import BlockingState, State
+from worker_agent.sdk.values import TaskBlobs
 from worker_agent.sdk.waits import is_signalled
 
 P = ParamSpec("P")
@@ -101,6 +105,11 @@ class Context(_TaskInfo):
         self._outbox = Outbox(invocation.user, runtime, replay)
         self._children: dict[str, Submission] = {}
         self._inbox = inbox
+
+    @property
+    def blobs(self) -> Blobs:
+        """The user's named files."""
+        return Blobs(self.user, self._runtime, self._replay)
 
     @cached_property
     def llm(self) -> Llm:
@@ -227,7 +236,8 @@ class Context(_TaskInfo):
 
     async def emit(self, value: Any) -> None:
         """Stream a value to the caller. A replay does not repeat it."""
-        await self._replay.emit(encode(value, "the emitted value", self._payload_bytes_max))
+        bytes_max = min(self._payload_bytes_max, PAYLOAD_INLINE_BYTES_MAX)
+        await self._replay.emit(encode(value, "the emitted value", bytes_max))
 
     async def submit(
         self,
@@ -268,13 +278,13 @@ class Context(_TaskInfo):
         )
         submission = Submission(
             name=str(name),
-            arguments=text,
             user=user,
             priority=parse_priority(priority),
             delay_s=float(delay_s),
             deadline_s=float(deadline_s),
             timeout_s=float(timeout_s),
             idempotency_key=await self._replay.child_key(identity, str(name), user, bool(detached)),
+            arguments=await store_value(TaskBlobs(self._runtime, user), text, PAYLOAD_INLINE_BYTES_MAX),
             trace_context=trace_context,
         )
         if submission.delay_s > 0 and not _is_awaited.get():
@@ -326,15 +336,19 @@ class Context(_TaskInfo):
         identity = Identity("ctx.result", digest(["ctx.result", task_id]))
         await self._outbox.release(task_id)
 
+        async def outcome() -> Any:
+            stored, user = await self._replay.wait_for_child(task_id, self._runtime.call(Result(task_id)))
+            return json.loads(await load_value(TaskBlobs(self._runtime, user), stored))
+
         async def wait() -> Any:
             if submission:
                 with suppress(TaskNotFound):
-                    return await self._replay.wait_for_child(task_id, self._runtime.call(Result(task_id)))
+                    return await outcome()
                 # Its record expired during a long wait. Its journal still has the outcome.
                 await self._outbox.submit_again(task_id, submission)
-            return await self._replay.wait_for_child(task_id, self._runtime.call(Result(task_id)))
+            return await outcome()
 
-        return await self._replay.step(identity, wait, ResultType(), max(STEP_BYTES_MAX, self._payload_bytes_max))
+        return await self._replay.step(identity, wait, ResultType())
 
     async def call(self, /, name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> Any:
         """Submit a child task and wait for its result. Takes the options of `submit`."""
@@ -396,6 +410,11 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
         BlockingView.__init__(self, context, asyncio.get_running_loop())
         self.state = BlockingState(context.state, self._loop)
         self.quota = BlockingQuota(context.quota, self._loop)
+
+    @property
+    def blobs(self) -> BlockingBlobs:
+        """The user's named files."""
+        return BlockingBlobs(self._target.blobs, self._loop)
 
     @property
     def cache(self) -> BlockingCache:

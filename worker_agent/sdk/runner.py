@@ -10,6 +10,8 @@ from functools import partial
 from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import CoordinatorError, QuotaTooSmall
+from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
+from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk.app import App
 from worker_agent.sdk.argument_trial import ArgumentDecoder
@@ -23,6 +25,7 @@ from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay import Replay
 from worker_agent.sdk.resources import Resources, SdkSettings
 from worker_agent.sdk.runtime import Changes, Invocation, Runtime
+from worker_agent.sdk.values import TaskBlobs, store_changes
 
 
 def describe_error(error: BaseException) -> str:
@@ -67,6 +70,8 @@ class Runner:
     async def run(self, invocation: Invocation, runtime: Runtime) -> tuple[str, Changes, list[str]]:
         """Run one attempt. Return its JSON result, uncommitted changes, and the names of unused recorded steps.
 
+        Large values among them are references.
+
         Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
         """
         handler, replay = self._app.handlers[invocation.name], Replay(runtime, invocation.may_resume)
@@ -77,9 +82,8 @@ class Runner:
         with span, replay.attempt(), closing(replay):
             if invocation.may_resume and invocation.attempt > 1:
                 await replay.load()  # Before the handler logs what it has logged before.
-            arguments = handler.bind(
-                context, await self._decoder.decode(handler, invocation.arguments, invocation.user)
-            )
+            text = await load_value(blobs := TaskBlobs(runtime), invocation.arguments)
+            arguments = handler.bind(context, await self._decoder.decode(handler, text, invocation.user))
             try:
                 if handler.batch_size:
                     result = await self._batchers[invocation.name].run(arguments, invocation.attempt > 1)
@@ -105,6 +109,8 @@ class Runner:
             replay.waits.close()
             replay.check()
             text = encode(result, "the result", self._resources.settings.payload_bytes_max)
+            text = await store_value(blobs, text, PAYLOAD_INLINE_BYTES_MAX)
+            await store_changes(runtime, replay.changes)
             unused = await replay.finish(is_retry=invocation.attempt > 1)
             return text, replay.changes, unused
 

@@ -21,10 +21,13 @@ from coordinator.common.model.logs import (
     holds_log,
     holds_value,
 )
+from coordinator.features.blobs.reference import REFERENCE_CHARS_MAX, ROW_INLINE_BYTES_MAX
+from coordinator.features.blobs.transfer import load_value
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay import Replay
-from worker_agent.sdk.runtime import LogChange, ReadKeys, ReadLog, ReadState, Runtime
+from worker_agent.sdk.runtime import Changes, LogChange, ReadKeys, ReadLog, ReadState, Runtime
+from worker_agent.sdk.values import TaskBlobs
 
 WRITE_KEYS_MAX = 900
 WRITE_BYTES_MAX = 6 << 20
@@ -56,6 +59,7 @@ class State:
             text = writes[key]
         else:
             text = await self._replay.read(key, partial(self._runtime.call, ReadState(key)))
+        text = text and await load_value(TaskBlobs(self._runtime), text)
         try:
             return default if text is None else json.loads(text)
         except ValueError as error:
@@ -194,7 +198,8 @@ class State:
         self._replay.changes.frees_space = frees_space
 
     def _encode_entries(self, key: str, values: Iterable[Any]) -> list[str]:
-        return [encode(value, f"an entry of log {key!r}", self._value_bytes_max) for value in values]
+        bytes_max = min(self._value_bytes_max, ROW_INLINE_BYTES_MAX)
+        return [encode(value, f"an entry of log {key!r}", bytes_max) for value in values]
 
     def _add(self, key: str, texts: list[str]) -> LogChange:
         changes = self._replay.changes
@@ -237,14 +242,7 @@ class State:
         changes = self._replay.changes
         if text is not None and key in changes.logs:
             raise holds_log(key)
-        writes = changes.writes
-        size = changes.size_bytes + _size(key, text) - (_size(key, writes[key]) if key in writes else 0)
-        if size > WRITE_BYTES_MAX or len(writes) + (key not in writes) + len(changes.logs) > WRITE_KEYS_MAX:
-            raise PayloadTooLarge(
-                f"with state key {key!r}, the task changes more than {WRITE_KEYS_MAX} keys or {WRITE_BYTES_MAX} bytes; "
-                "divide the work among several tasks"
-            )
-        writes[key], changes.size_bytes = text, size
+        add_write(changes, key, text)
         if text is None:
             changes.deleted[key], changes.frees_space = None, True
             changes.size_bytes -= sum(len(each.encode()) for each in changes.logs.pop(key, LogChange()).values)
@@ -257,8 +255,21 @@ class State:
             raise InvalidRequest(f"state key {key!r} is reserved; use one that does not start with {SYSTEM_PREFIX!r}")
 
 
+def add_write(changes: Changes, key: str, text: str | None) -> None:
+    """Add a put or a deletion to uncommitted changes. Raises PayloadTooLarge if they would not fit one write."""
+    writes = changes.writes
+    size = changes.size_bytes + _size(key, text) - (_size(key, writes[key]) if key in writes else 0)
+    if size > WRITE_BYTES_MAX or len(writes) + (key not in writes) + len(changes.logs) > WRITE_KEYS_MAX:
+        raise PayloadTooLarge(
+            f"with state key {key!r}, the task changes more than {WRITE_KEYS_MAX} keys or {WRITE_BYTES_MAX} bytes; "
+            "divide the work among several tasks"
+        )
+    writes[key], changes.size_bytes = text, size
+
+
 def _size(key: str, text: str | None) -> int:
-    return len(key.encode()) + len((text or "").encode())
+    size_bytes = len((text or "").encode())
+    return len(key.encode()) + (size_bytes if size_bytes <= ROW_INLINE_BYTES_MAX else REFERENCE_CHARS_MAX)
 
 
 class BlockingState(BlockingView[State]):

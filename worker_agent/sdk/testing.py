@@ -12,7 +12,7 @@ import tempfile
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -30,6 +30,7 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.model.keys import SCHEDULE_PREFIX
 from coordinator.common.model.scope import Scope
+from coordinator.features.blobs.reference import NAME_PREFIX
 from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks import model
 from coordinator.features.tasks.children import Child
@@ -40,6 +41,7 @@ from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.errors import NonDeterministic, Suspended, Throttled
 from worker_agent.sdk.failures import restore_failure
 from worker_agent.sdk.identity import digest
+from worker_agent.sdk.memory_blobs import MemoryBlobs
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
@@ -51,12 +53,16 @@ from worker_agent.sdk.runtime import (
     CheckSubmission,
     Commit,
     DropSignals,
+    FinishBlob,
     ForgetReads,
     Invocation,
     JournalEntry,
+    ListBlobs,
     ListSchedules,
     Now,
+    OpenBlob,
     R,
+    ReadBlobPart,
     ReadJournal,
     ReadKeys,
     ReadLog,
@@ -76,6 +82,7 @@ from worker_agent.sdk.runtime import (
     TakePending,
     Wait,
     Wakeup,
+    WriteBlobPart,
 )
 from worker_agent.sdk.testing_line import Line, Message
 from worker_agent.sdk.virtual_schedules import VirtualSchedules
@@ -153,6 +160,9 @@ class AppTester:
         """When each delayed child may start."""
         self.state: defaultdict[str, dict[str, Any]] = defaultdict(dict)
         """Committed values by user and key; a log is a list. Tests may change them."""
+        self._blobs = MemoryBlobs()
+        self.blobs = self._blobs.named
+        """The content of the committed `ctx.blobs`, by user and name. Tests may change it."""
         self.cache_versions: dict[str, int] = {}
         """The versions of cache keys. Testers that share this dictionary act as instances of one cluster."""
         self.cache_tuning = CacheTuning()
@@ -358,7 +368,7 @@ class AppTester:
         self.unused_steps = unused
         self._apply(user, changes)
         self._line.commit(task_id, changes.taken)
-        return result
+        return self._blobs.load(result)
 
     async def _step_aside(self, task_id: str, name: str, user: str) -> None:
         """Run the queued messages in order, each until it ends or waits."""
@@ -375,14 +385,18 @@ class AppTester:
             self._clock.begin(task_id)
 
     def _apply(self, user: str, changes: Changes) -> None:
-        if changes.writes or changes.logs:
-            memory_state.commit(self.state[user], changes)
+        names = {key: text for key, text in changes.writes.items() if key.startswith(NAME_PREFIX)}
+        writes = {key: text and self._blobs.load(text) for key, text in changes.writes.items() if key not in names}
+        if writes or changes.logs:
+            memory_state.commit(self.state[user], replace(changes, writes=writes))
+        for key, text in names.items():
+            self._blobs.write_name(user, key, text)
         self._schedules.commit(user, changes.schedules)
         for task_id, child in changes.children.items():
             self._add_child(task_id, child)
 
     def _add_child(self, task_id: str, child: Submission) -> None:
-        self.children[task_id] = (child.name, json.loads(child.arguments), child.user)
+        self.children[task_id] = (child.name, json.loads(self._blobs.load(child.arguments)), child.user)
         if child.delay_s and task_id not in self._due_ms:
             self._due_ms[task_id] = self._clock.now_ms + math.ceil(1000 * child.delay_s)
             self._clock.call_at(self._due_ms[task_id], partial(self._start_child, task_id))
@@ -396,7 +410,7 @@ class AppTester:
         name = pipeline.stages[0].task if (pipeline := self._app.pipelines.get(child.name)) else child.name
         self._check(name, child.user)
         check_duration(child.delay_s, "delay_s")
-        self._app.handlers[name].decode(child.arguments)
+        self._app.handlers[name].decode(self._blobs.load(child.arguments))
 
     async def result(self, task_id: str) -> Any:
         """Return the result of a started task, or of a child, which runs unless it has. Raises TaskFailed."""
@@ -503,6 +517,8 @@ class _MemoryRuntime:
         tester, user = self.tester, self.invocation.user
         match request:
             case ReadState(key):
+                if key.startswith(NAME_PREFIX):
+                    return request.respond(self.reads.setdefault(key, await tester._blobs.read_name(user, key)))
                 if key not in self.reads:
                     self.reads[key] = memory_state.read_value(tester.state[user], key)
                 return request.respond(self.reads[key])
@@ -510,6 +526,11 @@ class _MemoryRuntime:
                 return request.respond(memory_state.read_log(tester.state[user], request, self.reads))
             case ReadKeys(prefix):
                 return request.respond(memory_state.read_keys(tester.state[user], prefix, self.reads))
+            case ListBlobs():
+                page = await tester._blobs.serve(request, user)
+                return request.respond(json.loads(self.reads.setdefault(repr(request), json.dumps(page)) or ""))
+            case OpenBlob() | WriteBlobPart() | FinishBlob() | ReadBlobPart():
+                return await tester._blobs.serve(request, user)
             case CacheVersion(key):
                 return request.respond((tester.cache_versions.get(key, 0), tester.cache_tuning))
             case CacheInvalidate(key):
@@ -571,7 +592,7 @@ class _MemoryRuntime:
             case Result(task_id):
                 if not (known := tester.children.get(task_id)) or not self._scope.covers(known[2], known[0]):
                     raise TaskNotFound(f"task {task_id} not found")
-                return request.respond(await tester._result(task_id))
+                return request.respond((json.dumps(await tester._result(task_id)), known[2]))
             case TakePending():
                 is_stage = self.item_id != self.invocation.task_id
                 found = [] if is_stage else tester._line.take(self.invocation.name, user, request)

@@ -19,6 +19,7 @@ which makes batches cheap.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
@@ -38,6 +39,7 @@ from coordinator.common.model.errors import (
     TimedOut,
     TooFewReplicas,
 )
+from coordinator.common.model.keys import BLOB_PREFIX
 from worker_agent.state import bulk
 from worker_agent.state import writes as user_state
 from worker_agent.state.admission import Admission
@@ -70,6 +72,8 @@ class StateCore:
         """Writes that are waiting for earlier writes, by user."""
         self.write_times = WriteTimes()
         """Latency of the writes submitted on this worker."""
+        self.ordinary_write_at_s = -math.inf
+        """When a write other than a blob's was last submitted, on the event loop's clock."""
         self.over_journal_budget: Collection[str] = ()
         """The users who may not start another task journal. The journal collector sets this."""
         self.marked_users: set[str] = set()
@@ -162,10 +166,18 @@ class StateCore:
             # Only the client can retry: it has to discard the batches that it has received.
             raise reroute.cause from None
 
-    async def import_users(self, request: state_pb2.ImportUsersRequest, scope: Scope) -> None:
-        """Commit a batch of backup data to a shard that is being restored from that backup."""
+    async def import_users(
+        self,
+        request: state_pb2.ImportUsersRequest,
+        scope: Scope,
+        prepare: Callable[[state_pb2.ImportUsersRequest], Awaitable[None]] | None = None,
+    ) -> None:
+        """Commit a batch of backup data to a shard that is being restored from that backup. `prepare` may change it."""
 
         async def run_locally(shard: HostedShard) -> None:
+            if prepare:
+                bulk.check_import(request, shard)
+                await prepare(request)
             submitted = [shard.submit(payload) for payload in bulk.import_payloads(request, shard)]
 
             async def replicated() -> int:
@@ -419,6 +431,8 @@ class StateCore:
         shard_id, size_bytes = shard.shard_id, len(payload)
         self.admission.begin_write(shard_id, size_bytes)
         submitted, number = shard.submit(payload), self.write_times.begin(loop.time())
+        if min(write.keys, default="") < BLOB_PREFIX:
+            self.ordinary_write_at_s = loop.time()
         self._overlay.add(write)
         self._submitted[write] = submitted
 

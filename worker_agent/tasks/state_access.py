@@ -19,6 +19,7 @@ from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, TASK_STATE_TAKEN, 
 from coordinator.common.model.errors import Forbidden, InvalidSchedule, TaskNotFound
 from coordinator.common.model.keys import SYSTEM_PREFIX, TIMER_PREFIX
 from coordinator.features.auth.keys.grants import Grants, submission_digest
+from coordinator.features.blobs.reference import NAME_PREFIX
 from coordinator.features.schedules.model import ARGUMENTS_BYTES_MAX, check_name
 from coordinator.features.tasks.model import BATCH_TASKS_MAX, task_partition
 from worker_agent.tasks.executor.cache_versions import VERSION_BYTES, is_version_row
@@ -54,6 +55,8 @@ def check_access(grants: Grants, request: Request, instance_id: str) -> None:
 
 
 def _may_reach(grant: Grant, user: str, key: str) -> bool:
+    if key.startswith(NAME_PREFIX):
+        return user == grant.user
     if not key.startswith(SYSTEM_PREFIX):
         return user == grant.user or is_version_row(user, key)
     task_id = grant.task_id
@@ -71,7 +74,7 @@ def _may_write(grant: Grant, user: str, mutation: Mutation) -> bool:
         return _may_set_timer(grant, user, mutation)
     if not _may_reach(grant, user, key):
         return user == grant.user != "" and _takes_message(grant, mutation)
-    if not key.startswith(SYSTEM_PREFIX):
+    if not key.startswith(SYSTEM_PREFIX) or key.startswith(NAME_PREFIX):
         return user == grant.user or len(mutation.put) == VERSION_BYTES
     try:
         return not mutation.HasField("put") or key.startswith(ROWS) or _is_valid_row(grant, key, mutation.put)

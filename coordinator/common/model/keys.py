@@ -29,6 +29,8 @@ TIMER_PREFIX = f"{JOURNAL_PREFIX}timer/"
 SCHEDULE_PREFIX = f"{TIMER_PREFIX}schedule/definition/"
 SCHEDULES_MAX = 100
 """The number of keys with SCHEDULE_PREFIX that a user can have."""
+BLOB_PREFIX = f"{SYSTEM_PREFIX}stored/"
+"""The hidden keys that store blobs. They sort after the logs, and have a limit of their own."""
 HASH_SPACE = 1 << 64
 """Number of key hashes; the `hi` of the last shard."""
 

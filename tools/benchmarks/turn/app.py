@@ -28,3 +28,9 @@ async def chat(ctx: Context) -> int:
 @app.task
 async def bare() -> None:
     """Use neither steps nor state."""
+
+
+@app.task
+async def receive(recording: bytes) -> int:
+    """Take a large argument."""
+    return len(recording)

@@ -34,11 +34,15 @@ from worker_agent.sdk.runtime import (
     CheckSubmission,
     Commit,
     DropSignals,
+    FinishBlob,
     ForgetReads,
     Invocation,
     JournalEntry,
+    ListBlobs,
     ListSchedules,
     Now,
+    OpenBlob,
+    ReadBlobPart,
     ReadJournal,
     ReadKeys,
     ReadLog,
@@ -56,8 +60,10 @@ from worker_agent.sdk.runtime import (
     TakePending,
     Wait,
     Wakeup,
+    WriteBlobPart,
 )
 from worker_agent.tasks.executor import outbox
+from worker_agent.tasks.executor.blobs import AttemptBlobs
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.commands import AnnounceMessage
@@ -134,6 +140,7 @@ class Attempt:
             on_failure=lambda error: self._stop_with(_result_of(error)),
         )
         self._lines = LineLimiter(self._journal.add_line)
+        self._blobs = AttemptBlobs(lambda user: self._router.blobs(user), assignment.task_id, assignment.user)
         self._stopped: AttemptResult | None = None
         self._process: HandlerProcess | None = None
         self._interruption: task_pb2.Interruption | None = None
@@ -337,7 +344,9 @@ class Attempt:
         cache = self._services.cache
         match request:
             case ReadState(key):
-                return request.respond(await self._read_state(key))
+                return request.respond(await self._blobs.keep(await self._read_state(key)))
+            case OpenBlob() | WriteBlobPart() | FinishBlob() | ReadBlobPart() | ListBlobs():
+                return await self._blobs.serve(request)
             case ReadLog():
                 return request.respond(await self._ask(read_log, request))
             case ReadKeys(prefix):
@@ -481,11 +490,12 @@ class Attempt:
         child.is_check = is_check
         return (await self._router.submit(child)).id
 
-    async def _wait_for_child(self, task_id: str) -> Any:
+    async def _wait_for_child(self, task_id: str) -> tuple[str, str]:
         self.awaited_children += 1
         self._stream.send_status()
         try:
-            return task_result(await self.quotas.wait_unallocated(self._child_outcome(task_id)))
+            task = await self.quotas.wait_unallocated(self._child_outcome(task_id))
+            return task_result(task), task.user
         finally:
             self.awaited_children -= 1
             self._stream.send_status()

@@ -1,6 +1,7 @@
 """The HTTP gateway and its tokens, on a real cluster."""
 
 import asyncio
+import io
 import json
 import os
 import re
@@ -124,7 +125,7 @@ async def test_bad_requests_get_typed_errors(http: Http) -> None:
         ("POST /v1/tasks/invert", b"{", 400, "InvalidArguments"),
         ("POST /v1/tasks/invert", b"\xff", 400, "InvalidArguments"),
         ("POST /v1/tasks/invert", b"[" * 100_000, 400, "InvalidArguments"),
-        ("POST /v1/tasks/invert", b" " * 600_000, 413, "PayloadTooLarge"),
+        ("POST /v1/tasks/invert", b" " * (45 << 20), 413, "PayloadTooLarge"),
         *(
             (f"POST /v1/tasks/invert?{query}", b'{"number": 1}', 400, "InvalidRequest")
             for query in ("usr=a", "user=a&user=b", "user=%FF", "priority=P9", "wait_s=nan", "delay_s=1e300")
@@ -138,7 +139,7 @@ async def test_bad_requests_get_typed_errors(http: Http) -> None:
         (f"POST {MISSING}/cancel", b"", 404, "TaskNotFound"),
         (f"PUT {MISSING}", b"", 405, "InvalidRequest"),
     ]:
-        error = await call(http, request, status, data=body)
+        error = await call(http, request, status, data=io.BytesIO(body) if body else body)
         assert (error["code"], error["definite"]) == (code, True), request
     await call(http, f"GET {MISSING}/events", 400, headers={"Last-Event-ID": "x"})
 
