@@ -16,6 +16,8 @@ from grpc_reflection.v1alpha import reflection
 
 from coordinator.api.v1 import (
     access_pb2_grpc,
+    blob_pb2,
+    blob_pb2_grpc,
     dispatch_pb2,
     dispatch_pb2_grpc,
     launch_pb2,
@@ -57,6 +59,7 @@ class WorkerServer:
         tasks: TaskService,
         quotas: quota_pb2_grpc.QuotaServiceServicer,
         schedules: schedule_pb2_grpc.ScheduleServiceServicer,
+        blobs: blob_pb2_grpc.BlobServiceServicer,
         guard: Guard,
     ) -> None:
         self._address = address
@@ -73,6 +76,7 @@ class WorkerServer:
         dispatch_pb2_grpc.add_DispatchServiceServicer_to_server(tasks, registrar)
         quota_pb2_grpc.add_QuotaServiceServicer_to_server(quotas, registrar)
         schedule_pb2_grpc.add_ScheduleServiceServicer_to_server(schedules, registrar)
+        blob_pb2_grpc.add_BlobServiceServicer_to_server(blobs, registrar)
         access_pb2_grpc.add_DaemonAccessServiceServicer_to_server(guard, registrar)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         files = (
@@ -82,6 +86,7 @@ class WorkerServer:
             task_pb2.DESCRIPTOR,
             dispatch_pb2.DESCRIPTOR,
             schedule_pb2.DESCRIPTOR,
+            blob_pb2.DESCRIPTOR,
         )
         services = [file.services_by_name.values() for file in files]
         names = [service.full_name for found in services for service in found]

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -115,7 +114,7 @@ class Inbox:
                 revised = await reserve(ids[:room], room - len(ids) if is_reopened else 0)
                 if is_reopened or set(revised["messages"]) != set(ids):
                     replay.forget(identity)
-        messages = (await replay.step(identity, fetch, ResultType(), sys.maxsize))["messages"]
+        messages = (await replay.step(identity, fetch, ResultType()))["messages"]
         taken = []
         for message_id, arguments in messages.items():
             with suppress(InvalidArguments):  # It returns to the queue and fails there, without harm to this turn.

@@ -11,6 +11,7 @@ from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.model.keys import JOURNAL_PREFIX
 from worker_agent.state.logs import read_totals, stored_size
+from worker_agent.state.references import blob_row_bytes
 from worker_agent.storage.interface import Reader, UserSize
 
 NEAR_SHARE = 0.8
@@ -44,7 +45,7 @@ def state_size(reader: Reader, user: str) -> UserSize:
 def journal_bytes(reader: Reader, user: str) -> int:
     """Return the size of a user's task journals."""
     others = reader.size_before(user, JOURNAL_PREFIX).bytes + stored_size(read_totals(reader, user)).bytes
-    return reader.size(user).bytes - others
+    return max(0, reader.size(user).bytes - others - blob_row_bytes(reader, user))
 
 
 def used_share(size: UserSize, settings: StateSettings) -> float:

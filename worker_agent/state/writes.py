@@ -37,8 +37,10 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.model.keys import CACHE_PREFIX, JOURNAL_PREFIX, SCHEDULE_PREFIX, SCHEDULES_MAX, SYSTEM_PREFIX
 from coordinator.common.model.logs import LOG_MARKER, POSITION_MAX, WRITE_ENTRIES_MAX, WRITE_LOGS_MAX, holds_log
+from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, parse_reference
 from worker_agent.state import logs
 from worker_agent.state.limits import FULL_ROOM_BYTES, NEAR_SHARE, over_limit, state_size, used_share
+from worker_agent.state.references import with_holders
 from worker_agent.storage.interface import Reader, StateItem, UserSize
 
 MUTATIONS_MAX = 1_000
@@ -154,6 +156,9 @@ def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, 
             return WaitFor(touching)
         if conflict := _conflict(user, conditional, reader):
             return Refuse(conflict)
+    if isinstance(held := with_holders(request, reader), Refused):
+        return Refuse(held)
+    request = held
     has_late_key = max(each.key for each in request.mutations) >= SCHEDULE_PREFIX
     if has_late_key and (verdict := _check_schedules(request, reader, pending)):
         return verdict
@@ -344,11 +349,8 @@ def check_write(request: state_pb2.WriteRequest, settings: StateSettings) -> Non
             raise InvalidRequest(f"the mutation of key {mutation.key!r} sets neither put nor delete; set one")
         if mutation.put == LOG_MARKER:
             raise InvalidRequest(f"the value of key {mutation.key!r} is what marks a log; copy a log with append")
-        if len(mutation.put) > settings.value_bytes_max and not mutation.key.startswith(JOURNAL_PREFIX):
-            raise InvalidRequest(
-                f"the value of key {mutation.key!r} has {len(mutation.put)} bytes, above the limit of "
-                f"{settings.value_bytes_max}; split it across several keys"
-            )
+        if mutation.key < JOURNAL_PREFIX:
+            _check_value(mutation, settings)
         total += item_bytes(mutation.key, mutation.put)
     if total > WRITE_BYTES_MAX:
         raise InvalidRequest(
@@ -373,13 +375,24 @@ def _check_log_changes(request: state_pb2.WriteRequest, settings: StateSettings)
     for mutation in changes:
         _check_name("key", mutation.key)
         sizes = list(map(len, mutation.log.values))
-        if max(sizes, default=0) > settings.value_bytes_max:
+        if max(sizes, default=0) > (bytes_max := min(settings.value_bytes_max, ROW_INLINE_BYTES_MAX)):
             raise InvalidRequest(
                 f"an entry of log {mutation.key!r} has {max(sizes)} bytes, above the limit of "
-                f"{settings.value_bytes_max}; split it into several entries"
+                f"{bytes_max}; split it into several entries"
             )
         total += sum(sizes)
     return total
+
+
+def _check_value(mutation: state_pb2.Mutation, settings: StateSettings) -> None:
+    size_bytes, bytes_max = len(value := mutation.put), min(settings.value_bytes_max, ROW_INLINE_BYTES_MAX)
+    if reference := parse_reference(value):  # Named blobs, whose keys are hidden, may have any size.
+        size_bytes, bytes_max = reference.size_bytes * (mutation.key < SYSTEM_PREFIX), settings.value_bytes_max
+    if size_bytes > bytes_max:
+        raise InvalidRequest(
+            f"the value of key {mutation.key!r} has {size_bytes} bytes, above the limit of {bytes_max}; "
+            "store it as a blob"
+        )
 
 
 def check_read(request: state_pb2.ReadRequest) -> None:

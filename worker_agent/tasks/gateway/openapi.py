@@ -40,6 +40,7 @@ def openapi_document(catalog: Catalog, scope: Scope) -> Json:
             schema.LogPage,
             schema.UserToken,
             schema.SignalAccepted,
+            schema.BlobPage,
             schema.Error,
         ]
     )
@@ -66,7 +67,7 @@ def openapi_document(catalog: Catalog, scope: Scope) -> Json:
         "openapi": "3.1.0",
         "info": {"title": "Fleet Coordinator tasks", "version": __version__},
         "security": [{"token": []}],
-        "paths": paths | _common_paths() | _schedule_paths(),
+        "paths": paths | _common_paths() | _schedule_paths() | (_blob_paths(scope) if scope.tasks is None else {}),
         "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
     }
 
@@ -118,6 +119,25 @@ def _schedule_paths() -> Json:
         },
         "/v1/schedules/{name}/pause": {"post": _operation("pause_schedule", "Start no more runs.", named, count)},
         "/v1/schedules/{name}/resume": {"post": _operation("resume_schedule", "Undo a pause.", named, count)},
+    }
+
+
+def _blob_paths(scope: Scope) -> Json:
+    def query(kind: type[schema.Query]) -> list[Json]:
+        return [{**each, "required": scope.user is None and each["name"] == "user"} for each in _query(kind)]
+
+    one = [{"name": "name", "in": "path", "required": True, "schema": {"type": "string"}}, *query(schema.BlobQuery)]
+    content: Json = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
+    put = _operation(
+        "put_blob", "Upload a blob. The name changes once all of it has arrived.", one, _response(schema.Blob)
+    )
+    get = _operation("get_blob", "Download a blob.", one, {"description": "Its content.", "content": content})
+    delete = _operation("delete_blob", "Delete a blob.", one, {"description": "It does not exist now."})
+    delete["responses"]["204"] = delete["responses"].pop("200")
+    listing = _operation("list_blobs", "List a user's blobs.", query(schema.BlobListQuery), _response(schema.BlobPage))
+    return {
+        "/v1/blobs": {"get": listing},
+        "/v1/blobs/{name}": {"put": put | {"requestBody": {"content": content}}, "get": get, "delete": delete},
     }
 
 
