@@ -18,7 +18,7 @@ from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.common.config.settings import ClusterConfig, PlacementSettings, SessionSettings
 from coordinator.common.model import key_hash
 from coordinator.dev.app import EXAMPLE_APP
-from coordinator.dev.conversations import USERS, converse_during
+from coordinator.dev.conversations import USERS, Questions, converse_during
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.quickstart import READY_TIMEOUT_S, active_workers, is_replicated, wait_serving, with_example_jobs
@@ -69,6 +69,7 @@ class Check:
         self._client = cluster.client()
         self._keys = keys
         self._job_log = cluster.directory / "tick.log"
+        self._questions = Questions(self._client)
 
     def elect_leader(self) -> str:
         """Start the cluster and verify that all masters agree on one leader."""
@@ -130,6 +131,11 @@ class Check:
         runs = self._verify_runs(first_s, first_s + 6)
         _require(all(run.worker == owner for run in runs), f"some launches did not run on the owner {owner}")
         return f"{_format_runs(runs)}, all on the owner {owner}"
+
+    def begin_waits(self) -> str:
+        """Start tasks that wait for a signal until the last step."""
+        self._questions.ask()
+        return f"{USERS} users each have a task that has saved a question and waits for the answer"
 
     def kill_leader(self) -> str:
         """Verify that failover preserves the shard map and neither misses nor repeats a launch."""
@@ -238,6 +244,14 @@ class Check:
             "every message and its reply is in its user's history exactly once and in order"
         )
 
+    def end_waits(self) -> str:
+        """Verify that the tasks have waited through all the faults, and continue where they were."""
+        waited_s = self._questions.answer()
+        return (
+            f"{USERS} tasks waited for {waited_s:.0f} s through four kills, while their users went on chatting\n"
+            "each got its own signal, and wrote exactly once before and after the wait"
+        )
+
     def _dispatcher(self) -> str:
         pools = self._client.pools.list(pool=self._client.tasks.catalog().tasks["chat"].pool)
         return next((worker for pool in pools for worker in pool.dispatchers), "")
@@ -307,11 +321,13 @@ STEPS: dict[str, Callable[[Check], str]] = {
     "every key maps to its shard": Check.locate_keys,
     "every job has an owner and two backups": Check.assign_jobs,
     "a job due every second runs once a second": Check.run_job,
+    "tasks begin to wait for approval": Check.begin_waits,
     "kill -9 of the leader: no launch is missed or repeated": Check.kill_leader,
     "kill -9 of a worker: the others take over": Check.kill_worker,
     "a fourth worker receives its share": Check.add_worker,
     "a worker leaves: every shard keeps two replicas": Check.drain_worker,
     "kill -9 of a worker and the leader: conversations continue": Check.hold_conversations,
+    "the waiting tasks have survived, and continue": Check.end_waits,
 }
 
 

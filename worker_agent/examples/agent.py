@@ -24,6 +24,15 @@ async def chat(ctx: Context, message: str) -> str:
     return reply
 
 
+@app.task(pool="gpt", serial=True)
+async def confirm(ctx: Context, question: str) -> bool:
+    """Wait up to a day for the signal `approval`, without a slot. The user can chat meanwhile."""
+    await ctx.state.append("confirmations", question)
+    is_approved = await ctx.wait_for("approval", timeout_s=86_400) is True
+    await ctx.state.append("confirmations", is_approved)
+    return is_approved
+
+
 @app.task(priority="P5")
 async def loop(ctx: Context, name: str) -> str:
     """Log one turn of a periodic loop. Replace this with the loop's work."""

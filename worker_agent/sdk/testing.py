@@ -129,8 +129,8 @@ class AppTester:
     """Runs tasks with the same validation, encoding, steps and batching as a worker. `async with` runs the hooks.
 
     There are no queues, so priorities, timeouts, serial order and write conflicts do not apply. A child task runs when
-    its parent asks for the result. Delayed children and schedules run when their time comes. `send` queues a message
-    for a turn to take.
+    its result is asked for, or the test signals it or calls `advance`. Delayed children and schedules run when their
+    time comes. `send` queues a message for a turn to take.
 
     Time is virtual. `run` and `result` skip ahead whenever all tasks wait. To act during a wait, `start` the task, and
     then `signal` it or `advance` the clock. A handler is replayed after each wait, as after a long one in a cluster.
@@ -158,6 +158,7 @@ class AppTester:
         self._schedules = VirtualSchedules(self._clock, self._spawn)
         self._due_ms: dict[str, int] = {}
         """When each delayed child may start."""
+        self._is_advancing = False
         self.state: defaultdict[str, dict[str, Any]] = defaultdict(dict)
         """Committed values by user and key; a log is a list. Tests may change them."""
         self._blobs = MemoryBlobs()
@@ -224,11 +225,19 @@ class AppTester:
         """Move the clock on, and run what becomes due in order. Return when all tasks wait or have ended."""
         if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds < 1e10:
             raise InvalidRequest(f"cannot advance by {seconds!r}; pass a number of seconds that is not negative")
-        await self._clock.advance(math.ceil(seconds * 1000))
+        for task_id in [each for each in self.children if each not in self._due_ms]:
+            self._start_child(task_id)
+        self._is_advancing = True
+        try:
+            await self._clock.advance(math.ceil(seconds * 1000))
+        finally:
+            self._is_advancing = False
 
     async def signal(self, task_id: str, name: str, value: Any = True, *, idempotency_key: str = "") -> None:
         """Send a signal like `TaskHandle.signal`. Return when all tasks wait or have ended."""
         self._signal(task_id, new_signal(name, value, idempotency_key), Scope())
+        if task_id in self.children:
+            self._start_child(task_id)
         await self._clock.settle()
 
     def send(self, name: str, arguments: Mapping[str, Any] | None = None, *, user: str, on_busy: str = "") -> str:
@@ -400,6 +409,8 @@ class AppTester:
         if child.delay_s and task_id not in self._due_ms:
             self._due_ms[task_id] = self._clock.now_ms + math.ceil(1000 * child.delay_s)
             self._clock.call_at(self._due_ms[task_id], partial(self._start_child, task_id))
+        elif self._is_advancing:
+            self._start_child(task_id)
 
     def _start_child(self, task_id: str) -> None:
         if task_id not in self._child_runs:

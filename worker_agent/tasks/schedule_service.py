@@ -57,7 +57,7 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
         definition.DiscardUnknownFields()
         await calculate(definition.timing, model.check_definition, definition)
         check = decide.submission(user, name, definition)
-        check.idempotency_key, check.is_scheduled, check.is_check = "", False, True
+        check.idempotency_key, check.schedule, check.is_scheduled, check.is_check = "", "", False, True
         await self._router.on_behalf_of(lambda: _credential(request.token)).submit(check)
         definition.priority_max = parse_priority(scope.priority_max)
         while True:

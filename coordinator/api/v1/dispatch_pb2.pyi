@@ -540,6 +540,7 @@ class TaskAssignment(_message.Message):
     TRACE_CONTEXT_FIELD_NUMBER: _builtins.int
     SUBMITTED_UNIX_MS_FIELD_NUMBER: _builtins.int
     PRIORITY_MAX_FIELD_NUMBER: _builtins.int
+    SCHEDULE_FIELD_NUMBER: _builtins.int
     ISOLATE_FIELD_NUMBER: _builtins.int
     RUN_UNIX_MS_FIELD_NUMBER: _builtins.int
     IS_KEYED_FIELD_NUMBER: _builtins.int
@@ -568,6 +569,8 @@ class TaskAssignment(_message.Message):
     submitted_unix_ms: _builtins.int
     """Distinguishes tasks that reuse an id after the earlier record has expired."""
     priority_max: _catalog_pb2.TaskPriority.ValueType
+    """See TaskSubmission."""
+    schedule: _builtins.str
     """See TaskSubmission."""
     isolate: _builtins.bool
     """An earlier attempt crashed, so run this one alone in a process."""
@@ -612,6 +615,7 @@ class TaskAssignment(_message.Message):
         trace_context: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         submitted_unix_ms: _builtins.int = ...,
         priority_max: _catalog_pb2.TaskPriority.ValueType = ...,
+        schedule: _builtins.str = ...,
         isolate: _builtins.bool = ...,
         run_unix_ms: _builtins.int = ...,
         is_keyed: _builtins.bool = ...,
@@ -626,7 +630,7 @@ class TaskAssignment(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_unix_ms", b"deadline_unix_ms", "grant", b"grant", "is_keyed", b"is_keyed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "run_unix_ms", b"run_unix_ms", "signals", b"signals", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_unix_ms", b"deadline_unix_ms", "grant", b"grant", "is_keyed", b"is_keyed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "signals", b"signals", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -144,6 +144,7 @@ class ScheduleRun(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     DEFINITION_DIGEST_FIELD_NUMBER: _builtins.int
     TIMING_FIELD_NUMBER: _builtins.int
+    REPLAYED_FINISH_UNIX_MS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """Empty if the task was refused."""
     due_unix_ms: _builtins.int
@@ -160,6 +161,8 @@ class ScheduleRun(_message.Message):
     """Why it failed, or why its queue has not accepted it yet."""
     definition_digest: _builtins.bytes
     """Identifies the definition that it runs."""
+    replayed_finish_unix_ms: _builtins.int
+    """If it is the replay of a dead letter or an expired task: when that had finished."""
     @_builtins.property
     def timing(self) -> Global___ScheduleTiming:
         """The timing that made it due."""
@@ -176,10 +179,11 @@ class ScheduleRun(_message.Message):
         error: _builtins.str = ...,
         definition_digest: _builtins.bytes = ...,
         timing: Global___ScheduleTiming | None = ...,
+        replayed_finish_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["timing", b"timing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_unix_ms", b"claimed_unix_ms", "definition_digest", b"definition_digest", "due_unix_ms", b"due_unix_ms", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "is_queued", b"is_queued", "state", b"state", "task_id", b"task_id", "timing", b"timing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_unix_ms", b"claimed_unix_ms", "definition_digest", b"definition_digest", "due_unix_ms", b"due_unix_ms", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "is_queued", b"is_queued", "replayed_finish_unix_ms", b"replayed_finish_unix_ms", "state", b"state", "task_id", b"task_id", "timing", b"timing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -169,7 +169,7 @@ class TaskServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ResolveDeadLetters(self, request, context):
-        """Replays or drops failed tasks.
+        """Replays or drops failed tasks. It refuses a schedule's run while another is unfinished, after replaying the rest.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

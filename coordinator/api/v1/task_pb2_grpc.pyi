@@ -58,7 +58,7 @@ class TaskServiceStub:
     ListTasks: _grpc.UnaryUnaryMultiCallable[_task_pb2.ListTasksRequest, _task_pb2.ListTasksResponse]
     """Lists tasks without their payloads, errors and logs."""
     ResolveDeadLetters: _grpc.UnaryUnaryMultiCallable[_task_pb2.ResolveDeadLettersRequest, _task_pb2.ResolveDeadLettersResponse]
-    """Replays or drops failed tasks."""
+    """Replays or drops failed tasks. It refuses a schedule's run while another is unfinished, after replaying the rest."""
     GetPoolStats: _grpc.UnaryUnaryMultiCallable[_task_pb2.GetPoolStatsRequest, _task_pb2.GetPoolStatsResponse]
     """Returns queue and instance statistics."""
     GetTaskWaits: _grpc.UnaryUnaryMultiCallable[_task_pb2.GetTaskWaitsRequest, _task_pb2.GetTaskWaitsResponse]
@@ -96,7 +96,7 @@ class TaskServiceAsyncStub(TaskServiceStub):
     ListTasks: _aio.UnaryUnaryMultiCallable[_task_pb2.ListTasksRequest, _task_pb2.ListTasksResponse]  # type: ignore[assignment]
     """Lists tasks without their payloads, errors and logs."""
     ResolveDeadLetters: _aio.UnaryUnaryMultiCallable[_task_pb2.ResolveDeadLettersRequest, _task_pb2.ResolveDeadLettersResponse]  # type: ignore[assignment]
-    """Replays or drops failed tasks."""
+    """Replays or drops failed tasks. It refuses a schedule's run while another is unfinished, after replaying the rest."""
     GetPoolStats: _aio.UnaryUnaryMultiCallable[_task_pb2.GetPoolStatsRequest, _task_pb2.GetPoolStatsResponse]  # type: ignore[assignment]
     """Returns queue and instance statistics."""
     GetTaskWaits: _aio.UnaryUnaryMultiCallable[_task_pb2.GetTaskWaitsRequest, _task_pb2.GetTaskWaitsResponse]  # type: ignore[assignment]
@@ -185,7 +185,7 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _task_pb2.ResolveDeadLettersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_task_pb2.ResolveDeadLettersResponse, _abc.Awaitable[_task_pb2.ResolveDeadLettersResponse]]:
-        """Replays or drops failed tasks."""
+        """Replays or drops failed tasks. It refuses a schedule's run while another is unfinished, after replaying the rest."""
 
     @_abc_1.abstractmethod
     def GetPoolStats(

@@ -15,7 +15,7 @@ from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleInfo, ScheduleStatus
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.schedules.model import time_after
-from coordinator.features.tasks.model import ERROR_CHARS_MAX
+from coordinator.features.tasks.model import ERROR_CHARS_MAX, FINAL_STATES
 
 FINISHED_KEPT_MS = 86_400_000
 """How long a one-time schedule stays visible after its run."""
@@ -23,6 +23,8 @@ POLL_MS_MIN = 1_000
 POLL_MS_MAX = 3_600_000
 """An unfinished run is looked up when its age has doubled, and when its schedule is due."""
 OVERDUE_POLL_MS_MAX = 10_000
+REPLAY_WITHIN_MS = 30_000
+"""A replay happens this soon after its claim, or not at all. The schedule waits for it twice as long."""
 
 
 class Rows(NamedTuple):
@@ -121,6 +123,7 @@ def submission(user: str, name: str, definition: ScheduleDefinition) -> task_pb2
         priority_max=definition.priority_max,
         idempotency_key=f"{SYSTEM_PREFIX}schedule/{name}",  # Makes the first attempt look for a sealed journal.
         is_scheduled=True,
+        schedule=name,
     )
 
 
@@ -137,6 +140,24 @@ def claim(user: str, rows: Rows, task_id: str, now_ms: int) -> None:
     status.next_unix_ms = 0 if status.timing.at_unix_ms else time_after(user, rows.name, status.timing, now_ms)
 
 
+def claim_replay(status: ScheduleStatus, task: task_pb2.Task, now_ms: int) -> None:
+    """Make a dead or expired run the open one. It keeps the last run's digest, so a one-time schedule stays spent."""
+    run = status.last_run
+    if run.task_id != task.id:
+        run.task_id, run.due_unix_ms = task.id, task.submitted_unix_ms
+    run.claimed_unix_ms, run.is_queued, run.replayed_finish_unix_ms = now_ms, True, task.finished_unix_ms
+    run.state, run.finished_unix_ms, run.error = task_pb2.TASK_STATE_UNSPECIFIED, 0, ""
+
+
+def has_ended(status: ScheduleStatus, task: task_pb2.Task, now_ms: int) -> bool:
+    """Return whether the open run's record is final, and is not about to be replayed."""
+    run = status.last_run
+    is_replay_due = (
+        task.finished_unix_ms == run.replayed_finish_unix_ms and now_ms < run.claimed_unix_ms + 2 * REPLAY_WITHIN_MS
+    )
+    return task.state in FINAL_STATES and not is_replay_due
+
+
 def note_error(status: ScheduleStatus, error: str, at_ms: int) -> None:
     """Record an error of the last run."""
     status.last_run.error = status.last_error = error[:ERROR_CHARS_MAX]
@@ -149,7 +170,7 @@ def finish(user: str, rows: Rows, task: task_pb2.Task) -> None:
     run.state, run.finished_unix_ms, run.error = task.state, task.finished_unix_ms, ""
     if task.state == task_pb2.TASK_STATE_EXPIRED:  # Its own error can describe the tasks of other users.
         note_error(status, "the task expired while it was waiting for an instance", task.finished_unix_ms)
-        if not task.attempts and not task.pipeline.stage:
+        if not task.attempts and not task.pipeline.stage and not run.replayed_finish_unix_ms:
             make_due_again(rows)
             return
     elif task.error:

@@ -327,6 +327,9 @@ class AsyncQueuesClient(Namespace):
         """Queue dead letters or expired tasks again, and return how many. Finished steps are kept.
 
         `all` selects the dead letters that match or, with `expired`, the expired tasks.
+
+        Raises:
+            Refused: A task is a run of a schedule that has an unfinished run. The other tasks were replayed.
         """
         request = task_pb2.ResolveDeadLettersRequest(
             ids=_as_list(ids), all=all, pool=pool, queue=queue, expired=expired

@@ -34,6 +34,8 @@ NO_KEY = "no-key"
 """The library requires a key even if the server does not."""
 CONNECT_TIMEOUT_S = 10.0
 BATCH_WAIT_S = 0.01
+PAUSE_S_MAX = 300.0
+"""Other tasks try the endpoint after this long, because a long Retry-After may concern one model or be wrong."""
 DETAIL_CHARS_MAX = 600
 
 
@@ -172,7 +174,7 @@ class Endpoint:
             delay_s = requested_delay_s(error.response.headers, time.time())
             failure = error_for_status(error.status_code, detail, delay_s, backoff_s)
             if isinstance(failure, Throttled):
-                self._paused_until_s = max(self._paused_until_s, now_s + failure.delay_s)
+                self._paused_until_s = max(self._paused_until_s, now_s + min(failure.delay_s, PAUSE_S_MAX))
             raise failure from None
         except (LookupError, TypeError, AttributeError, ValueError) as error:
             raise ModelError(

@@ -6,10 +6,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 
+from coordinator.features.tasks.waits import WAIT_S_MAX
 from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled
-
-DELAY_S_MAX = 300.0
-"""Bounds the harm of a wrong Retry-After, which pauses a whole pool."""
 
 
 class ModelError(Exception):
@@ -22,12 +20,14 @@ def error_for_status(status: int, detail: str, delay_s: float | None, backoff_s:
     # OpenAI also uses 429 for two conditions that waiting cannot fix.
     if status in (400, 413, 422) or (status == 429 and "request too large" in detail.lower()):
         return PermanentError(message)
+    if status in (401, 403):  # Providers quote a part of the rejected key, so leave out their message.
+        message = f"the model endpoint returned HTTP {status}; check OPENAI_API_KEY or llm.api_key_file"
+    elif status == 404:
+        message += "; check llm.base_url and llm.model"
+    if delay_s and delay_s > WAIT_S_MAX:
+        return PermanentError(f"{message}; it asks for a delay of {delay_s:g} s, but a task waits at most 366 days")
     if status == 429 and "insufficient_quota" not in detail:
         return Throttled(delay_s or backoff_s, message, pool=True)
-    if status in (401, 403):  # Providers quote a part of the rejected key, so leave out their message.
-        return ModelError(f"the model endpoint returned HTTP {status}; check OPENAI_API_KEY or llm.api_key_file")
-    if status == 404:
-        return ModelError(f"{message}; check llm.base_url and llm.model")
     return RetryAfter(delay_s, message) if delay_s else ModelError(message)
 
 
@@ -40,4 +40,4 @@ def requested_delay_s(headers: Mapping[str, str], now_unix_s: float) -> float | 
         delay_s = float(headers["retry-after"])
     with suppress(KeyError, ValueError):
         delay_s = float(headers["retry-after-ms"]) / 1000
-    return min(delay_s, DELAY_S_MAX) if delay_s > 0 else None
+    return delay_s if delay_s > 0 else None

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from copy import copy
+
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.common.model import check_key
-from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
+from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, UnknownTask
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.model.options import DAY_S
 from coordinator.features.tasks import model
@@ -23,7 +25,7 @@ def admit(
     now_ms: int,
 ) -> task_pb2.Task:
     """Return the waiting task for a submission. Raises InvalidRequest or one of its subclasses."""
-    definition = model.find_definition(catalog, submission.name)
+    definition = submitted_definition(submission, catalog)
     if model.task_partition(submission.id) != partition:
         raise InvalidRequest(f"task {submission.id} does not belong to {partition}; leave `partition` empty")
     _check_options(submission, definition)
@@ -65,7 +67,22 @@ def admit(
         trace_context=submission.trace_context or None,
         parent_id=submission.parent_id,
         pipeline=position,
+        schedule=submission.schedule,
     )
+
+
+def submitted_definition(
+    submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog
+) -> catalog_pb2.TaskDefinition:
+    """Return the definition that a submission must satisfy. Raises UnknownTask, except for a committed child."""
+    if not submission.is_committed:
+        return model.find_definition(catalog, submission.name)
+    try:
+        definition = copy(model.find_definition(catalog, submission.name))
+    except UnknownTask:  # If a rollback brings it back, it may be serial.
+        definition = catalog_pb2.TaskDefinition(name=submission.name, serial=True)
+    definition.arguments_schema, definition.serial = "", definition.serial and bool(submission.user)
+    return definition
 
 
 def interrupts(submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog) -> bool:

@@ -60,10 +60,12 @@ class Caller(NamedTuple):
         """Raise Forbidden if a submission claims an id, a parent or a pipeline position that is not the caller's."""
         if self.kind != "shard worker" and (
             submission.id
+            or submission.schedule
+            or submission.is_committed
             or submission.HasField("pipeline")
             or not submission.parent_id == submission.caller_id == self.task_id
         ):
-            raise Forbidden("only the cluster may set id, parent_id, caller_id and pipeline; leave them empty")
+            raise Forbidden("only the cluster may set id, parent_id, caller_id, pipeline, schedule and is_committed")
 
     def restrict(self, submission: TaskSubmission, partition: str, catalog: Catalog, settings: TaskSettings) -> None:
         """Check a submission against the scope, and give it the caller's highest class.

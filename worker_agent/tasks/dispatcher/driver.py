@@ -255,6 +255,16 @@ class Dispatcher:
             count += await self._request(partial(self.machine.resolve_dead, page, drop), page)
         return count
 
+    async def replay_claimed(self, task_id: str, until_ms: int) -> int:
+        """Replay a schedule's run, and return 1, or 0 if it is no longer dead. Raises Overloaded after `until_ms`."""
+
+        def replay() -> int:
+            if self._turn_ms > until_ms:
+                raise Overloaded(f"timed out replaying task {task_id}; try again in a minute")
+            return self.machine.resolve_dead([task_id], drop=False)
+
+        return await self._request(replay, [task_id])
+
     async def read(self, query: Awaitable[T]) -> T:
         """Await a query on `records`. A storage error stops the dispatcher."""
         try:

@@ -104,6 +104,7 @@ def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -
         run_unix_ms=task.run_unix_ms,
         is_keyed=task.is_keyed,
         restarts=task.restarts,
+        schedule=task.schedule,
         caller_id=task.caller_id,
         parent_id=task.parent_id,
         attempts_max=task.attempts_max,
@@ -238,6 +239,7 @@ def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
         attempts_max=position.attempts_max,
         timeout_s=position.timeout_s,
         pipeline=position,
+        schedule=task.schedule,
     )
 
 

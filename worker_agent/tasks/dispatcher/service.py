@@ -18,7 +18,7 @@ from coordinator.common.tls.interceptor import caller_of, terms_of_caller
 from coordinator.common.tls.terms import require_pools
 from coordinator.features.tasks import model
 from coordinator.features.tasks.waits import check_signal
-from worker_agent.tasks.dispatcher import queries
+from worker_agent.tasks.dispatcher import queries, replays
 from worker_agent.tasks.dispatcher.callers import Caller, Callers
 from worker_agent.tasks.dispatcher.host import Dispatchers
 from worker_agent.tasks.dispatcher.intake import Intake
@@ -216,7 +216,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             task_ids = await queries.expired_ids(dispatcher, request.queue)
         else:
             task_ids = queries.dead_letter_ids(dispatcher, request.queue)
-        return task_pb2.ResolveDeadLettersResponse(count=await dispatcher.resolve_dead(task_ids, request.drop))
+        if request.drop:
+            return task_pb2.ResolveDeadLettersResponse(count=await dispatcher.resolve_dead(task_ids, drop=True))
+        return task_pb2.ResolveDeadLettersResponse(count=await replays.replay(dispatcher, self._router, task_ids))
 
     async def GetPoolStats(
         self, request: task_pb2.GetPoolStatsRequest, context: Context

@@ -302,5 +302,6 @@ def _submission(assignment: TaskAssignment, now_ms: int) -> task_pb2.TaskSubmiss
         trace_context=assignment.trace_context,
         parent_id=assignment.parent_id,
         caller_id=assignment.caller_id,
+        schedule=assignment.schedule,
         pipeline=assignment.pipeline if assignment.HasField("pipeline") else None,
     )

@@ -6,17 +6,14 @@ import logging
 import math
 from copy import copy
 
+from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.schedule_pb2 import Outbox
 from coordinator.api.v1.state_pb2 import Mutation
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
-from coordinator.common.model.options import DAY_S
 from coordinator.features.tasks import model
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.tasks.timers.scheduler import Queues, write_rows
-
-INVALID_KEPT_S = DAY_S
-"""A deployment can make a checked child invalid. It is tried until this long after it was due, to allow a rollback."""
 
 _log = logging.getLogger(__name__)
 
@@ -28,10 +25,11 @@ async def forward(journals: Journals, queues: Queues, owner: str, key: str, secr
     row = Outbox.FromString(item.value)
     elapsed_s = max(0, journals.clock.wall_ms() - row.committed_unix_ms) / 1000
     children = [child for child in row.children if _is_authentic(row, child, secret)]
-    outcomes = await queues.submit_many([_submission(row, child, elapsed_s) for child in children])
+    catalog = await queues.catalog.get(lambda catalog: model.defines_all(catalog, children))
+    outcomes = await queues.submit_many([_submission(row, child, elapsed_s, catalog) for child in children])
     remaining: list[TaskSubmission] = []
     for child, outcome in zip(children, outcomes, strict=True):
-        if isinstance(outcome, InvalidRequest) and not elapsed_s < child.delay_s + INVALID_KEPT_S:
+        if isinstance(outcome, InvalidRequest):  # Only a faulty instance commits a child that was never valid.
             _log.error("dropping task %s, a delayed child of %s: %s", child.id, row.parent_id, outcome)
         elif isinstance(outcome, CoordinatorError):
             remaining.append(copy(child))
@@ -55,10 +53,14 @@ def _is_authentic(row: Outbox, child: TaskSubmission, secret: bytes) -> bool:
     return False
 
 
-def _submission(row: Outbox, child: TaskSubmission, elapsed_s: float) -> TaskSubmission:
+def _submission(row: Outbox, child: TaskSubmission, elapsed_s: float, catalog: Catalog) -> TaskSubmission:
+    """Submit a child as if it had been queued at the commit, so that a later deployment cannot make it vanish."""
     submission = copy(child)
-    for name in ("id", "pipeline", "credential", "is_check"):  # The dispatcher derives the same id again.
+    for name in ("pipeline", "credential", "is_check", "is_scheduled", "schedule", "on_busy"):
         submission.ClearField(name)
+    if model.defines_all(catalog, [child]):  # The dispatcher derives the id again, in the pool that runs it now.
+        submission.ClearField("id")
+    submission.is_committed = True
     submission.caller_id, submission.priority_max = row.parent_id, row.priority_max
     submission.delay_s = max(0, child.delay_s - elapsed_s)
     if child.deadline_s:

@@ -7,13 +7,14 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any, Protocol, TypeVar
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.schedule_pb2 import ScheduleStatus, ScheduleTiming
 from coordinator.api.v1.state_pb2 import Mutation, ReadRequest, WriteRequest
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
-from coordinator.common.model.errors import CoordinatorError, InvalidRequest, TaskNotFound, UnknownTask
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, TaskNotFound, UnknownTask, VersionConflict
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.features.schedules import status as decide
 from coordinator.features.schedules.model import check_definition
@@ -174,10 +175,24 @@ async def final_record(journals: Journals, queues: Queues, user: str, status: Sc
     run = status.last_run
     try:
         task = await queues.get(run.task_id)
-        return task if task.state in model.FINAL_STATES else None
+        return task if decide.has_ended(status, task, journals.clock.wall_ms()) else None
     except TaskNotFound:
         head, fence = await journals.head(Address.of(run.task_id, user))
     if head.state:
         return Task(state=head.state, error=head.error, finished_unix_ms=head.finished_unix_ms)
     # The collector queues an open journal again. Otherwise the record has expired, or a broker has lost it.
     return None if fence else Task(finished_unix_ms=run.claimed_unix_ms)
+
+
+async def claim_replay(journals: Journals, queues: Queues, task: Task) -> bool:
+    """Make a dead run the open run of its schedule, even a deleted one. Return False if another is unfinished."""
+    while True:
+        rows = await read_rows(journals, task.user, task.schedule)
+        if decide.has_open_run(status := rows.status):
+            if not status.last_run.is_queued or not (ended := await final_record(journals, queues, task.user, status)):
+                return False
+            await calculate(status.timing, decide.finish, task.user, rows, ended)
+        decide.claim_replay(status, task, journals.clock.wall_ms())
+        with suppress(VersionConflict):
+            await write_rows(journals, task.user, replace_rows(rows, rows.definition, status))
+            return True

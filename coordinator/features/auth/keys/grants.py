@@ -38,6 +38,7 @@ def submission_digest(task: Task | TaskAssignment) -> bytes:
         caller_id=task.caller_id,
         parent_id=task.parent_id,
         attempts_max=task.attempts_max,
+        schedule=task.schedule,
         pipeline=task.pipeline if task.HasField("pipeline") else None,
     )
     return hashlib.sha256(fields.SerializeToString()).digest()

@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import Iterator, Sequence
 from copy import copy
+from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
@@ -18,6 +19,7 @@ from coordinator.api.v1.state_pb2 import Mutation
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
 from coordinator.common.model.errors import (
     CoordinatorError,
+    Forbidden,
     InvalidArguments,
     QueueFull,
     TaskNotFound,
@@ -26,14 +28,19 @@ from coordinator.common.model.errors import (
 from coordinator.common.model.keys import SCHEDULES_MAX, TIMER_PREFIX
 from coordinator.features.schedules.model import define, time_after
 from coordinator.features.tasks import model
+from coordinator.features.tasks.settings import TaskSettings
 from tests.sim.journal.network import Network, Process
 from tests.support.drivers.dispatcher import CATALOG, PARTITION
 from tests.support.fakes.grants import KEYS
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
+from worker_agent.tasks.dispatcher.admission import admit
+from worker_agent.tasks.dispatcher.arguments.checker import ArgumentChecker
+from worker_agent.tasks.dispatcher.callers import Caller
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.tasks.timers.host import Timers
 from worker_agent.tasks.timers.layout import DEFINITION, turn_mutations
-from worker_agent.tasks.timers.scheduler import write_rows
+from worker_agent.tasks.timers.outbox import forward
+from worker_agent.tasks.timers.scheduler import claim_replay, write_rows
 
 PARENT = TaskAssignment(task_id="parent")
 
@@ -51,6 +58,8 @@ class Primary:
         self.queued: list[TaskSubmission] = []
         self.refusal: CoordinatorError | None = None
         self.first_outcome = task_pb2.TASK_STATE_SUCCEEDED
+        self.records: dict[str, Task] = {}
+        """Overrides what `get` returns."""
         self.start()
 
     def start(self) -> None:
@@ -78,7 +87,26 @@ class Primary:
         self.queued += [] if self.refusal else submissions
         return [self.refusal or SubmitOutcome() for _ in submissions]
 
+    def claim_replay(self, task: Task) -> bool:
+        outcomes = []
+
+        async def claim() -> None:
+            outcomes.append(await claim_replay(self.journals, cast(Any, self), task))
+
+        self.process.spawn(claim)
+        self.run(0.01)
+        return outcomes[0]
+
+    def dead_run(self) -> Task:
+        """Make the first run a dead letter, and return its record."""
+        run = self.queued[0]
+        task = self.records[run.id] = Task(id=run.id, user="ann", schedule=run.schedule)
+        task.state, task.finished_unix_ms = task_pb2.TASK_STATE_FAILED, self.clock.wall_ms()
+        return task
+
     async def get(self, task_id: str) -> Task:
+        if task_id in self.records:
+            return self.records[task_id]
         if all(each.id != task_id for each in self.queued):
             raise TaskNotFound(task_id)
         state = self.first_outcome if task_id == self.queued[0].id else task_pb2.TASK_STATE_SUCCEEDED
@@ -154,6 +182,87 @@ def test_a_run_that_expired_unstarted_is_submitted_again(primary: Primary) -> No
     primary.run_until_due(86_400)
     primary.run(3600)
     assert len({each.id for each in primary.queued}) == 2
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_replayed_run_holds_back_its_schedule(primary: Primary, is_deleted: bool) -> None:
+    """From the claim on, while the record is still dead, and even if the name is created again afterwards."""
+    primary.schedule(every_s=10)
+    primary.run(25)
+    if is_deleted:
+        primary.write([Mutation(key=DEFINITION + "beat", delete=True)])
+        primary.run(10)
+    assert primary.claim_replay(task := primary.dead_run())
+    runs = len(primary.queued)
+    primary.schedule(every_s=10)
+    primary.run(25)
+    task.state, task.finished_unix_ms = task_pb2.TASK_STATE_RUNNING, 0
+    primary.run(500)
+    assert len(primary.queued) == runs
+    task.state, task.finished_unix_ms = task_pb2.TASK_STATE_SUCCEEDED, primary.clock.wall_ms()
+    primary.run(30)
+    assert len(primary.queued) > runs
+
+
+def test_a_replay_is_refused_beside_an_unfinished_run(primary: Primary) -> None:
+    """It is allowed as soon as that has ended, before the scheduler has noticed."""
+    primary.schedule(every_s=3600)
+    primary.run_until_due(3600)
+    primary.run(10)
+    dead = primary.dead_run()
+    while len(primary.queued) < 2:
+        primary.run(0.25)
+    primary.records[primary.queued[1].id] = Task(state=task_pb2.TASK_STATE_RUNNING)
+    primary.run(100)
+    assert not primary.claim_replay(dead)
+    del primary.records[primary.queued[1].id]
+    assert primary.claim_replay(dead)
+
+
+def test_a_replay_that_never_happens_frees_its_schedule(primary: Primary) -> None:
+    """The dispatcher died after the claim."""
+    primary.schedule(every_s=10)
+    primary.run(25)
+    assert primary.claim_replay(primary.dead_run())
+    runs = len(primary.queued)
+    primary.run(90)
+    assert len(primary.queued) > runs
+
+
+def test_replaying_a_one_time_run_does_not_renew_its_schedule(primary: Primary) -> None:
+    """Not even if a turn repeats the call meanwhile."""
+    at = datetime.fromtimestamp(primary.clock.wall_ms() // 1000, UTC)
+    primary.schedule(at=at)
+    primary.run(10)
+    assert primary.claim_replay(primary.dead_run())
+    primary.schedule(at=at)
+    primary.run(500)
+    assert len(primary.queued) == 1
+
+
+@pytest.mark.parametrize("name", ["work", "removed"])
+async def test_a_child_that_a_deployment_made_invalid_is_still_queued(name: str) -> None:
+    """It keeps its id, and then fails or expires where operators can see it."""
+    catalog, submitted = copy(CATALOG), mock.AsyncMock(return_value=[SubmitOutcome()])
+    catalog.tasks["work"].arguments_schema = '{"type": "object", "required": ["new"]}'
+    child = TaskSubmission(name=name, user="ann", parent_id="parent", idempotency_key="k", delay_s=500)
+    child.id = model.new_task_id(child, PARTITION, KEYS.task_id_key)
+    queues = SimpleNamespace(catalog=SimpleNamespace(get=mock.AsyncMock(return_value=catalog)), submit_many=submitted)
+    journals = Journals(LocalState(FakeHost(FakeShard(Rows()))).send, mock.Mock(wall_ms=lambda: 0))
+    await write_rows(journals, "ann", rows := turn_mutations(PARENT, {}, [child], 0))
+    await forward(journals, cast(Any, queues), "ann", rows[0].key, KEYS.task_id_key)
+    (submission,) = submitted.call_args.args[0]
+    submission.id = submission.id or model.new_task_id(submission, PARTITION, KEYS.task_id_key)
+    assert await ArgumentChecker(1 << 20, mock.Mock()).screen([submission], catalog, False) == [None]
+    task = admit(submission, PARTITION, catalog, TaskSettings(), 0)
+    assert (task.id, task.due_unix_ms) == (child.id, 500_000)
+
+
+@pytest.mark.parametrize("submission", [TaskSubmission(is_committed=True), TaskSubmission(schedule="beat")])
+def test_a_caller_cannot_pose_as_the_timers(submission: TaskSubmission) -> None:
+    """It would skip validation, or hold up a schedule."""
+    with pytest.raises(Forbidden):
+        Caller("token", "token/web").check_origin(submission)
 
 
 def test_only_children_with_a_dispatchers_id_are_forwarded(primary: Primary) -> None:

@@ -21,8 +21,8 @@ from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.tls import audit
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, split_reference
 from coordinator.features.blobs.remote import RemoteBlobs
-from coordinator.features.tasks import model
 from worker_agent.sdk.argument_cost import TOO_COSTLY, is_cheap
+from worker_agent.tasks.dispatcher.admission import submitted_definition
 from worker_agent.tasks.dispatcher.arguments.large import LargeArguments
 from worker_agent.tasks.dispatcher.arguments.process import CheckerProcess
 from worker_agent.tasks.dispatcher.arguments.schema import compile_schema, find_problem
@@ -74,10 +74,11 @@ class ArgumentChecker:
 
     async def _check(self, submission: TaskSubmission, catalog: Catalog, deadline_s: float | None) -> bool:
         """Return True for valid arguments, or False if they are costly and there is no deadline to wait for."""
-        definition, text = model.find_definition(catalog, submission.name), submission.arguments or "{}"
+        definition, text = submitted_definition(submission, catalog), submission.arguments or "{}"
         name, schema = definition.name, definition.arguments_schema
         large = split_reference(text)
-        if (size := large[1].size_bytes if large else len(text.encode())) > self._bytes_max:
+        size = large[1].size_bytes if large else len(text.encode())
+        if size > self._bytes_max and not submission.is_committed:
             raise PayloadTooLarge(
                 f"the arguments of {name} have {size} bytes, but tasks.payload_bytes_max is {self._bytes_max}; "
                 "store the data as a blob and pass its name"

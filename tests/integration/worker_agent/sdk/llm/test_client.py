@@ -144,6 +144,9 @@ async def test_batching_stops_if_the_endpoint_refuses_lists(pairs: AppTester, pr
         (429, "insufficient_quota", "", ModelError),
         (500, KEY, "", ModelError),
         (503, KEY, "5", RetryAfter),
+        (403, KEY[:6], "5", RetryAfter),
+        (429, KEY, "inf", PermanentError),
+        (503, KEY, "40000000", PermanentError),
     ],
 )
 async def test_a_refusal_costs_nothing_and_hides_the_key(
@@ -166,9 +169,20 @@ async def test_a_429_also_stops_the_calls_of_running_tasks(tester: AppTester, pr
     assert len(provider.requests) == 1
 
 
+async def test_a_long_retry_after_binds_only_its_own_task(tester: AppTester, provider: Provider) -> None:
+    provider.script.append(failure(429, retry_after="7200"))
+    delays_s = []
+    for user in ("ann", "bob"):
+        with pytest.raises(Throttled) as raised:
+            await ask(tester, user)
+        delays_s.append(raised.value.delay_s)
+    assert delays_s[0] == 7200
+    assert delays_s[1] <= 300
+
+
 @pytest.mark.parametrize(
     ("value", "delay_s"),
-    [("2.5", 2.5), ("Thu, 01 Jan 1970 00:00:17 GMT", 7), ("inf", 300), ("nan", None), ("-1", None), ("soon", None)],
+    [("2.5", 2.5), ("Thu, 01 Jan 1970 00:00:17 GMT", 7), ("7200", 7200), ("nan", None), ("-1", None), ("soon", None)],
 )
 def test_retry_after(value: str, delay_s: float | None) -> None:
     assert requested_delay_s({"retry-after": value}, now_unix_s=10) == delay_s
