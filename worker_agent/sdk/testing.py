@@ -413,7 +413,7 @@ class AppTester:
             self._start_child(task_id)
 
     def _start_child(self, task_id: str) -> None:
-        if task_id not in self._child_runs:
+        if task_id not in self._child_runs and not self._has_finished(task_id):
             self._spawn(*(self._sent.get(task_id) or self.children[task_id]), task_id)
 
     def _check_child(self, child: Submission) -> None:

@@ -192,7 +192,8 @@ def test_a_replayed_run_holds_back_its_schedule(primary: Primary, is_deleted: bo
     if is_deleted:
         primary.write([Mutation(key=DEFINITION + "beat", delete=True)])
         primary.run(10)
-    assert primary.claim_replay(task := primary.dead_run())
+    task = primary.dead_run()
+    assert primary.claim_replay(task)
     runs = len(primary.queued)
     primary.schedule(every_s=10)
     primary.run(25)
