@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 
 from coordinator.api.v1.task_pb2 import Task
@@ -11,6 +12,9 @@ from coordinator.features.tasks.model import REPLAYABLE_STATES
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.records import PAGE_ROWS
 from worker_agent.tasks.timers.scheduler import Queues, claim_replay
+
+CLAIMS_MAX = 100
+"""Concurrent claims. An outage of a provider leaves a dead run in every user's heartbeat."""
 
 
 async def replay(dispatcher: Dispatcher, queues: Queues, task_ids: Sequence[str]) -> int:
@@ -22,15 +26,19 @@ async def replay(dispatcher: Dispatcher, queues: Queues, task_ids: Sequence[str]
         dead = [found[each] for each in page if each in found and found[each].state in REPLAYABLE_STATES]
         runs |= {task.id: task for task in dead if task.schedule}
         count += await dispatcher.resolve_dead([task.id for task in dead if not task.schedule], drop=False)
-    busy, refused = set[tuple[str, str]](), list[Task]()
-    for task in runs.values():
+    # Only the first run of each schedule can get its claim.
+    firsts = list({(task.user, task.schedule): task for task in reversed(runs.values())}.values())
+
+    async def replay_run(task: Task) -> int:
         until_ms = dispatcher.clock.wall_ms() + REPLAY_WITHIN_MS
-        if (task.user, task.schedule) not in busy and await claim_replay(dispatcher.journals, queues, task):
-            count += await dispatcher.replay_claimed(task.id, until_ms)
-        else:
-            refused.append(task)
-        busy.add((task.user, task.schedule))
-    if refused:
+        if not await claim_replay(dispatcher.journals, queues, task):
+            return 0
+        del runs[task.id]
+        return await dispatcher.replay_claimed(task.id, until_ms)
+
+    for start in range(0, len(firsts), CLAIMS_MAX):
+        count += sum(await asyncio.gather(*map(replay_run, firsts[start : start + CLAIMS_MAX])))
+    if refused := list(runs.values()):
         first, others = refused[0], f" and {len(refused) - 1} more" if len(refused) > 1 else ""
         raise Refused(
             RefusalReason.PRECONDITION,

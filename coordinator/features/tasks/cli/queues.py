@@ -73,6 +73,7 @@ def replay(session: Session, ids: tuple[str, ...], all: bool, expired: bool, poo
     """Queue dead letters or expired tasks again.
 
     A replayed task keeps its id and its completed steps, and gets a new set of attempts. It has no deadline.
+    A run of a schedule is refused while that schedule has an unfinished run.
 
     \b
     Examples:
