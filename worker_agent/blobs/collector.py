@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 
@@ -24,6 +25,9 @@ from worker_agent.state.interface import HostedShard
 from worker_agent.storage.interface import Reader
 
 INTERVAL_S_MAX = 60.0
+OWNERS_PER_PASS = 50
+"""A shard without writes sits out one pass for each this many users with blobs, up to `IDLE_PASSES_MAX`."""
+IDLE_PASSES_MAX = 60
 
 Released = Callable[[Sequence[BlobHolder]], Awaitable[Collection[int]]]
 """Returns the positions of the holders whose tasks are certain not to need their blobs any more."""
@@ -38,6 +42,8 @@ class BlobCollector:
         self._shards = shards
         self._rows = rows
         self._released = released
+        self._skips: dict[tuple[int, int, int], float] = {}
+        """The passes that a shard sits out while it keeps its id, epoch and log position."""
 
     async def run(self) -> None:
         """Collect periodically until cancelled."""
@@ -50,15 +56,27 @@ class BlobCollector:
 
     async def collect(self) -> None:
         """Make one pass over the shards. What fails is left for the next pass."""
+        previous, self._skips = self._skips, {}
         for shard in self._shards():
             with suppress(CoordinatorError):
-                after = ""
-                while owners := _reader(shard).users(after, PAGE_ROWS):
-                    for owner in [each for each in owners if _reader(shard).keys(each, 1, BLOB_PREFIX)]:
-                        with suppress(CoordinatorError):
-                            await self._collect_owner(owner)
-                    after = owners[-1]
-                    await asyncio.sleep(0)
+                position = shard.shard_id, shard.epoch, _reader(shard).applied()
+                if (skips := previous.get(position, 0)) > 0:
+                    self._skips[position] = skips - 1
+                else:
+                    owners = await self._collect_shard(shard)
+                    self._skips[position] = min(owners // OWNERS_PER_PASS, IDLE_PASSES_MAX) if owners else math.inf
+
+    async def _collect_shard(self, shard: HostedShard) -> int:
+        """Collect one shard, and return how many of its users have blobs."""
+        after, count = "", 0
+        while owners := _reader(shard).users(after, PAGE_ROWS):
+            for owner in [each for each in owners if _reader(shard).keys(each, 1, BLOB_PREFIX)]:
+                count += 1
+                with suppress(CoordinatorError):
+                    await self._collect_owner(owner)
+            after = owners[-1]
+            await asyncio.sleep(0)
+        return count
 
     async def _collect_owner(self, owner: str) -> None:
         rows = self._rows

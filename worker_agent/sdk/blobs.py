@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import json
+from collections import Counter
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing
 from functools import partial
@@ -28,6 +29,7 @@ class Blobs:
         self._runtime = runtime
         self._replay = replay
         self._store = TaskBlobs(runtime, is_temporary=True)
+        self._puts = Counter[str]()
 
     async def put(self, name: str, source: transfer.Source) -> BlobInfo:
         """Store bytes, a binary file, or a plain or async iterable of bytes. Others see it once the task commits.
@@ -36,7 +38,14 @@ class Blobs:
             PayloadTooLarge: The user's blobs would exceed `blobs.user_bytes_max`.
         """
         key = self._writable_key(name)
-        reference = await transfer.upload(self._store, source)
+        self._puts[name] += 1
+        question, reads = f" {SYSTEM_PREFIX}blob put/{self._puts[name]}/{name}", self._replay.reads
+        recorded = await self._replay.recall(question, _nothing)
+        if reads.is_behind and (reference := parse_reference(recorded or "")):
+            await transfer.drain(source)  # It was stored before a wait, but the handler may rely on reading it.
+        else:
+            reference = await transfer.upload(self._store, source)
+            reads.set(question, str(reference))
         add_write(self._replay.changes, key, str(reference))
         return BlobInfo(name, reference.size_bytes)
 
@@ -88,6 +97,10 @@ class Blobs:
         if step := self._replay.step_name:
             raise InvalidRequest(f"step {step!r} changes ctx.blobs, but a retry would skip it; write outside the step")
         return name_key(name)
+
+
+async def _nothing() -> None:
+    return None
 
 
 class BlockingBlobs(BlockingView[Blobs]):

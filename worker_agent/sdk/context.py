@@ -106,7 +106,7 @@ class Context(_TaskInfo):
         self._children: dict[str, Submission] = {}
         self._inbox = inbox
 
-    @property
+    @cached_property
     def blobs(self) -> Blobs:
         """The user's named files."""
         return Blobs(self.user, self._runtime, self._replay)

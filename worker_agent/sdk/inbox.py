@@ -16,12 +16,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest
+from coordinator.features.blobs.transfer import load_value
 from coordinator.features.tasks.model import TAKEN_MAX
 from worker_agent.sdk.identity import Identity, digest
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import ResultType
 from worker_agent.sdk.replay import Replay
 from worker_agent.sdk.runtime import Invocation, Runtime, StopForMessage, TakePending
+from worker_agent.sdk.values import TaskBlobs
 
 STEP_NAME = "ctx.take_pending"
 START_GRACE_S = 1.0
@@ -94,7 +96,8 @@ class Inbox:
 
         async def reserve(recorded_ids: list[str], count: int) -> dict[str, Any]:
             # Another branch may not have replayed its take yet.
-            recorded = (key for each in replay.unused(STEP_NAME) for key in json.loads(each.value)["messages"])
+            entries = [await replay.loaded(each) for each in list(replay.unused(STEP_NAME))]
+            recorded = (key for each in entries for key in json.loads(each.value)["messages"])
             known_ids = [*self._known_ids, *(key for key in recorded if key not in recorded_ids)]
             # Older ids have been committed, and the dispatcher finds their journals.
             found = await self._runtime.call(TakePending(recorded_ids, max(0, count), known_ids[-500:]))
@@ -107,7 +110,7 @@ class Inbox:
         self._is_replaying = True
         # Before a commit point, the messages are this task's for good.
         if (entry := await replay.peek(identity)) and not replay.reads.is_behind:
-            recorded = json.loads(entry.value)
+            recorded = json.loads((await replay.loaded(entry)).value)
             ids = list(recorded["messages"])
             is_reopened = recorded["restarts"] < restarts and all(each is entry for each in replay.unused(STEP_NAME))
             if ids or is_reopened:
@@ -116,7 +119,8 @@ class Inbox:
                     replay.forget(identity)
         messages = (await replay.step(identity, fetch, ResultType()))["messages"]
         taken = []
-        for message_id, arguments in messages.items():
+        for message_id, stored in messages.items():
+            arguments = await load_value(TaskBlobs(self._runtime), stored)
             with suppress(InvalidArguments):  # It returns to the queue and fails there, without harm to this turn.
                 taken.append(PendingMessage(message_id, await self._decode(arguments, self._invocation.user)))
         self._known_ids += messages

@@ -25,7 +25,8 @@ def read_value(state: dict[str, Any], key: str) -> str | None:
     """Answer a `ReadState`."""
     if isinstance(state.get(key), Log):
         raise holds_log(key)
-    return json.dumps(state[key]) if key in state else None
+    # The text that a handler would have written, because a replay compares the two.
+    return json.dumps(state[key], ensure_ascii=False, separators=(",", ":")) if key in state else None
 
 
 def read_log(state: dict[str, Any], request: ReadLog, reads: dict[str, Any]) -> str | None:

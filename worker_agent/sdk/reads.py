@@ -3,6 +3,7 @@
 A *question* is a tag, a space and the key of a read. The tag is empty unless the reading branch has waited since the
 last commit point, which gives it a newer view than the other branches. A `value` entry holds the answer to a question,
 or 0 if that equals the previous answer for its key. The next `commit` or `pin` entry puts those answers into force.
+In the journal, a reference stands in for a large answer.
 
 A task that is suspended without a commit point, because it awaits a child, *pins* its answers. It then continues with
 what it had read, as if it had stayed in memory. An `unpin` entry makes the next attempt read again.
@@ -63,6 +64,16 @@ class Reads:
         if entry.kind == "commit":
             self._committed[self.commits], self.pinned = self.pinned, {}
             self.commits += 1
+
+    def set(self, question: str, text: str) -> None:
+        """Replace an answer, even a pinned one."""
+        self.answers[question] = text
+        self.pinned.pop(question, None)
+
+    def unrecorded(self) -> list[str]:
+        """Return the texts that `record` would write out."""
+        new = ((key_of(question), text) for question, text in self.answers.items() if question not in self.pinned)
+        return [text for key, text in new if text and self._latest.get(key) != text]
 
     def record(self, last: JournalEntry) -> list[JournalEntry]:
         """Return the entries that record the answers so far. `last` is of kind commit or pin."""

@@ -44,7 +44,7 @@ from worker_agent.sdk.runtime import (
     StartStep,
 )
 from worker_agent.sdk.survival import Survival, Survived
-from worker_agent.sdk.values import TaskBlobs
+from worker_agent.sdk.values import TaskBlobs, is_same_value, store_changes
 from worker_agent.sdk.waits import Waits
 
 APPEND_BYTES = 2 << 20
@@ -109,6 +109,8 @@ class Replay:
         """The cluster's time when the last step started."""
         self._changes = Changes()
         self._committing: asyncio.Future[Any] | None = None
+        self._stored_answers: dict[str, str] = {}
+        """The references for the values of large `value` entries that are not written yet."""
         self._may_resume = may_resume
         self._views: dict[object, str] = {}
         """The tag of each caller's reads; see reads.py."""
@@ -302,6 +304,12 @@ class Replay:
         recorded = self._unused.get(self._scope.peek_path(identity.digest))
         return recorded.entry if recorded and recorded.entry.kind == "step" else None
 
+    async def loaded(self, entry: JournalEntry) -> JournalEntry:
+        """Return an entry with its value, downloaded if that is large."""
+        if not parse_reference(entry.value):
+            return entry
+        return replace(entry, value=await self._required(load_value(TaskBlobs(self._runtime), entry.value)))
+
     def forget(self, identity: Identity) -> None:
         """Make the next `step` run again. Its entry replaces the one that `peek` has returned."""
         del self._unused[self._scope.peek_path(identity.digest)]
@@ -332,14 +340,18 @@ class Replay:
         await self._orders[""].wait(number)
         self._last_used = max(self._last_used, int(number))
 
+    async def store_large(self) -> bool:
+        """Upload the large changes and reads of the next commit point. Return whether there were any."""
+        return await store_changes(self._runtime, self._changes) | await self._store_answers()
+
     async def commit(self) -> None:
-        """Make a commit point. Every branch must be blocked."""
+        """Make a commit point. Every branch must be blocked, and `store_large` must have found nothing."""
         with self._enter(self._root):
             self.check()
         await self._verify_writes()
         changes, entries = self._changes, [*self._output.unsent, *self.unsent, *self._survival.end(self._root)]
         self._output.unsent, self.unsent = [], []
-        *earlier, last = _split([*entries, *self.reads.record(JournalEntry("commit"))])
+        *earlier, last = _split([*entries, *self._record_reads(JournalEntry("commit"))])
         self.pass_commit()
         self._recorded_reads.clear()
         requests: list[Request[None]] = [*map(Append, earlier), Commit(changes, last)]
@@ -355,7 +367,8 @@ class Replay:
 
     async def pin(self) -> None:
         """Record what a replay needs to get here again, without committing anything."""
-        await self._append([*self._survival.end(self._root), *self.reads.record(JournalEntry("pin"))])
+        await self._store_answers()
+        await self._append([*self._survival.end(self._root), *self._record_reads(JournalEntry("pin"))])
 
     async def unpin(self) -> None:
         """Let the next attempt read the state again."""
@@ -390,10 +403,22 @@ class Replay:
         for log in self._logs:
             log.is_muted = is_muted
 
+    async def _store_answers(self) -> bool:
+        # JSON needs up to twelve bytes for a character.
+        values = [json.dumps(text) for text in self.reads.unrecorded() if 12 * len(text) > ROW_INLINE_BYTES_MAX]
+        new = [each for each in values if is_large(each, ROW_INLINE_BYTES_MAX) and each not in self._stored_answers]
+        for value in new:
+            self._stored_answers[value] = await store_value(TaskBlobs(self._runtime, is_temporary=True), value)
+        return bool(new)
+
+    def _record_reads(self, last: JournalEntry) -> list[JournalEntry]:
+        stored, self._stored_answers = self._stored_answers, {}
+        return [replace(each, value=stored.get(each.value, each.value)) for each in self.reads.record(last)]
+
     async def _verify_writes(self) -> None:
         """Check the reads that came from the journal. Fetching a key also makes the commit depend on its version."""
         for key, seen, is_pinned in self.reads.to_verify(self._changes.writes):
-            if await self._runtime.call(ReadState(key)) == seen:
+            if await is_same_value(self._runtime, await self._runtime.call(ReadState(key)), seen):
                 continue
             if is_pinned:
                 await self.unpin()
@@ -424,7 +449,7 @@ class Replay:
 
         async def load() -> None:
             nonlocal entry
-            entry = replace(entry, value=await self._required(load_value(TaskBlobs(self._runtime), entry.value)))
+            entry = await self.loaded(entry)
 
         await self._orders[scope.path].wait(recorded.number, load if parse_reference(entry.value) else None)
         return entry
@@ -527,6 +552,9 @@ class Replay:
             while cursor:
                 page, cursor = await self._required(self._runtime.call(ReadJournal(cursor)))
                 entries += page
+            for number, entry in enumerate(entries):
+                if entry.kind == "value":
+                    entries[number] = await self.loaded(entry)
             for number, entry in enumerate(entries):
                 self._index(number, entry)
             by_scope = defaultdict(list, {"": self.waits.finish_loading()})

@@ -81,10 +81,14 @@ class State:
         keys -= changes.writes.keys()
         keys.update(key for key, text in changes.writes.items() if text is not None)
         keys.update(key for key, change in changes.logs.items() if change.values)
-        return sorted(key for key in keys if key.startswith(prefix))
+        return sorted(key for key in keys if key.startswith(prefix) and not key.startswith(SYSTEM_PREFIX))
 
     async def append(self, key: str, *values: Any) -> None:
-        """Add entries to the end of a log, which is created if necessary. Appends never conflict with other writers."""
+        """Add entries to the end of a log, which is created if necessary. Appends never conflict with other writers.
+
+        Raises:
+            PayloadTooLarge: An entry exceeds 1 MiB.
+        """
         self._check_change(key)
         if texts := self._encode_entries(key, values):
             async with self._locks[key]:
@@ -244,7 +248,7 @@ class State:
             raise holds_log(key)
         add_write(changes, key, text)
         if text is None:
-            changes.deleted[key], changes.frees_space = None, True
+            changes.deleted[key] = None
             changes.size_bytes -= sum(len(each.encode()) for each in changes.logs.pop(key, LogChange()).values)
 
     def _check(self, key: str) -> None:
@@ -265,6 +269,7 @@ def add_write(changes: Changes, key: str, text: str | None) -> None:
             "divide the work among several tasks"
         )
     writes[key], changes.size_bytes = text, size
+    changes.frees_space |= text is None
 
 
 def _size(key: str, text: str | None) -> int:

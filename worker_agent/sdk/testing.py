@@ -317,7 +317,7 @@ class AppTester:
         self._child_runs[task_id] = run
 
     async def _run_item(self, name: str, arguments: Mapping[str, Any] | None, user: str, task_id: str) -> Any:
-        if (due_ms := self._due_ms.get(task_id, 0)) > self._clock.now_ms:
+        if (due_ms := self._due_ms.get(task_id, 0)) > self._clock.now_ms and task_id not in self._cancelled:
             await self._clock.wait(task_id, Wait("committed", due_ms, [], []))
         result = await self._run_stage(name, arguments, user, task_id, task_id)
         self._items[task_id].has_finished = True  # After an error, the test may still retry it.
@@ -402,7 +402,7 @@ class AppTester:
             self._clock.call_at(self._due_ms[task_id], partial(self._start_child, task_id))
 
     def _start_child(self, task_id: str) -> None:
-        if task_id not in self._child_runs:
+        if task_id not in self._child_runs and task_id not in self._cancelled:
             self._spawn(*(self._sent.get(task_id) or self.children[task_id]), task_id)
 
     def _check_child(self, child: Submission) -> None:

@@ -15,8 +15,8 @@ from __future__ import annotations
 import base64
 from typing import NamedTuple
 
-from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, Reference
-from coordinator.features.blobs.transfer import is_large, store_value
+from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, Reference, parse_reference
+from coordinator.features.blobs.transfer import is_large, load_value, store_value
 from worker_agent.sdk.runtime import Changes, FinishBlob, OpenBlob, ReadBlobPart, Runtime, WriteBlobPart
 
 
@@ -47,10 +47,18 @@ class TaskBlobs(NamedTuple):
         return base64.b64decode(text)
 
 
-async def store_changes(runtime: Runtime, changes: Changes) -> None:
-    """Replace the large values among changes with references. Call it before they are sent for a commit."""
-    for key, text in list(changes.writes.items()):
-        if text and is_large(text, ROW_INLINE_BYTES_MAX):
-            stored = await store_value(TaskBlobs(runtime, is_temporary=True), text)
-            if changes.writes[key] is text:
-                changes.writes[key] = stored
+async def store_changes(runtime: Runtime, changes: Changes) -> bool:
+    """Replace the large values among changes with references, before a commit. Return whether there were any."""
+    large = {key: text for key, text in changes.writes.items() if text and is_large(text, ROW_INLINE_BYTES_MAX)}
+    for key, text in large.items():
+        stored = await store_value(TaskBlobs(runtime, is_temporary=True), text)
+        if changes.writes[key] is text:
+            changes.writes[key] = stored
+    return bool(large)
+
+
+async def is_same_value(runtime: Runtime, first: str | None, second: str | None) -> bool:
+    """Return whether two state values are equal. A replay has the text of a write that was committed as a reference."""
+    if first == second or not first or not second or bool(parse_reference(first)) == bool(parse_reference(second)):
+        return first == second
+    return await load_value(TaskBlobs(runtime), first) == await load_value(TaskBlobs(runtime), second)

@@ -1,6 +1,6 @@
 """Measure users against their limits, and remember which tasks a full user has refused. Pure.
 
-A user's size is the keys, the values and the entries of the logs. Task journals and unswept log rows do not count.
+A user's size is the keys, the values and the entries of the logs. Journals, blobs and unswept log rows do not count.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import math
 
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import RefusalReason, Refused
-from coordinator.common.model.keys import JOURNAL_PREFIX
+from coordinator.common.model.keys import BLOB_PREFIX, JOURNAL_PREFIX
 from worker_agent.state.logs import read_totals, stored_size
 from worker_agent.state.references import blob_row_bytes
 from worker_agent.storage.interface import Reader, UserSize
@@ -36,7 +36,7 @@ def over_limit(amount: int, unit: str, limit: int) -> Refused:
 def state_size(reader: Reader, user: str) -> UserSize:
     """Return what counts towards a user's limits. The cost grows with the number of keys, but not of log entries."""
     totals = read_totals(reader, user)
-    if totals is None and not reader.keys(user, 1, JOURNAL_PREFIX):
+    if totals is None and not reader.keys(user, 1, JOURNAL_PREFIX) and not reader.keys(user, 1, BLOB_PREFIX):
         return reader.size(user)
     size = reader.size_before(user, JOURNAL_PREFIX)
     return UserSize(size.keys, size.bytes + (totals.live_bytes if totals else 0))

@@ -44,6 +44,8 @@ from worker_agent.state.references import with_holders
 from worker_agent.storage.interface import Reader, StateItem, UserSize
 
 MUTATIONS_MAX = 1_000
+HIDDEN_MUTATIONS_MAX = 2_000
+"""With `include_hidden`. A task commits its 900 keys with its journal, schedules, outbox and taken messages."""
 WRITE_BYTES_MAX = 8 << 20
 """Limit on the keys and values of one write, which shares a replication message of at most 16 MiB."""
 DELETE_USER_KEYS_MAX = WRITE_BYTES_MAX // KEY_BYTES_MAX
@@ -336,8 +338,9 @@ def check_write(request: state_pb2.WriteRequest, settings: StateSettings) -> Non
         raise InvalidRequest("sweeps_logs is for workers only; leave it unset")
     if len(request.task_name) > KEY_BYTES_MAX:
         raise InvalidRequest(f"a task name must have at most {KEY_BYTES_MAX} characters")
-    if not request.delete_user and not request.sweeps_logs and not 1 <= count <= MUTATIONS_MAX:
-        raise InvalidRequest(f"a write must have 1 to {MUTATIONS_MAX} mutations, got {count}")
+    count_max = HIDDEN_MUTATIONS_MAX if request.include_hidden else MUTATIONS_MAX
+    if not request.delete_user and not request.sweeps_logs and not 1 <= count <= count_max:
+        raise InvalidRequest(f"a write must have 1 to {count_max} mutations, got {count}")
     total = _check_log_changes(request, settings)
     seen: set[str] = set()
     for mutation in request.mutations:

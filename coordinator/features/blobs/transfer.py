@@ -102,6 +102,12 @@ async def upload(store: BlobStore, source: Source) -> Reference:
     return reference
 
 
+async def drain(source: Source) -> None:
+    """Read a source to its end, as `upload` would."""
+    async for _ in _pieces(source):
+        pass
+
+
 async def download(store: BlobStore, reference: Reference) -> AsyncGenerator[bytes, None]:
     """Yield a blob's content. Raises CorruptData, or Refused if it no longer exists."""
 

@@ -453,16 +453,7 @@ class World(logging.Handler):
             runner.interrupt(**vars(command))
             return asyncio.Future()
 
-        async def take_pending(task_id: str, request: task_pb2.TakePendingRequest) -> list[task_pb2.PendingTask]:
-            while True:
-                try:
-                    return await self._ask("take", lambda each: each.take_pending(task_id, request))
-                except CoordinatorError as error:
-                    if not may_retry(error):
-                        raise
-                await asyncio.sleep(0.2)
-
-        router: Any = SimpleNamespace(connect=connect, take_pending=take_pending, on_behalf_of=lambda _: router)
+        router: Any = SimpleNamespace(connect=connect, on_behalf_of=lambda _: self)
 
         async def allocate(*_: object) -> str:
             return ""
@@ -481,6 +472,15 @@ class World(logging.Handler):
             DispatcherStream(first.hello, lambda: first.status, services, self._clock, self._config.tasks.lease_s)
 
         process.spawn(run)
+
+    async def take_pending(self, task_id: str, request: task_pb2.TakePendingRequest) -> list[task_pb2.PendingTask]:
+        while True:
+            try:
+                return await self._ask("take", lambda each: each.take_pending(task_id, request))
+            except CoordinatorError as error:
+                if not may_retry(error):
+                    raise
+            await asyncio.sleep(0.2)
 
     async def _collect(self) -> None:
         journals = self._journals("collector")

@@ -5,9 +5,11 @@ import os
 from random import Random
 from typing import Any
 
+from tests.support.apps.messages import hold
 from worker_agent import App, BlockingContext, Context
 
 app = App()
+app.task(serial=True, name="pause")(hold)
 
 
 def noise(size_bytes: int, seed: int = 0) -> bytes:
@@ -51,6 +53,35 @@ async def remember(ctx: Context, size_bytes: int, child_user: str | None = None)
     previous = await ctx.state.get("text", "")
     await ctx.state.put("text", text)
     return [echoed == text == await ctx.state.get("text"), len(previous)]
+
+
+@app.task(serial=True)
+async def converse(ctx: Context, text: str, failure_marker: str) -> str:
+    """Take large messages, commit a change of every kind at a wait, fail once after it, and return a large result."""
+    texts = [text, *(each.arguments["text"] for each in await ctx.take_pending())]
+    await ctx.state.put("draft", await ctx.state.get("draft", "") + "".join(texts))
+    await ctx.state.append("sizes", *map(len, texts))
+    await ctx.blobs.put("transcript", (each.encode() for each in texts))
+    await ctx.schedule("heartbeat", "echo", {"text": "hello"}, every_s=86_400)
+    reminder = await ctx.submit("echo", {"text": texts[-1]}, delay_s=0.1)
+    await ctx.emit(reminder)
+    ending = await ctx.wait_for("approval")
+    if not os.path.exists(failure_marker):  # noqa: ASYNC240
+        os.mkdir(failure_marker)
+        raise RuntimeError("try again")
+    await ctx.state.put("draft", ending)
+    await ctx.state.append("sizes", len(await ctx.state.keys()))
+    return (await ctx.blobs.get("transcript")).decode()
+
+
+@app.task
+async def crowded(ctx: Context) -> None:
+    """Change as many keys and schedules as one task may."""
+    for number in range(100):
+        await ctx.unschedule(f"old {number}")
+        await ctx.schedule(f"new {number}", "echo", {"text": ""}, every_s=86_400)
+    for number in range(900):
+        await ctx.state.put(str(number), number)
 
 
 @app.task

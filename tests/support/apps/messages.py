@@ -79,8 +79,9 @@ app.pipeline("line", leaf, leaf)
 @app.task
 async def parent(ctx: Context, gate: str, depth: int) -> None:
     arguments = {"gate": gate}
-    attached = [await ctx.call("middle", arguments), await ctx.submit("line", arguments)]
-    attached.append(await ctx.submit("leaf", arguments, delay_s=600))
+    attached = [await ctx.submit("leaf", arguments, delay_s=600)]
+    await ctx.sleep(0.1)  # A delayed child exists only once it has committed.
+    attached += [await ctx.call("middle", arguments), await ctx.submit("line", arguments)]
     if depth:
         attached.append(await ctx.submit("parent", {"gate": gate, "depth": depth - 1}))
     await ctx.emit([await ctx.submit("leaf", arguments, detached=True), *attached])

@@ -87,8 +87,8 @@ class HomeStore(RecordStore, Protocol):
     async def confirm(self) -> None: ...
 
 
-class NextStage(Children, Relatives, Protocol):
-    """The part of the router that forwards pipeline items, and follows and cancels children."""
+class NextStage(Children, Relatives, taken.BlobRouter, Protocol):
+    """The part of the router that forwards pipeline items, follows and cancels children, and holds results."""
 
     async def submit(self, submission: TaskSubmission) -> SubmitOutcome: ...
 
@@ -561,7 +561,7 @@ class Dispatcher:
             return messages.on_checked(self.machine.table, task.id, *heads, self._turn_ms)
 
         while True:
-            heads = await self._call_journal(partial(taken.settle, self.journals, task))
+            heads = await self._call_journal(partial(taken.settle, self.journals, self._next_stage, task))
             if await self._request(partial(report, heads)):
                 return
             await asyncio.sleep(backoff.next_s())

@@ -14,6 +14,7 @@ from itertools import islice
 from coordinator.api.v1.dispatch_pb2 import DispatcherFrame
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.task_pb2 import PendingTask, TakePendingRequest, Task
+from coordinator.features.blobs.reference import split_reference
 from coordinator.features.tasks.model import CLASSES, INTERRUPTIONS_MAX, TAKEN_MAX, state_name
 from worker_agent.tasks.dispatcher import lifecycle, waits
 from worker_agent.tasks.dispatcher.queues import Entry, Phase
@@ -23,6 +24,8 @@ SEARCHED_MAX = 1_000
 """How far into a line one request looks."""
 PAGE_BYTES = 256 << 10
 """A response takes no further messages once their arguments have this size."""
+PAGE_BLOB_BYTES = 64 << 20
+"""The same for large arguments, which the handler downloads."""
 OFFSET_MAX = 1 << 29
 """An instance chooses its count of outputs, which must not overflow a position."""
 
@@ -53,14 +56,14 @@ def take(table: TaskTable, taker_id: str, request: TakePendingRequest) -> list[P
     if taker is None or taker.phase is not Phase.RUNNING or taker.task.attempts[-1].number != request.attempt:
         return None
     taken: list[PendingTask] = []
-    room, size_bytes = request.room, 0
+    room, size_bytes, blob_bytes = request.room, 0, 0
     for entry in list(_candidates(table, taker_id, request)):
         if entry.record is None or not _may_take(taker.task, entry.task):
             if entry.record is None or not entry.task.attempts:
                 room = 0  # Later messages must not overtake it.
             continue
         if entry.id not in request.recorded_ids:
-            if not room or size_bytes >= PAGE_BYTES:
+            if not room or size_bytes >= PAGE_BYTES or blob_bytes >= PAGE_BLOB_BYTES:
                 continue
             room -= 1
         if entry.phase is not Phase.TAKEN:
@@ -68,6 +71,8 @@ def take(table: TaskTable, taker_id: str, request: TakePendingRequest) -> list[P
             table.hold_for_taker(entry)
         taken.append(PendingTask(id=entry.id, arguments=entry.task.arguments))
         size_bytes += taken[-1].ByteSize()
+        if large := split_reference(entry.task.arguments):
+            blob_bytes += large[1].size_bytes
     return taken
 
 

@@ -400,7 +400,7 @@ class Attempt:
             case TakePending():
                 asked = task_pb2.TakePendingRequest(attempt=self._assignment.attempt, **vars(request))
                 found = await self._router.take_pending(self._assignment.task_id, asked)
-                return request.respond([(each.id, each.arguments) for each in found])
+                return request.respond([(each.id, await self._blobs.keep(each.arguments)) for each in found])
             case StopForMessage(message_id, steps_aside):
                 outcome, reason = task_pb2.ATTEMPT_OUTCOME_INTERRUPTED, f"interrupted by task {message_id}"
                 self._stop_with(AttemptResult(outcome=outcome, error=reason, steps_aside=steps_aside))

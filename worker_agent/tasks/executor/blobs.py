@@ -13,12 +13,13 @@ from coordinator.api.v1.blob_pb2 import BlobHolder
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.retry import may_retry
 from coordinator.features.blobs.client import PAGE_NAMES
-from coordinator.features.blobs.reference import Reference, parse_reference
+from coordinator.features.blobs.reference import Reference, split_reference
 from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.blobs.transfer import sha256
 from worker_agent.sdk.runtime import BlobRequest, FinishBlob, ListBlobs, OpenBlob, ReadBlobPart, Response, WriteBlobPart
 
 T = TypeVar("T")
+Stored = TypeVar("Stored", bound=str | None)
 
 RETRY_S = 0.2
 
@@ -55,10 +56,10 @@ class AttemptBlobs:
             case _:
                 assert_never(request)
 
-    async def keep(self, stored: str | None) -> str | None:
-        """Return a state value as it is stored. If it is a reference, keep its blob for as long as the task can run."""
-        if stored and (reference := parse_reference(stored)):
-            await _retry(partial(self._blobs_of(self._user).hold, reference, self._holder(is_temporary=True)))
+    async def keep(self, stored: Stored) -> Stored:
+        """Return a value as it is stored. If it has a reference, keep that blob for as long as the task can run."""
+        if stored and (found := split_reference(stored)):
+            await _retry(partial(self._blobs_of(self._user).hold, found[1], self._holder(is_temporary=True)))
         return stored
 
     def _holder(self, is_temporary: bool) -> BlobHolder:

@@ -10,12 +10,23 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterable, Sequence
 from copy import copy
+from typing import Protocol
 
+from coordinator.api.v1.blob_pb2 import BlobHolder
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.state_pb2 import Mutation, ReadRequest
 from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, TASK_STATE_TAKEN, PendingTask, Task
+from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.features.blobs.reference import parse_reference
+from coordinator.features.blobs.remote import RemoteBlobs
 from worker_agent.tasks.journal.layout import HEAD, Address, token_prefix
 from worker_agent.tasks.journal.store import Journals
+
+
+class BlobRouter(Protocol):
+    """The part of the router that reaches a user's blobs."""
+
+    def blobs(self, user: str) -> RemoteBlobs: ...
 
 
 def taken_rows(journals: Journals, taker: Address, message_ids: Iterable[str]) -> list[Mutation]:
@@ -39,7 +50,7 @@ async def without_journal(journals: Journals, user: str, messages: Sequence[Pend
     return [each for each in messages if HEAD + each.id not in existing]
 
 
-async def settle(journals: Journals, message: Task) -> tuple[JournalHead, JournalHead]:
+async def settle(journals: Journals, router: BlobRouter, message: Task) -> tuple[JournalHead, JournalHead]:
     """Return the heads of a taken message and of its taker. Raises the errors of the state client.
 
     The taker's result is copied, because the message's key or parent may need it after the taker is collected.
@@ -51,6 +62,13 @@ async def settle(journals: Journals, message: Task) -> tuple[JournalHead, Journa
         taker, _ = await journals.head(Address.of(taker_id, message.user))
     if head.state != TASK_STATE_TAKEN or taker.state != TASK_STATE_SUCCEEDED:
         return head, taker
+    if reference := parse_reference(taker.result):
+        try:
+            await router.blobs(message.user).hold(reference, BlobHolder(task_id=message.id, task_user=message.user))
+        except Refused as error:
+            if error.reason is not RefusalReason.NOT_FOUND:
+                raise
+            return head, JournalHead()  # As if the taker had been collected.
     new = copy(head)
     new.state, new.result = TASK_STATE_SUCCEEDED, taker.result
     new.submitted_unix_ms, new.caller_id = message.submitted_unix_ms, message.caller_id

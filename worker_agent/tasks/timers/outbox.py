@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
+from contextlib import suppress
 from copy import copy
 
 from coordinator.api.v1.schedule_pb2 import Outbox
 from coordinator.api.v1.state_pb2 import Mutation
-from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.api.v1.task_pb2 import TASK_STATE_CANCELLED, TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
 from coordinator.common.model.options import DAY_S
 from coordinator.features.tasks import model
+from worker_agent.tasks.journal.layout import Address
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.tasks.timers.scheduler import Queues, write_rows
 
 INVALID_KEPT_S = DAY_S
 """A deployment can make a checked child invalid. It is tried until this long after it was due, to allow a rollback."""
+LATE_S = 1.0
+"""The children of an older row may have been cancelled meanwhile."""
+CONCURRENT_READS = 50
 
 _log = logging.getLogger(__name__)
 
@@ -28,6 +34,8 @@ async def forward(journals: Journals, queues: Queues, owner: str, key: str, secr
     row = Outbox.FromString(item.value)
     elapsed_s = max(0, journals.clock.wall_ms() - row.committed_unix_ms) / 1000
     children = [child for child in row.children if _is_authentic(row, child, secret)]
+    if elapsed_s > LATE_S:
+        children = await _not_cancelled(journals, children)
     outcomes = await queues.submit_many([_submission(row, child, elapsed_s) for child in children])
     remaining: list[TaskSubmission] = []
     for child, outcome in zip(children, outcomes, strict=True):
@@ -44,6 +52,20 @@ async def forward(journals: Journals, queues: Queues, owner: str, key: str, secr
     mutation.key, mutation.expected_version = key, item.version
     await write_rows(journals, owner, [mutation])
     return math.inf
+
+
+async def _not_cancelled(journals: Journals, children: list[TaskSubmission]) -> list[TaskSubmission]:
+    """A cancelled parent seals the journals of children that are not queued, and such a seal does not last for ever."""
+
+    async def is_cancelled(child: TaskSubmission) -> bool:
+        with suppress(CoordinatorError):  # Its seal would stop it later.
+            return (await journals.head(Address.of(child.id, child.user)))[0].state == TASK_STATE_CANCELLED
+        return False
+
+    cancelled: list[bool] = []
+    for start in range(0, len(children), CONCURRENT_READS):
+        cancelled += await asyncio.gather(*map(is_cancelled, children[start : start + CONCURRENT_READS]))
+    return [child for child, is_dropped in zip(children, cancelled, strict=True) if not is_dropped]
 
 
 def _is_authentic(row: Outbox, child: TaskSubmission, secret: bytes) -> bool:

@@ -5,7 +5,7 @@ import json
 import shutil
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -126,6 +126,33 @@ def test_steps_children_and_state_survive_a_retry(client: ClusterClient, child_u
     assert json.loads(entry.value) == drawn
     assert len(drawn) == 2 * MIB
     assert client.state.execute([Read(user, ["text"])]) == [client.state.read(user, ["text"])]
+
+
+def test_one_turn_takes_appends_schedules_and_waits_through_a_retry(client: ClusterClient, tmp_path: Path) -> None:
+    user, marker, gate = unique_name("user"), tmp_path / "failed", tmp_path / "gate"
+    client.tasks.submit("pause", {"gate": str(gate)}, user=user)  # The messages queue up behind it.
+    texts = ["first", TEXT, "x" * MIB]
+    client.state.put(user, "draft", json.dumps(TEXT, ensure_ascii=False).encode())
+    turn, *messages = (
+        client.tasks.submit("converse", {"text": text, "failure_marker": str(marker)}, user=user) for text in texts
+    )
+    gate.touch()
+    with closing(turn.stream(WAIT_S)) as stream:
+        reminder = next(stream)
+    wait_until(lambda: client.state.length(user, "sizes"), WAIT_S, "the commit point")
+    assert [json.loads(each.value) for each in client.state.read(user, ["draft"]).entries] == [TEXT + "".join(texts)]
+    assert [each.name for each in client.schedules.list(user=user)] == ["heartbeat"]
+    turn.signal("approval", "done")
+    assert [each.result(WAIT_S) == "".join(texts) for each in (turn, *messages)] == [True] * 3
+    assert marker.exists()
+    assert list(map(int, client.state.tail(user, "sizes", 10))) == [*map(len, texts), 2]
+    assert [each.value for each in client.state.read(user, ["draft"]).entries] == [b'"done"']
+    assert client.tasks.handle(reminder).result(WAIT_S) == texts[-1]
+
+
+def test_the_most_keys_and_schedules_fit_one_commit(client: ClusterClient) -> None:
+    client.tasks.submit("crowded", user=(user := unique_name("user"))).result(WAIT_S)
+    assert (len(list(client.state.scan(user))), len(client.schedules.list(user=user))) == (900, 100)
 
 
 def test_the_command_line(cluster: LocalCluster) -> None:

@@ -23,6 +23,8 @@ from worker_agent.blobs.store import BlobRows
 from worker_agent.sdk.handler import Handler
 from worker_agent.sdk.order import GRACE_S, CompletionOrder
 from worker_agent.sdk.testing import AppTester
+from worker_agent.state.limits import journal_bytes, state_size
+from worker_agent.storage.interface import UserSize
 
 DATA = noise(2 * PART_BYTES + 1)
 SETTINGS = BlobSettings(user_bytes_max=4 * PART_BYTES)
@@ -156,6 +158,12 @@ async def test_the_bucket_keeps_its_objects_during_an_export_and_they_are_verifi
         assert world.bucket.objects
     await world.collect(1)
     assert await world.is_empty()
+
+
+async def test_blobs_count_neither_as_state_nor_as_journals(world: World) -> None:
+    await world.refer(reference := await transfer.upload(world, DATA))
+    assert state_size(world.shard.rows, "ann") == UserSize(1, len(f"key{reference}"))
+    assert journal_bytes(world.shard.rows, "ann") < len(DATA) // 100
 
 
 def test_a_part_cannot_expand_beyond_its_size() -> None:

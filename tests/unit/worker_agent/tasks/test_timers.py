@@ -13,6 +13,7 @@ from unittest import mock
 import pytest
 
 from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.blob_pb2 import BlobHolder
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.state_pb2 import Mutation
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
@@ -30,11 +31,14 @@ from tests.sim.journal.network import Network, Process
 from tests.support.drivers.dispatcher import CATALOG, PARTITION
 from tests.support.fakes.grants import KEYS
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
+from worker_agent.tasks.blob_holders import released_holders
+from worker_agent.tasks.journal.collector import NO_RECORD
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.tasks.timers.host import Timers
 from worker_agent.tasks.timers.layout import DEFINITION, turn_mutations
 from worker_agent.tasks.timers.scheduler import write_rows
 
+TASK_ID = f"{PARTITION}.{24 * '0'}"
 PARENT = TaskAssignment(task_id="parent")
 
 
@@ -168,6 +172,32 @@ def test_only_children_with_a_dispatchers_id_are_forwarded(primary: Primary) -> 
     primary.run(100)
     assert [(each.user, 370 <= each.delay_s <= 400) for each in primary.queued] == [("ann", True)]
     assert not primary.shard.rows.keys("ann", 10, TIMER_PREFIX)
+
+
+def test_a_child_that_is_cancelled_in_the_outbox_is_never_queued(primary: Primary) -> None:
+    """Until the outbox is empty, the parent also keeps its blobs, which may be the children's arguments."""
+    children = [TaskSubmission(name="work", user="ann", parent_id=TASK_ID, idempotency_key=key) for key in "ab"]
+    for child in children:
+        child.id = model.new_task_id(child, PARTITION, KEYS.task_id_key)
+    primary.refusal = QueueFull("full")
+    primary.write(turn_mutations(TaskAssignment(task_id=TASK_ID), {}, children, primary.clock.wall_ms()))
+    closing = Task(id=children[0].id, user="ann", closing_state=task_pb2.TASK_STATE_CANCELLED)
+    queues = mock.Mock(states=mock.AsyncMock(return_value={TASK_ID: NO_RECORD}))
+    released: list[list[int]] = []
+
+    async def collect() -> None:
+        released.append(
+            await released_holders(queues, primary.journals, [BlobHolder(task_id=TASK_ID, task_user="ann")])
+        )
+
+    primary.process.spawn(lambda: primary.journals.seal(closing))
+    for refusal in (primary.refusal, None):
+        primary.refusal = refusal
+        primary.run(100)
+        primary.process.spawn(collect)
+        primary.run(1)
+    assert [each.idempotency_key for each in primary.queued] == ["b"]
+    assert released == [[], [0]]
 
 
 async def test_concurrent_commits_cannot_exceed_the_limit() -> None:

@@ -246,7 +246,15 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                     each in method for each in ("Session", "Health", ".TaskService")
                 )
                 expected &= name != "GetPoolStats"
-            elif name in ("Open", "Attach", "GetTaskStates", "GetWorkerConfig", "GetClusterKeys", "RegisterApp"):
+            elif name in (
+                "Open",
+                "Attach",
+                "GetTaskStates",
+                "TakePending",
+                "GetWorkerConfig",
+                "GetClusterKeys",
+                "RegisterApp",
+            ):
                 expected = role is Role.WORKER
             elif name in ("ExportUsers", "ImportUsers"):
                 expected = role is Role.OPERATOR
