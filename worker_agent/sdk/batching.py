@@ -30,14 +30,14 @@ class _Batch:
 class Batcher:
     """Calls a function whose parameters and result are lists with one item per task."""
 
-    def __init__(self, function: Callable[..., Any], size: int, wait_s: float, takes_context: bool) -> None:
+    def __init__(self, function: Callable[..., Any], size: int, wait_s: float, takes_context: bool = False) -> None:
         self._takes_context = takes_context
         self._function = function
         self._size = size
         self._wait_s = wait_s
         self._open: _Batch | None = None
 
-    async def run(self, arguments: dict[str, Any], is_retry: bool) -> Any:
+    async def run(self, arguments: dict[str, Any], is_retry: bool = False) -> Any:
         """Add a task to the open batch and return its result. Cancelling all tasks of a batch cancels the call."""
         is_alone = is_retry and self._takes_context
         if is_alone or (batch := self._open) is None:

@@ -108,6 +108,8 @@ class HttpServer:
         return web.Response(status=status, text=body, content_type="application/json", headers=headers)
 
     async def _handle_post(self, request: web.Request) -> web.Response:
+        if request.content_length is None:
+            return web.Response(status=411, text="the request has no Content-Length; send one")
         try:
             return web.Response(body=await self._posts[request.path](await request.read()))
         except (ConnectionError, web.RequestPayloadError):

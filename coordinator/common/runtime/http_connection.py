@@ -115,7 +115,8 @@ class HttpConnection(asyncio.Protocol):
         self.request = request
         if request.body_exists:
             self._set_deadline(BODY_S, f"no complete body within {BODY_S:g} s")
-            self._allow_body(request, ANONYMOUS_BODY_BYTES_MAX)
+            if request.content_length is not None:  # Tiny chunks cost a thousand times as much to parse.
+                self._allow_body(request, ANONYMOUS_BODY_BYTES_MAX)
         else:
             self._deadline.cancel()
 

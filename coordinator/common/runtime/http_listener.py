@@ -27,6 +27,8 @@ BACKLOG = 4_096
 ANONYMOUS_MAX = 512
 CALLER_BODY_BYTES_MAX = 64 << 20
 """The bodies of one caller's open requests."""
+PAUSE_S = 0.04
+"""After 10 ms of a flood. A heartbeat takes many loop iterations, so most of them must be short."""
 LINGER_S = 2.0
 """How long a refused body may keep arriving. Closing sooner could reset the connection before the refusal is read."""
 
@@ -79,7 +81,7 @@ class HttpListener:
         self._on_refusal = on_refusal
         self._stop_timeout_s = stop_timeout_s
         self._tls = tls
-        self._budget = LoopBudget()
+        self._budget = LoopBudget(PAUSE_S)
         self._runner: web.AppRunner | None = None
         self._sockets: list[socket.socket] = []
         self._acceptors = BackgroundTasks()

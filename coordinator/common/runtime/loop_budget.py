@@ -24,10 +24,13 @@ T = TypeVar("T")
 class LoopBudget:
     """Lets tasks continue, in order, until they have used `BUDGET_S` of the current iteration.
 
+    With `pause_s`, a round that leaves tasks waiting is followed by that pause. This bounds their share of the time.
+
     Invariant: while a round is open or a task is waiting, a callback is scheduled that ends or starts a round.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, pause_s: float = 0) -> None:
+        self._pause_s = pause_s
         self._ends_at_s: float | None = None
         """None when idle, and 0 between two rounds."""
         self._tickets = itertools.count()
@@ -60,6 +63,13 @@ class LoopBudget:
         asyncio.get_running_loop().call_soon(self._end_round)
 
     def _end_round(self) -> None:
+        assert self._ends_at_s is not None
+        if self._pause_s and self._waiters and time.monotonic() >= self._ends_at_s:
+            asyncio.get_running_loop().call_later(self._pause_s, self._resume)
+        else:
+            self._resume()
+
+    def _resume(self) -> None:
         self._ends_at_s = 0.0 if self._waiters else None
         if self._waiters:
             # The next round starts directly before the waiters resume, so other work cannot use up their time.

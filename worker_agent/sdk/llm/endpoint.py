@@ -129,6 +129,8 @@ class Endpoint:
                 return [None] * len(calls)
             except (PermanentError, ModelError):
                 pass
+            except Exception as error:  # An outage, which smaller batches would not get past.
+                return [error] * len(calls)
         errors = await asyncio.gather(*(self._send_prompts([call]) for call in calls), return_exceptions=True)
         if len(calls) > 1 and not any(errors):  # The endpoint does not take this many prompts.
             self._batch_size = max(1, self._batch_size // 2)
