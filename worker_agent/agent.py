@@ -359,7 +359,7 @@ class WorkerAgent:
             lambda instance_id: credentials.policy.message.weights.get(instance_id, 1.0) if credentials else 1.0,
         )
         self._tokens = TokenVerifier(self._cluster.tokens.sync, self._clock, masters.digests)
-        callers = Callers(self._tokens, grants, self._cluster.task_router.catalog)
+        callers = Callers(self._tokens, grants, self._cluster.task_router.catalog, self._config.tasks)
         intake = Intake(self._dispatchers, callers, self._cluster.quotas, self._config.tasks)
         self._quotas = QuotaService(self._shards, self._cluster.quotas, self._cluster_clock, state.min_in_sync, grants)
         self._guard = Guard(

@@ -137,11 +137,13 @@ def _with_certified_terms(config: ClusterConfig, settings: WorkerSettings) -> Wo
     """Apply the terms in the worker's certificate. Raises Forbidden if its settings contradict them."""
     from coordinator.common.tls.certificates import Role
     from coordinator.common.tls.credentials import PLAINTEXT, daemon_credentials
-    from coordinator.common.tls.terms import adopt_terms
+    from coordinator.common.tls.terms import adopt_terms, allows_gateway
 
     if config.security.mode == PLAINTEXT or not (credentials := daemon_credentials(config, Role.WORKER, settings.id)):
         return settings
     if (terms := credentials.loaded.leaf.terms) is not None:
+        if settings.app and settings.gateway_address and not allows_gateway(terms):
+            _log.info("this instance serves no HTTP gateway; for one, get a join token or certificate with --gateway")
         return adopt_terms(settings, terms)
     if settings.stateless:
         _log.warning("this stateless worker's certificate can reach all user state; issue one with --role instance")

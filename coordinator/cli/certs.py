@@ -142,7 +142,9 @@ def issue_command(
     identity = Identity(ca_cluster(place), Role(role), identifier)
     terms = WorkerTerms(**fixed) if any(fixed.values()) else None
     if terms is not None and identity.role not in WORKER_ROLES:
-        raise click.UsageError("--pool, --label, --weight, --zone and --dedicated need --role instance or worker")
+        raise click.UsageError(
+            "--pool, --label, --weight, --zone, --dedicated and --gateway need --role instance or worker"
+        )
     files = issue(place, identity, _now(), days, to, terms=terms)
     info = describe(files.certificate)
     session.show(

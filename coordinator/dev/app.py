@@ -9,7 +9,7 @@ import sys
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from coordinator.dev.errors import LocalError
 
@@ -21,7 +21,15 @@ Schemas = Mapping[str, Mapping[str, Any]]
 _SAMPLES = {"string": "hi", "integer": 1, "number": 1, "boolean": True, "array": []}
 
 
-def inspect_app(app: str, config_path: Path | None) -> Schemas:
+class AppSummary(NamedTuple):
+    """What an app defines."""
+
+    tasks: Schemas
+    cross_user_pools: list[str]
+    """The pools that have a task with `cross_user=True`."""
+
+
+def inspect_app(app: str, config_path: Path | None) -> AppSummary:
     """Import the app in a child process and return its tasks. The catalog would also list those of earlier apps.
 
     The process is confined like a handler process of the cluster in `config_path`, which may not exist yet.
@@ -38,7 +46,7 @@ def inspect_app(app: str, config_path: Path | None) -> Schemas:
         found = json.loads(report.read_bytes())
     if "error" in found:
         raise LocalError(found["error"])
-    return dict(found["tasks"])
+    return AppSummary(**found)
 
 
 def has_loop_task(tasks: Schemas) -> bool:

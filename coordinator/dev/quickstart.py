@@ -79,6 +79,13 @@ def with_loop_tasks(config: ClusterConfig, *, enabled: bool) -> ClusterConfig:
     return replace(config, cron=replace(config.cron, jobs=tuple(map(switch, config.cron.jobs))))
 
 
+def with_cross_user_instances(config: ClusterConfig, names: Sequence[str]) -> ClusterConfig:
+    """Let stateless instances run the `cross_user` tasks of these pools. They all run on this machine."""
+    pools = {pool.name: pool for pool in config.tasks.pools}
+    pools |= {name: replace(config.tasks.pool(name), cross_user_instances=True) for name in names}
+    return replace(config, tasks=replace(config.tasks, pools=tuple(pools[name] for name in sorted(pools))))
+
+
 def with_discovery(config: ClusterConfig, consul_address: str | None) -> ClusterConfig:
     """Select Consul at this address, or embedded discovery for None."""
     if consul_address is None:

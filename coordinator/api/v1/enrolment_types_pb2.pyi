@@ -196,6 +196,7 @@ class WorkerTerms(_message.Message):
     WEIGHT_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
     DEDICATED_FIELD_NUMBER: _builtins.int
+    GATEWAY_FIELD_NUMBER: _builtins.int
     holds_shards: _builtins.bool
     """Whether it is a shard worker. Otherwise it is a stateless instance."""
     weight: _builtins.float
@@ -204,6 +205,8 @@ class WorkerTerms(_message.Message):
     """Its failure domain."""
     dedicated: _builtins.bool
     """Whether it runs only P0 tasks."""
+    gateway: _builtins.bool
+    """Whether an instance may serve an HTTP gateway, which sees its callers' tokens. A shard worker always may."""
     @_builtins.property
     def pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The pools that it may serve; empty for all."""
@@ -221,10 +224,11 @@ class WorkerTerms(_message.Message):
         weight: _builtins.float = ...,
         zone: _builtins.str = ...,
         dedicated: _builtins.bool = ...,
+        gateway: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dedicated", b"dedicated", "holds_shards", b"holds_shards", "labels", b"labels", "pools", b"pools", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dedicated", b"dedicated", "gateway", b"gateway", "holds_shards", b"holds_shards", "labels", b"labels", "pools", b"pools", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

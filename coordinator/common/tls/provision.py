@@ -65,7 +65,8 @@ def has_worker_certificate(directory: Path, cluster: str, settings: WorkerSettin
 
 
 def _terms(settings: WorkerSettings) -> WorkerTerms | None:
-    return complete_terms(WorkerTerms(), settings) if settings.stateless else None
+    """Allow a gateway, because the operator starts this instance on the machine that has the CA's key."""
+    return complete_terms(WorkerTerms(gateway=True), settings) if settings.stateless else None
 
 
 def has_valid_certificate(directory: Path, identity: Identity, now: datetime.datetime) -> bool:

@@ -26,6 +26,7 @@ def encode_terms(terms: WorkerTerms) -> str:
     fields = {
         "holds_shards": int(terms.holds_shards),
         "dedicated": int(terms.dedicated),
+        "gateway": [1] if terms.gateway else [],
         "weight": terms.weight,
         "zone": terms.zone,
         "pool": sorted(terms.pools),
@@ -41,6 +42,7 @@ def decode_terms(uri: str) -> WorkerTerms:
     return WorkerTerms(
         holds_shards=fields["holds_shards"] == ["1"],
         dedicated=fields["dedicated"] == ["1"],
+        gateway="gateway" in fields,
         weight=float(fields["weight"][0]),
         zone=fields["zone"][0],
         pools=fields.get("pool", ()),
@@ -66,10 +68,11 @@ def validate_terms(terms: WorkerTerms) -> None:
 
 
 def complete_terms(terms: WorkerTerms, settings: WorkerSettings) -> WorkerTerms:
-    """Take what the terms leave unset from an operator's configuration. That never includes the role."""
+    """Take what the terms leave unset from an operator's configuration. That never includes role or gateway."""
     return WorkerTerms(
         holds_shards=terms.holds_shards,
         dedicated=terms.dedicated or settings.dedicated,
+        gateway=terms.gateway,
         weight=terms.weight or settings.weight,
         zone=terms.zone or settings.zone,
         pools=sorted(terms.pools or settings.pools),
@@ -97,13 +100,20 @@ def adopt_terms(settings: WorkerSettings, terms: WorkerTerms) -> WorkerSettings:
         if getattr(settings, name) != getattr(unset, name):
             require_term(settings.id, name, getattr(settings, name), getattr(fixed, name))
     require_pools(settings.id, settings.pools, terms)
-    return replace(fixed, pools=settings.pools or fixed.pools)
+    # Not an error: the gateway is on by default, and the images set its address.
+    gateway_address = settings.gateway_address if allows_gateway(terms) else ""
+    return replace(fixed, pools=settings.pools or fixed.pools, gateway_address=gateway_address)
 
 
 def require_term(node_id: str, name: str, asked: object, fixed: object) -> None:
     """Raise Forbidden unless a worker asks for the value that its terms fix."""
     if asked != fixed:
         raise Forbidden(f"worker {node_id} asks for {name} = {asked!r:.200}, but was admitted with {fixed!r}; {ADVICE}")
+
+
+def allows_gateway(terms: WorkerTerms | None) -> bool:
+    """Return whether a worker may be listed as a gateway, and so receive the tokens of any pool's callers."""
+    return terms is None or terms.holds_shards or terms.gateway
 
 
 def allows_pool(terms: WorkerTerms | None, pool: str) -> bool:

@@ -8,6 +8,7 @@ Rows are protobuf messages and must not be modified.
 
 from __future__ import annotations
 
+import json
 import math
 from collections import Counter
 from copy import copy
@@ -32,7 +33,7 @@ from coordinator.core.machine.feature import MachinePart
 from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Table
 from coordinator.features.tasks.model import BROKER_LOSS_SHOWN_MS, CLASSES
-from coordinator.features.tasks.ownership import check_ownership
+from coordinator.features.tasks.ownership import check_ownership, check_pool_sizes
 
 REGISTRATION_BYTES_MAX = 512 << 10
 DEFINITIONS_BYTES_MAX = 8 << 20
@@ -93,9 +94,20 @@ def check_registration(app: RegisterAppRequest) -> None:
     for task in app.tasks:
         if not 0 <= task.timeout_s < math.inf:
             raise _invalid(f"task {task.name!r} has invalid timeout_s {task.timeout_s}; use a positive number")
+        if not (_is_schema(task.arguments_schema) and _is_schema(task.result_schema)):
+            raise _invalid(f"task {task.name!r} has an invalid schema; use a JSON object")
     for pipeline in app.pipelines:
         if not pipeline.stages:
             raise _invalid(f"pipeline {pipeline.name!r} has no stages; add at least one")
+
+
+def _is_schema(text: str) -> bool:
+    """Every gateway parses every schema, so one pool's must not break them."""
+    try:
+        schema = json.loads(text or "{}")
+    except (ValueError, RecursionError):
+        return False
+    return isinstance(schema, dict) and isinstance(schema.get("$defs", {}), dict)
 
 
 def _register_app(draft: Draft, command: RegisterApp) -> None:
@@ -114,6 +126,8 @@ def _register_app(draft: Draft, command: RegisterApp) -> None:
         TASKS.delete(draft, pipeline.name)
         PIPELINES.put(draft, copy(pipeline))
     _check_definitions(draft)
+    if command.HasField("terms") and not command.terms.holds_shards:
+        check_pool_sizes(app, TASKS.of(draft), PIPELINES.of(draft))
     for pool in pool_names(app):
         if pool not in POOLS.of(draft):
             POOLS.put(draft, PoolDefinition(name=pool, partitions=command.partitions.get(pool) or 1))

@@ -2,14 +2,29 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 
 from coordinator.api.v1.catalog_pb2 import PipelineDefinition, RegisterAppRequest, TaskDefinition
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
-from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.model.errors import Forbidden, RefusalReason, Refused
 from coordinator.common.tls.terms import allows_pool
+from coordinator.features.tasks.settings import PoolSettings
 
 Tasks = Mapping[str, TaskDefinition]
+
+POOL_BYTES_MAX = 1 << 20
+"""How far an instance may grow one pool's definitions, so that it cannot fill the catalog for the other pools."""
+
+
+def require_cross_user(instance_id: str, task: TaskDefinition, pool: PoolSettings) -> None:
+    """Raise Forbidden if a task acts for other users, and its pool does not trust stateless instances with that."""
+    if task.cross_user and not pool.cross_user_instances:
+        raise Forbidden(
+            f"stateless instance {instance_id} may not serve task {task.name!r}, which has cross_user=True; run it on "
+            f"shard workers, or set tasks.pools.{pool.name}.cross_user_instances = true and restart the masters and "
+            "shard workers"
+        )
 
 
 def check_ownership(
@@ -29,9 +44,27 @@ def check_ownership(
             raise Refused(RefusalReason.PRECONDITION, problem)
 
 
+def check_pool_sizes(app: RegisterAppRequest, tasks: Tasks, pipelines: Mapping[str, PipelineDefinition]) -> None:
+    """Raise Refused if the definitions of a pool that the app has added to exceed POOL_BYTES_MAX."""
+    sizes = Counter[str]()
+    definitions: list[TaskDefinition | PipelineDefinition] = [*tasks.values(), *pipelines.values()]
+    for definition in definitions:
+        sizes[_pool_of(definition, tasks)] += definition.ByteSize()
+    for pool in sorted({_pool_of(each, tasks) for group in (app.tasks, app.pipelines) for each in group}):
+        if sizes[pool] > POOL_BYTES_MAX:
+            problem = f"the definitions of pool {pool} would have {sizes[pool]} bytes, over {POOL_BYTES_MAX}"
+            raise Refused(RefusalReason.PRECONDITION, f"{problem}; delete old ones with `clusterctl tasks undefine`")
+
+
 def own_part(app: RegisterAppRequest, terms: WorkerTerms | None, known: Tasks) -> RegisterAppRequest:
     """Return the definitions of the worker's pools, without pipelines whose other stages are not registered yet."""
-    tasks = {task.name: task for task in app.tasks if allows_pool(terms, task.pool)}
+    tasks = {
+        task.name: task
+        for task in app.tasks
+        if allows_pool(terms, task.pool)
+        # An instance needs no permission for the cross_user tasks of a pool that it does not serve.
+        if terms is None or terms.holds_shards or not task.cross_user or task.pool in app.instance.slots
+    }
     foreign = {task.name for task in app.tasks} - tasks.keys()
     pipelines = [
         pipeline

@@ -14,10 +14,11 @@ from coordinator.common.model import NodeState
 from coordinator.common.model.errors import CoordinatorError, Forbidden, RefusalReason, Refused
 from coordinator.common.rpc import digests
 from coordinator.common.tls.interceptor import caller_of, terms_of_caller
-from coordinator.common.tls.terms import require_pools
+from coordinator.common.tls.terms import allows_gateway, require_pools
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, ServerPart, Service
 from coordinator.features.tasks import catalog
+from coordinator.features.tasks.ownership import require_cross_user
 
 SESSION_WAIT_S = 2.0
 SESSION_POLL_S = 0.02
@@ -79,6 +80,12 @@ class CatalogService(CatalogServiceServicer):
         if (caller := caller_of(context)) and caller.id != request.instance.id:
             raise Forbidden(f"{caller.uri} may not register an app for instance {request.instance.id!r}")
         require_pools(request.instance.id, catalog.pool_names(request), terms := terms_of_caller(context))
+        if terms is not None and not terms.holds_shards:
+            for task in request.tasks:
+                require_cross_user(request.instance.id, task, self._master.config.tasks.pool(task.pool))
+        if request.instance.gateway_address and not allows_gateway(terms):
+            advice = "get a join token or certificate with --gateway"
+            raise Forbidden(f"instance {request.instance.id} may not register an HTTP gateway; {advice}")
         await self._wait_for_session(request.instance, context)
         partitions = {name: self._master.config.tasks.pool(name).partitions for name in catalog.pool_names(request)}
         command = command_pb2.Command(
@@ -87,7 +94,7 @@ class CatalogService(CatalogServiceServicer):
         try:
             await self._master.submit(command, request.request_id, context)
         except Refused as error:
-            if error.reason is RefusalReason.PRECONDITION:  # The definition belongs to another pool.
+            if error.reason is RefusalReason.PRECONDITION:  # See ownership.py.
                 raise Forbidden(str(error)) from None
             raise
         return catalog_pb2.RegisterAppResponse()

@@ -80,6 +80,9 @@ class PoolSettings:
     """Unfinished tasks per queue and partition. Further submissions are refused. One user can fill 90 % of it."""
     background_per_s: Annotated[float, Range(0.001, 1_000_000)] = 100.0
     """Rate at which the pool starts background tasks."""
+    cross_user_instances: bool = False
+    """Let stateless instances register and run the pool's `cross_user` tasks. Each instance that may serve the pool
+    can then act as any user, in any pool."""
 
 
 @dataclass(frozen=True, slots=True)

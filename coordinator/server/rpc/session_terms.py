@@ -5,9 +5,10 @@ from __future__ import annotations
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.api.v1.session_pb2 import Hello, OpenRequest
 from coordinator.common.model.errors import Forbidden
-from coordinator.common.tls.terms import allows_pool, require_term
+from coordinator.common.tls.terms import allows_gateway, allows_pool, require_term
 from coordinator.core.machine.shard_index import shards_naming
 from coordinator.core.machine.state import State
+from coordinator.features.tasks.catalog import INSTANCES
 
 
 def check_hello(hello: Hello, terms: WorkerTerms, state: State) -> None:
@@ -17,6 +18,9 @@ def check_hello(hello: Hello, terms: WorkerTerms, state: State) -> None:
     require_term(node.id, "weight", node.weight, terms.weight)
     require_term(node.id, "zone", node.zone, terms.zone)
     require_term(node.id, "labels", dict(node.labels), dict(terms.labels))
+    listed = INSTANCES.of(state).get(node.id)
+    if listed and listed.gateway_address and listed.incarnation == node.incarnation and not allows_gateway(terms):
+        raise Forbidden(f"worker {node.id} still lists a gateway from its earlier terms; restart it")
     if not terms.holds_shards:
         if any(node.id in shard.replicas for shard in shards_naming(state, node.id)):
             raise Forbidden(f"worker {node.id} still holds shards; drain it before making it an instance")

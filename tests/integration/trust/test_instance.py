@@ -15,18 +15,21 @@ from typing import Any
 import grpc
 import pytest
 
-from coordinator.api.v1 import catalog_pb2, dispatch_pb2, quota_pb2, session_pb2, state_pb2, types_pb2
+from coordinator.api.v1 import catalog_pb2, dispatch_pb2, quota_pb2, session_pb2, state_pb2, task_pb2, types_pb2
 from coordinator.api.v1.dispatch_pb2_grpc import DispatchServiceStub
 from coordinator.api.v1.quota_pb2_grpc import QuotaServiceStub
 from coordinator.api.v1.session_pb2_grpc import SessionServiceStub
 from coordinator.api.v1.state_pb2_grpc import StateServiceStub
+from coordinator.api.v1.task_pb2_grpc import TaskServiceStub
 from coordinator.client import ClusterClient
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import key_hash
 from coordinator.common.model.errors import Forbidden, Refused, UnknownTask
 from coordinator.common.tls import tls
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import Credentials, load
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.dev.quickstart import with_cross_user_instances
 from coordinator.features.auth.enrolment.join import join_cluster
 from coordinator.features.tasks.model import partition_key
 from tests.support.access import address_of, certify, clusterctl, error_of
@@ -78,7 +81,10 @@ class Joined:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with Cluster(tmp_path_factory.mktemp("instances"), masters=1, workers=3) as cluster:
+    def change(config: ClusterConfig) -> ClusterConfig:
+        return with_cross_user_instances(config, ["trusted"])
+
+    with Cluster(tmp_path_factory.mktemp("instances"), masters=1, workers=3, change=change) as cluster:
         cluster.start()
         cluster.wait_ready()
         cluster.client().state.put("bob", "k", b"secret")
@@ -88,7 +94,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 @pytest.fixture(scope="module")
 def instance(cluster: LocalCluster) -> Iterator[Joined]:
     """An instance of pool a, beside one of pool b. Neither is started with any setting."""
-    first, second = Joined(cluster, "a1").join(pools=["a"], weight=2), Joined(cluster, "b1").join(pools=["b"])
+    first, second = Joined(cluster, "a1").join(pools=["a"], weight=2), Joined(cluster, "b1")
+    second.join(pools=["b"], gateway=True)
     with first.running(), second.running():
         wait_until(lambda: cluster.client().tasks.catalog().pipelines, "both pools and their pipeline")
         yield first
@@ -104,16 +111,41 @@ def client_as(cluster: LocalCluster, caller: Credentials) -> ClusterClient:
 
 
 @contextmanager
+def in_session(joined: Joined) -> Iterator[Any]:
+    """Open an instance's session without starting the worker, and yield the leader's first answer."""
+    node = types_pb2.Node(id=joined.id, incarnation="1", is_stateless=True, weight=1)
+    hello = session_pb2.Hello(node=node, cluster_name=joined.cluster.config.name, protocol_version=1)
+    outbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
+    outbox.put(session_pb2.OpenRequest(hello=hello))
+    with connect(address_of(joined.cluster, "m1"), joined.credentials) as channel:
+        try:
+            answers = SessionServiceStub(channel).Open(iter(outbox.get, None), timeout=WAIT_S)
+            yield next(answers)
+        finally:
+            outbox.put(None)
+
+
+def register(joined: Joined, gateway_address: str = "", **definitions: Any) -> None:
+    """Register as the process of `in_session`."""
+    own = catalog_pb2.AppInstance(id=joined.id, incarnation="1", gateway_address=gateway_address)
+    with client_as(joined.cluster, joined.credentials) as client:
+        client.pools.register(catalog_pb2.RegisterAppRequest(instance=own, **definitions))
+
+
+def dispatcher_of(cluster: LocalCluster, partition: str) -> tuple[str, Role]:
+    with cluster.client() as client:
+        shards = [each for each in client.shards.list().shards if each.lo <= key_hash(partition_key(partition))]
+    return address_of(cluster, shards[-1].primary)
+
+
+@contextmanager
 def attached(cluster: LocalCluster, caller: Credentials, pool: str, name: str) -> Iterator[Any]:
     """Attach to a pool's dispatcher as an executor, and yield its frames."""
     hello = dispatch_pb2.ExecutorHello(partition=f"{pool}.0", instance_id=caller.identity.id, task_names=[name])
     status = dispatch_pb2.InstanceStatus(slots=1, health="healthy")
-    with cluster.client() as client:
-        position = key_hash(partition_key(hello.partition))
-        dispatcher_id = [each for each in client.shards.list().shards if each.lo <= position][-1].primary
     outbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
     outbox.put(dispatch_pb2.ExecutorFrame(hello=hello, status=status))
-    with connect(address_of(cluster, dispatcher_id), caller) as channel:
+    with connect(dispatcher_of(cluster, hello.partition), caller) as channel:
         try:
             yield DispatchServiceStub(channel).Attach(iter(outbox.get, None), timeout=WAIT_S)
         finally:
@@ -192,6 +224,61 @@ def test_an_instance_may_not_serve_or_register_other_pools(cluster: LocalCluster
         for definitions in attempts:
             with pytest.raises(Forbidden, match=r"pool '?b"):
                 client.pools.register(catalog_pb2.RegisterAppRequest(instance=own, **definitions))
+
+
+def test_an_instance_may_not_widen_its_authority_with_a_definition(cluster: LocalCluster, instance: Joined) -> None:
+    """It cannot declare cross_user, break the gateways with a schema, or fill the catalog."""
+    joined = Joined(cluster, "widener").join(pools=["a"])
+    with in_session(joined):
+        with pytest.raises(Forbidden, match=r"set tasks\.pools\.a\.cross_user_instances = true"):
+            register(joined, tasks=[{"name": "turn", "pool": "a", "cross_user": True}])
+        for schema in ("{", '{"$defs": 1}'):
+            with pytest.raises(Refused, match="invalid schema"):
+                register(joined, tasks=[{"name": "turn", "pool": "a", "result_schema": schema}])
+        large = [{"name": name, "stages": [{"task": "turn"}], "description": "x" * 400_000} for name in "xyz"]
+        register(joined, pipelines=large[:1])
+        register(joined, pipelines=large[1:2])
+        with pytest.raises(Forbidden, match="definitions of pool a would have"):
+            register(joined, pipelines=large[2:])
+    clusterctl(cluster, "tasks undefine x y")
+
+
+@pytest.mark.parametrize("pool", ["trusted", "untrusted"])
+def test_a_cross_user_grant_needs_the_pools_option(cluster: LocalCluster, pool: str) -> None:
+    """An instance gains nothing by taking a cross_user task that a shard worker has registered."""
+    joined, task = Joined(cluster, pool).join(pools=[pool]), {"name": pool, "pool": pool, "cross_user": True}
+    if pool == "trusted":
+        with in_session(joined):
+            register(joined, tasks=[task])
+    else:
+        node = Joined(cluster, "w1").node()
+        own = catalog_pb2.AppInstance(id=node.id, incarnation=node.incarnation)
+        with client_as(cluster, load(leaf_files(cluster.certificates, Role.WORKER, "w1"))) as client:
+            client.pools.register(catalog_pb2.RegisterAppRequest(instance=own, tasks=[task]))
+    with cluster.client() as client:
+        client.tasks.submit(pool, user="eve")
+        with attached(cluster, joined.credentials, pool, pool) as frames:
+            held = next(each for frame in frames for each in frame.assignments)
+        child = task_pb2.TaskSubmission(name=pool, user="bob", parent_id=held.task_id, caller_id=held.task_id)
+        child.nonce, child.credential.grant = "1", held.grant
+        with connect(dispatcher_of(cluster, f"{pool}.0"), joined.credentials) as channel:
+            request = task_pb2.SubmitTasksRequest(partition=f"{pool}.0", tasks=[child])
+            [outcome] = TaskServiceStub(channel).SubmitTasks(request, timeout=WAIT_S).outcomes
+        client.tasks.undefine(pool)
+    assert outcome.HasField("error") == ("cross_user_instances" in outcome.error.message) == (pool == "untrusted")
+
+
+def test_an_instance_may_not_list_a_gateway(cluster: LocalCluster, instance: Joined) -> None:
+    """Only a token with `gateway` puts it behind the proxy, and it cannot keep its place under new terms."""
+    rendered = clusterctl(cluster, "lb render nginx")
+    assert ("# a1" in rendered, "# b1" in rendered) == (False, True)
+    joined = Joined(cluster, "rogue").join(gateway=True)
+    with in_session(joined):
+        register(joined, "127.0.0.1:9")
+    with in_session(joined.join()) as answer:
+        assert "still lists a gateway" in answer.farewell.reason
+    with pytest.raises(Forbidden, match="with --gateway"):
+        register(joined, "127.0.0.1:9")
 
 
 def test_an_instance_reaches_only_the_users_whose_tasks_it_holds(cluster: LocalCluster, instance: Joined) -> None:

@@ -27,6 +27,7 @@ from coordinator.features.auth.keys.grants import SIGNATURE_BYTES, Grants
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.tasks import model
 from coordinator.features.tasks.catalog_cache import CatalogCache
+from coordinator.features.tasks.ownership import require_cross_user
 from coordinator.features.tasks.settings import TaskSettings
 
 GRANT_METHODS = frozenset({"SubmitTasks", "GetTask", "WaitTasks", "CancelTask", "ResolveDeadLetters", "GetTaskWaits"})
@@ -101,10 +102,11 @@ class Caller(NamedTuple):
 class Callers:
     """Verifies credentials on a shard worker."""
 
-    def __init__(self, tokens: TokenVerifier, grants: Grants, catalog: CatalogCache) -> None:
+    def __init__(self, tokens: TokenVerifier, grants: Grants, catalog: CatalogCache, settings: TaskSettings) -> None:
         self._tokens = tokens
         self._grants = grants
         self._catalog = catalog
+        self._settings = settings
 
     async def identify(self, peer: Identity | None, credential: TaskCredential, method: str) -> Caller:
         """Return the caller of a method. `peer` is None without TLS. Raises Unauthenticated or Forbidden."""
@@ -149,6 +151,10 @@ class Callers:
         definition = (await self._catalog.get(lambda catalog: grant.task_name in catalog.tasks)).tasks.get(
             grant.task_name
         )
+        if definition and peer and peer.role is Role.INSTANCE:
+            # It can take a task that a shard worker has registered, without registering anything itself.
+            pool, _ = model.split_partition(model.task_partition(grant.task_id))
+            require_cross_user(peer.id, definition, self._settings.pool(pool))
         limit = model.CLASSES[grant.priority_max].name if grant.priority_max else ""
         scope = Scope.of_handler(grant.user, bool(definition and definition.cross_user), limit)
         return Caller("grant", f"task/{grant.task_name}", scope, grant.task_id)

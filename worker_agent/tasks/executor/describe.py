@@ -19,14 +19,17 @@ from worker_agent.process.environment import without_secrets
 
 
 def describe(target: str) -> dict[str, object]:
-    """Return {"tasks": {name: arguments schema}}, or {"error": message} if the import fails."""
+    """Return the fields of `coordinator.dev.app.AppSummary`, or {"error": message} if the import fails."""
     from worker_agent.sdk.loader import load_app  # Slow, and not needed before `restart_confined`.
 
     try:
         handlers = load_app(target).handlers
     except ConfigError as error:
         return {"error": str(error)}
-    return {"tasks": {name: json.loads(each.definition.arguments_schema) for name, each in handlers.items()}}
+    return {
+        "tasks": {name: json.loads(each.definition.arguments_schema) for name, each in handlers.items()},
+        "cross_user_pools": sorted({each.definition.pool for each in handlers.values() if each.definition.cross_user}),
+    }
 
 
 def restart_confined(target: str, report: str, config_path: str) -> None:

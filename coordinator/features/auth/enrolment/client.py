@@ -31,11 +31,13 @@ class AsyncJoinTokensClient(Namespace):
         weight: float | None = None,
         zone: str = "",
         dedicated: bool = False,
+        gateway: bool = False,
     ) -> tuple[JoinToken, str]:
         """Create a token, and return it with the comma-separated addresses to join. Its secret is never sent.
 
         The token fixes the worker's role, and its settings from `pools` to `dedicated`. Those that are not given come
         from the masters' configuration. An "instance" is stateless; a "worker" holds shards and can read all state.
+        An instance serves an HTTP gateway only with `gateway`, because it then sees the tokens of all callers.
         """
         if role not in ("instance", "worker"):
             raise InvalidRequest(f'invalid role {role!r}; use "instance" or "worker"')
@@ -46,6 +48,7 @@ class AsyncJoinTokensClient(Namespace):
             weight=weight or 0,
             zone=zone,
             dedicated=dedicated,
+            gateway=gateway,
         )
         token = JoinToken()
         command = CreateJoinToken(public_key=token.public_key, node_id=node_id, uses=uses, ttl_s=ttl_s, terms=terms)

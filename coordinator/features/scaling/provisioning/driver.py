@@ -128,7 +128,7 @@ class _PoolDriver:
                     node_id=name,
                     uses=1,
                     ttl_s=ttl_s,
-                    terms=WorkerTerms(pools=[self._scope.pool]),
+                    terms=WorkerTerms(pools=[self._scope.pool], gateway=True),
                 )
             command = Command(update_instances=plan.update, cause=f"provisioning/{self._scope.pool}/{state.index}")
             await self._master.submit(command, "", None)

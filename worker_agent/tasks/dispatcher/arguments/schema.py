@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import pickle
+import re
 import signal
 import sys
 from collections.abc import Callable
@@ -15,6 +17,10 @@ from typing import Any, NoReturn
 PROBLEM_CHARS_MAX = 300
 NICENESS = 5
 
+_HIGH, _LOW = "[dD][89abAB]..", "[dD][c-fC-F].."
+_LONE_SURROGATE = re.compile(rf"\\u(?:{_HIGH}(?!\\u{_LOW})|(?<!\\u{_HIGH}\\u){_LOW})")
+"""Python parses these escapes, but a handler cannot. Escaped backslashes must be removed first."""
+
 
 def find_problem(schema: str, text: str, *, may_backtrack: bool) -> str:
     """Return why JSON text is not an object that matches the schema, or ""."""
@@ -22,6 +28,8 @@ def find_problem(schema: str, text: str, *, may_backtrack: bool) -> str:
         arguments = _DECODER.decode(text)
         if not isinstance(arguments, dict):
             raise ValueError("expected a JSON object")
+        if lone := _LONE_SURROGATE.search(text.replace(r"\\", "_")):
+            raise ValueError(f"{lone[0]} is half of a surrogate pair; send the whole character")
         # Without a validator, for example for a pattern in Python's dialect, only the handler process validates.
         if schema and (validate := compile_schema(schema, may_backtrack)):
             validate(arguments)
@@ -52,7 +60,13 @@ def _reject_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not valid JSON")
 
 
-_DECODER = json.JSONDecoder(parse_constant=_reject_constant)
+def _parse_float(text: str) -> float:
+    if math.isinf(number := float(text)):
+        raise ValueError(f"the number {text} is too large; send one below 1e308")
+    return number
+
+
+_DECODER = json.JSONDecoder(parse_constant=_reject_constant, parse_float=_parse_float)
 
 
 def _reject_reference(uri: str) -> NoReturn:

@@ -11,11 +11,12 @@ from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, table
 from coordinator.common.console.times import parse_duration_s
+from coordinator.common.tls.terms import allows_gateway
 from coordinator.features.auth.enrolment.cli.options import terms_options
 from coordinator.features.auth.enrolment.client import JoinTokensClient
 from coordinator.features.auth.enrolment.token import DEFAULT_TTL_S
 
-COLUMNS = (Column("ID"), Column("WORKER"), Column("ROLE"), Column("POOLS"), Column("USES LEFT"), Column("EXPIRES"))
+COLUMNS = tuple(map(Column, ("ID", "WORKER", "ROLE", "POOLS", "GATEWAY", "USES LEFT", "EXPIRES")))
 
 
 @click.group("join-tokens", cls=Group)
@@ -75,6 +76,7 @@ def list_tokens(session: Session) -> None:
             token.node_id or "any",
             "worker" if token.terms.holds_shards else "instance",
             ",".join(token.terms.pools) or "any",
+            "yes" if allows_gateway(token.terms) else "no",
             str(token.uses_left),
             ahead(token.expires_unix_ms, now_unix_ms()),
         ]

@@ -17,6 +17,7 @@ def _parse_labels(context: click.Context, parameter: click.Parameter, values: tu
 def terms_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add options that are named like the fields of WorkerTerms."""
     for option in (
+        click.option("--gateway", is_flag=True, help="Let an instance serve HTTP, and so see its callers' tokens."),
         click.option("--dedicated", is_flag=True, help="The worker runs only P0 tasks."),
         click.option("--zone", default="", help="The worker's failure domain."),
         click.option("--weight", type=click.FloatRange(0.01, 1000), help="The worker's share of the load."),
