@@ -246,7 +246,8 @@ def test_an_instance_may_not_widen_its_authority_with_a_definition(cluster: Loca
 @pytest.mark.parametrize("pool", ["trusted", "untrusted"])
 def test_a_cross_user_grant_needs_the_pools_option(cluster: LocalCluster, pool: str) -> None:
     """An instance gains nothing by taking a cross_user task that a shard worker has registered."""
-    joined, task = Joined(cluster, pool).join(pools=[pool]), {"name": pool, "pool": pool, "cross_user": True}
+    joined = Joined(cluster, pool).join(pools=[pool])
+    task = catalog_pb2.TaskDefinition(name=pool, pool=pool, cross_user=True)
     if pool == "trusted":
         with in_session(joined):
             register(joined, tasks=[task])
