@@ -198,6 +198,7 @@ class WorkerAgent:
         self._cluster.task_router.catalog.instance_id = self._settings.id
         if self._settings.app:
             # Load the app before joining the cluster, so that a broken one does not move any shards.
+            from worker_agent.sdk.cache.encryption import load_key
             from worker_agent.tasks.executor.executor import Executor
 
             self._executor = Executor(
@@ -207,6 +208,7 @@ class WorkerAgent:
                 self._cluster_clock,
                 lambda: self._metrics,
                 credentials.loaded.leaf.terms if credentials else None,
+                await in_thread(load_key, self._directory / "cache.key"),
                 self._confinement,
             )
             stack.push_async_callback(self._executor.close)

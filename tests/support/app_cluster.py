@@ -56,7 +56,12 @@ def app_cluster(
         pytest.MonkeyPatch.context() as patch,
         Cluster(directory, masters=masters, workers=workers, change=configure) as cluster,
     ):
-        patch.setenv("PYTHONPATH", f"{directory}{os.pathsep}{ROOT}", prepend=os.pathsep)
+        patch.setenv("PYTHONPATH", str(ROOT), prepend=os.pathsep)
+        if modules := list(directory.glob("*.py")):
+            (links := directory / "modules").mkdir()  # Handlers cannot write to a directory on PYTHONPATH.
+            for module in modules:
+                (links / module.name).symlink_to(module)
+            patch.setenv("PYTHONPATH", str(links), prepend=os.pathsep)
         cluster.start()
         cluster.wait_ready()
         wait_for_instances(cluster)

@@ -105,7 +105,7 @@ def switch_user(name: str) -> None:
 def confine(pairs: list[tuple[str, str]], options: dict[str, str]) -> None:
     """Confine this process, and switch to the user in `options`, if any."""
     sys.path.append(__file__.rsplit(os.sep, 3)[0])  # -I and -S leave this package off the path.
-    from worker_agent.process.restrictions import landlock, mounts
+    from worker_agent.process.restrictions import landlock, mounts, seccomp
 
     hidden, read_only, own = ([path for name, path in pairs if name == kind] for kind in ("hide", "read-only", "own"))
     try:
@@ -116,6 +116,7 @@ def confine(pairs: list[tuple[str, str]], options: dict[str, str]) -> None:
         if "user" in options:
             switch_user(options["user"])
         landlock.enforce(ruleset)
+        seccomp.enforce()
     except OSError as error:
         raise SetupError(f"{CONFINE_ERROR}{error.filename}: {error.strerror}") from None
 

@@ -213,12 +213,18 @@ def _scan_proc() -> Table:
             state, parent, started = _read_stat(int(name))
             if state in "ZX":
                 continue
-            run_id = b""
-            with contextlib.suppress(OSError), open(f"/proc/{name}/environ", "rb") as file:
-                entries = [entry for entry in file.read().split(b"\0") if entry.startswith(prefix)]
-                run_id = entries[0].removeprefix(prefix) if entries else b""
+            entries = [entry for entry in _read_variables(name).split(b"\0") if entry.startswith(prefix)]
+            run_id = entries[0].removeprefix(prefix) if entries else b""
             table[int(name)] = (parent, started, run_id.decode("ascii", errors="replace"))
     return table
+
+
+def _read_variables(pid: str) -> bytes:
+    """Return a process's environment, or else its arguments, where a handler process repeats its run id."""
+    for name in ("environ", "cmdline"):
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/{name}", "rb") as file:
+            return file.read()
+    return b""
 
 
 def _read_stat(pid: int) -> tuple[str, int, float]:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import secrets
 import threading
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, Self, TypeVar, cast
 
@@ -25,6 +26,8 @@ class SdkSettings:
     llm: LlmSettings
     cache: CacheSettings
     browser: BrowserSettings
+    cache_key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)
+    """Encrypts the disk tier of the cache. Processes share entries only if they have the same key."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, directory: Path) -> Self:

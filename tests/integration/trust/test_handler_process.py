@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import json
 import os
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -20,6 +22,7 @@ from coordinator.api.v1 import types_pb2
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.runtime.files import write_durably
 from coordinator.dev.app import inspect_app
+from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.cron.model import CronJobSpec
 from tests.support.app_cluster import app_cluster, wait_for_instances
@@ -42,6 +45,7 @@ REFUSED = DENIED | {"EROFS", "EBUSY", "EXDEV"}
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     home = tmp_path_factory.mktemp("home")
     (project := home / "project").mkdir()
+    (home / "app").mkdir()
     (state := home / ".local/state/coordinator/quickstart").mkdir(parents=True)
     for secret in (
         state / "operator.key",
@@ -63,6 +67,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         patch.chdir(project)
         patch.delenv("XDG_STATE_HOME", raising=False)
         patch.setenv("HOME", str(home))
+        patch.setenv("PYTHONPATH", f"{home}/app:{home}/missing", prepend=os.pathsep)
         patch.setenv("CONSUL_HTTP_TOKEN_FILE", str(home / "consul-token"))
         patch.setenv("CLUSTER__LLM__BASE_URL", "http://127.0.0.1:1/secret")
         with app_cluster(project / "cluster", f"{APP}:app", workers=1, change=change, hidden_paths=("~/listed",)) as it:
@@ -98,9 +103,13 @@ def unexpected(outcomes: dict[str, str], expected: set[str]) -> dict[str, str]:
     return {statement: outcome for statement, outcome in outcomes.items() if outcome not in expected}
 
 
+def failing(scripts: list[str]) -> list[str]:
+    return [f"assert subprocess.call({script!r}, shell=True) not in (0, 127)" for script in scripts]
+
+
 def private_files(cluster: LocalCluster) -> list[str]:
     data, home = cluster.directory / "data", Path.home()
-    files = [cluster.config_path, *cluster.certificates.glob("*.key"), data / "m1/lock"]
+    files = [cluster.config_path, *cluster.certificates.glob("*.key"), data / "m1/lock", data / "w1/cache.key"]
     files += [min(data.glob("w1/shards/*.sqlite")), home / ".local/state/coordinator/quickstart/operator.key"]
     return [str(file) for file in (*files, home / "consul-token", home / "job-secret")]
 
@@ -161,10 +170,72 @@ def test_ordinary_work_is_allowed(cluster: LocalCluster, run: Run) -> None:
         "child = subprocess.Popen(['sleep', '60'], stdout=subprocess.DEVNULL); child.kill(); child.wait()",
         "import sqlite3; db = sqlite3.connect('app.db'); db.execute('pragma journal_mode=wal'); db.close()",
         "Path.home().joinpath('.cache/huggingface/hub').mkdir(parents=True, exist_ok=True)",
+        "open('/dev/stderr', 'w').close()",
+        "subprocess.run(['bash', '-ec', 'echo > /dev/stderr; cat <(:)'], check=True)",
+        "import resource as r; [r.prlimit(pid, r.RLIMIT_CORE, (0, 0)) for pid in (0, os.getpid())]",
+        "subprocess.run('ulimit -n 99 && prlimit --cpu=9 nice ionice -c3 chrt -b 0 true', shell=True, check=True)",
+        "import psutil; psutil.Process().memory_info(); psutil.Process(os.getppid()).rlimit(psutil.RLIMIT_CPU)",
         "list(map(os.close, os.openpty()))",
         "Path('cluster/data/_apps/w1/own').write_text('x')",
     ]
     assert not unexpected(run(cluster, statements), {"ok"})
+
+
+def test_tools_may_not_read_the_memory_or_open_files_of_the_handler_process(cluster: LocalCluster) -> None:
+    Path("innocent").symlink_to("/proc/self")
+    paths = ["/proc/self/mem", "/proc/thread-self/mem", "/proc/self/root/proc/self/mem", "innocent/task/../mem"]
+    paths += ["/proc/self/fd/0", "/dev/fd/1", "/dev/stdout", "/proc/thread-self/fd/2"]
+    statements = [f"open({path!r}, 'rb').close()" for path in paths]
+    statements += ["os.open(f'/proc/{max(os.listdir(\"/proc/self/task\"))}/mem'.encode(), os.O_RDONLY)"]
+    statements += ["next(Path('/proc/self/map_files').iterdir()).read_bytes()"]
+    assert not unexpected(in_handler(cluster, statements), DENIED)
+    scripts = [f": < {path}" for path in ("/proc/$PPID/mem", "/proc/$PPID/fd/0", "/proc/$PPID/maps", "/dev/stderr")]
+    seize = "import ctypes, sys; sys.exit(ctypes.CDLL(None).ptrace(0x4206, int(sys.argv[1]), 0, 0))"
+    scripts += [f"{sys.executable} -c '{seize}' $PPID"]
+    assert not unexpected(in_handler(cluster, failing(scripts)), {"ok"})
+
+
+def test_tools_may_not_read_or_forge_the_private_cache(cluster: LocalCluster) -> None:
+    def inbox(user: str, put: str = "") -> object:
+        return cluster.client().tasks.submit("inbox", {"put": put}, user=user).result(timeout_s=WAIT_S)
+
+    for user in ("ann", "bob", "eve"):
+        inbox(user, f"mail of {user}")
+    directory = cluster.directory / "data/_apps/w1/cache"
+    assert not [file for file in directory.iterdir() if b"mail of" in file.read_bytes()]
+    with closing(sqlite3.connect(directory / "entries.db")) as database, database:
+        database.execute("UPDATE fleet_cache SET value = (SELECT value FROM fleet_cache WHERE rowid = 3)")
+    cluster.restart("w1")  # This empties the memory tier.
+    wait_for_instances(cluster)
+    assert [inbox(user) for user in ("ann", "bob", "eve")] == ["", "", "mail of eve"]
+
+
+@pytest.mark.parametrize("run", [in_handler, in_job])
+def test_may_not_change_the_limits_or_priority_of_another_process(cluster: LocalCluster, run: Run) -> None:
+    # Linux itself protects only the priority of a process that has capabilities, so try a child too.
+    changes = ["prlimit --cpu=999 --pid", "renice -n 19 -p", "ionice -c3 -p", "chrt -i -p 0"]
+    scripts = [f"{change} {cluster.process(each).process_id}" for change in changes for each in ("m1", "w1")]
+    scripts += [f"sleep 1 & {change} $!" for change in changes] + ["setsid -w renice -n 19 -g 0"]
+    if os.geteuid() == 0:
+        scripts += [f"echo 1000 > /proc/{cluster.process('m1').process_id}/oom_score_adj"]
+    assert not unexpected(run(cluster, failing(scripts)), {"ok"})
+
+
+@pytest.mark.parametrize("run", [in_handler, in_job])
+def test_may_not_write_to_the_import_path_of_the_worker(cluster: LocalCluster, run: Run) -> None:
+    entries = [Path.home() / "app", Path.home() / "missing", Path(worker_agent.__file__).parents[1]]
+    entries += [Path(entry) for entry in sys.path if entry.endswith(".__path_hook__")]
+    scripts = [f"rm -df {each}; mkdir -p {each} && touch {each}/usercustomize.py" for each in entries]
+    assert not unexpected(run(cluster, failing(scripts)), {"ok"})
+
+
+def test_a_working_directory_on_the_import_path_is_read_only(tmp_path: Path) -> None:
+    (tmp_path / "mine.py").write_text("open('sitecustomize.py', 'w')")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(tmp_path)
+        patch.setenv("PYTHONPATH", ".", prepend=os.pathsep)
+        with pytest.raises(LocalError, match=r"Read-only file system|Permission denied"):
+            inspect_app("mine:app", None)
 
 
 def test_the_browser_starts(cluster: LocalCluster) -> None:

@@ -16,6 +16,7 @@ from coordinator.common.runtime.files import make_private_directory
 from worker_agent.process import exec_limited
 from worker_agent.process.bytecode import BYTECODE_VARIABLE
 from worker_agent.process.confinement import policy
+from worker_agent.process.confinement.memory import CONFINED_VARIABLE
 from worker_agent.process.restrictions import kernel
 from worker_agent.process.restrictions.paths import is_within, outermost, without_nested
 
@@ -68,11 +69,11 @@ def plan_confinement(
     if not settings.confine:
         return Confinement(gaps=(f"{UNCONFINED}, because worker.confine is false",))
     if not kernel.landlock_abi():
-        return Confinement(gaps=find_gaps(0, "", []))
+        return Confinement(gaps=find_gaps(0, ""))
     if own:
         make_private_directory(own.parent)
         make_private_directory(own)
-    read_only, writable = policy.code_paths(settings.app, source)
+    read_only = policy.code_paths()
     needed = policy.needed_paths(config.llm.api_key_file, sys.prefix, *sys.path)
     private = list(policy.spare(policy.secrets_of_worker(config, settings, source), needed))
     hidden = private + without_nested(list(policy.spare(policy.secrets_of_account(), needed)))
@@ -83,7 +84,7 @@ def plan_confinement(
     with_mounts += [*_repeat("--read-only", policy.app_sources(settings.app)), "--confine", "mounts"]
     # Only an attempt shows whether mounts work: some systems allow the namespace, and then refuse them.
     mount_problem = _try(with_mounts)
-    gaps = find_gaps(kernel.landlock_abi(), mount_problem, writable)
+    gaps = find_gaps(kernel.landlock_abi(), mount_problem)
     if not mount_problem:
         return Confinement(tuple(with_mounts), tuple(variables.items()), gaps, tuple(without_nested(private)))
     # Landlock denies new files in a directory above a protected path.
@@ -103,7 +104,7 @@ def _repeat(option: str, paths: Iterable[str | Path]) -> list[str]:
 
 def _variables(hidden: list[str], own: Path | None) -> dict[str, str]:
     """Give the processes a usable home directory and bytecode cache."""
-    variables = {}
+    variables = {CONFINED_VARIABLE: "1"}
     home = os.path.realpath(os.path.expanduser("~"))
     if own and any(is_within(home, path) for path in outermost(hidden)):
         variables["HOME"] = home = str(own)
@@ -122,7 +123,7 @@ def _try(options: list[str]) -> str:
     return (reason or f"exit status {done.returncode}") if done.returncode else ""
 
 
-def find_gaps(abi: int, mount_problem: str, writable_imports: list[str]) -> tuple[str, ...]:
+def find_gaps(abi: int, mount_problem: str) -> tuple[str, ...]:
     """Describe what is not enforced with this version of Landlock, which is 0 for none."""
     if not abi:
         return (f"{UNCONFINED}, because Landlock is not available; run the app under a separate account",)
@@ -135,10 +136,5 @@ def find_gaps(abi: int, mount_problem: str, writable_imports: list[str]) -> tupl
             f"handlers and cron jobs can list the worker's files, change their modes{truncate} and change the app's"
             " code, and cannot create files directly in a directory above the worker's, because"
             f" mount namespaces are not available ({mount_problem})"
-        )
-    if writable_imports:
-        gaps.append(
-            f"handlers and cron jobs can write to {', '.join(writable_imports)}, from which the worker imports; start"
-            " `worker-agent` in the app's directory, and remove that from PYTHONPATH"
         )
     return tuple(gaps)

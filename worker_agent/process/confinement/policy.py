@@ -41,7 +41,8 @@ LOGIN_PATHS = (
 SERVICE_SOCKETS = ("/run/systemd/private", "/run/user/{uid}/bus", "/run/user/{uid}/systemd", "/tmp/tmux-{uid}")
 ROOT_SERVICE_SOCKETS = ("/run/dbus/system_bus_socket",)
 """Their servers start programs for this account, without confinement."""
-KERNEL_SETTINGS = ("/proc/sys", "/proc/sysrq-trigger")
+ROOT_PATHS = ("/proc",)
+"""The settings of the kernel and of other processes. Other accounts write there to start Chromium's sandbox."""
 GENERATED_MARKERS = ("quickstart.json", "join.json", "worker.log")
 """Files that show that a directory was created for a daemon, and holds nothing else."""
 _DAEMON_COMMAND = re.compile(
@@ -136,13 +137,13 @@ def spare(paths: Iterable[str], needed: list[str]) -> Iterator[str]:
             yield from spare((entry for entry in entries_of(real) if not os.path.islink(entry)), needed)
 
 
-def code_paths(app: str, source: Path | None) -> tuple[list[str], list[str]]:
-    """Return what a worker executes when it starts: the paths to make read-only, and those that must stay writable.
+def code_paths() -> list[str]:
+    """Return the paths to make read-only, because the worker or its account executes what is in them.
 
-    An import directory stays writable if it is also the app's: it holds the app's module, the configuration, or the
-    working, home or temporary directory.
+    They include the worker's whole import path, even the app's or the working directory: Python imports
+    `sitecustomize` and optional modules from any entry.
     """
-    paths = [*SYSTEM_PATHS, *(KERNEL_SETTINGS if os.geteuid() == 0 else ())]
+    paths = [*SYSTEM_PATHS, *(ROOT_PATHS if os.geteuid() == 0 else ())]
     paths += filter(os.path.exists, (os.path.expanduser(f"~/{name}") for name in LOGIN_PATHS))
     paths += [*coordinator.__path__, str(Path(__file__).parents[2]), *site.getsitepackages()]
     for prefix in {sys.prefix, sys.base_prefix}:
@@ -152,14 +153,20 @@ def code_paths(app: str, source: Path | None) -> tuple[list[str], list[str]]:
             with suppress(OSError):  # Otherwise a handler could create it.
                 os.makedirs(optional, exist_ok=True)
             paths.append(os.path.abspath(optional))
-    needed = needed_paths(os.path.expanduser("~"), str(source.parent) if source else "")
-    writable: list[str] = []
-    for entry in filter(os.path.exists, map(os.path.abspath, sys.path)):
-        if any(is_within(entry, path) for path in paths):
-            continue
-        is_shared = _has_app(entry, app) or any(is_within(each, os.path.realpath(entry)) for each in needed)
-        (writable if is_shared else paths).append(entry)
-    return list(spare(paths, needed_paths())), list(dict.fromkeys(writable))
+    paths = list(spare(paths, needed_paths()))
+    for entry in map(os.path.abspath, sys.path):
+        if not any(is_within(os.path.realpath(entry), os.path.realpath(path)) for path in paths):
+            with suppress(OSError):  # Otherwise a handler could create it.
+                _reserve(entry)
+        paths.append(entry)
+    return paths
+
+
+def _reserve(entry: str) -> None:
+    if entry.endswith(".__path_hook__"):  # From `pip install -e`. A directory would take the place of its import hook.
+        Path(entry).touch(exist_ok=False)
+    else:
+        os.makedirs(entry, exist_ok=True)
 
 
 def app_sources(app: str) -> list[str]:
@@ -168,8 +175,3 @@ def app_sources(app: str) -> list[str]:
     stems = [os.path.join(root, *names[:end]) for root in (".", *sys.path) for end in range(1, len(names) + 1)]
     files = [os.path.abspath(stem + suffix) for stem in stems for suffix in (".py", "/__init__.py")]
     return list(filter(os.path.isfile, dict.fromkeys(files))) if app else []
-
-
-def _has_app(directory: str, app: str) -> bool:
-    name = app.partition(":")[0].partition(".")[0]
-    return any(os.path.exists(os.path.join(directory, name + suffix)) for suffix in ("", ".py") if name)

@@ -1,1 +1,1 @@
-"""Apply mounts and Landlock to this process. ../confinement/ decides what to protect."""
+"""Apply mounts, Landlock and seccomp to this process. ../confinement/ decides what to protect."""

@@ -6,6 +6,7 @@ neither mounts nor capabilities.
 
 import ctypes
 import os
+import struct
 import sys
 
 CLONE_NEWNS, CLONE_NEWUSER = 0x20000, 0x10000000
@@ -17,7 +18,8 @@ _MOUNT_SETATTR, _LANDLOCK_CREATE_RULESET, _LANDLOCK_ADD_RULE, _LANDLOCK_RESTRICT
 """System call numbers, which are the same on all architectures but Alpha and MIPS."""
 _AT_FDCWD, _AT_RECURSIVE, _MOUNT_ATTR_RDONLY = -100, 0x8000, 1
 _LANDLOCK_CREATE_RULESET_VERSION = _LANDLOCK_RULE_PATH_BENEATH = 1
-_PR_SET_NO_NEW_PRIVS = 38
+_PR_SET_DUMPABLE, _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS = 4, 22, 38
+_SECCOMP_MODE_FILTER = 2
 _CAPABILITY_VERSION_3 = 0x20080522
 
 _libc = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
@@ -65,6 +67,18 @@ def restrict_self(ruleset: int) -> None:
     _call("prctl", _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)  # This also stops exec from giving root its capabilities back.
     _call("syscall", _LANDLOCK_RESTRICT_SELF, ruleset, 0, what="landlock_restrict_self")
     _call("capset", _u32(_CAPABILITY_VERSION_3, 0), _u32(0, 0, 0, 0, 0, 0))
+
+
+def add_seccomp_filter(instructions: list[bytes]) -> None:
+    """Filter the system calls of this thread and its descendants."""
+    code = ctypes.create_string_buffer(b"".join(instructions))
+    program = struct.pack("HP", len(instructions), ctypes.addressof(code))
+    _call("prctl", _PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, program, 0, 0, what="seccomp")
+
+
+def set_undumpable() -> None:
+    """Require CAP_SYS_PTRACE to inspect this process, until it executes another program."""
+    _call("prctl", _PR_SET_DUMPABLE, 0, 0, 0, 0)
 
 
 def unshare(flags: int) -> None:

@@ -30,12 +30,10 @@ def build_ruleset(hidden: list[str], read_only: list[str], own: list[str]) -> in
     writing = handled & ~(EXECUTE | READ_FILE | READ_DIR | MAKE_CHAR | MAKE_BLOCK)
     unreadable = outermost(hidden) + [path for path in entries_of("/dev") if _is_raw_device(path)]
     links = [entry for path in hidden + read_only for entry in route(path) if os.path.islink(entry)]
-    # A rule for each entry of /proc would miss later processes. Only root can change the kernel's settings there.
-    frozen = ["/proc" if path.startswith("/proc/") else path for path in outermost(read_only)]
     rules = {"/": READ_DIR}
     for rights, paths in (
         (EXECUTE | READ_FILE, all_except(unreadable)),
-        (writing, all_except(unreadable + frozen + links)),
+        (writing, all_except(unreadable + outermost(read_only) + links)),
         (EXECUTE | READ_FILE | writing, outermost(own)),
     ):
         rules |= {path: rules.get(path, 0) | rights for path in paths}

@@ -22,6 +22,7 @@ from cachetools import LRUCache
 
 from coordinator.common.model.clock import Clock, SystemClock
 from coordinator.common.runtime.backoff import Backoff
+from worker_agent.sdk.cache.encryption import EncryptedStore
 from worker_agent.sdk.cache.entry import Entry
 from worker_agent.sdk.cache.stores import DiskStore, PostgresStore, RedisStore
 from worker_agent.sdk.cache.tier import Tier
@@ -72,7 +73,7 @@ class TieredCache:
             self._tiers.append(Tier("postgres", PostgresStore(options.postgres_url), options.persistent_ttl_s))
         else:
             disk = DiskStore(Path(settings.directory, "cache", "entries.db"), options.disk_bytes_max)
-            self._tiers.append(Tier("disk", disk, options.persistent_ttl_s))
+            self._tiers.append(Tier("disk", EncryptedStore(disk, settings.cache_key), options.persistent_ttl_s))
 
     async def close(self) -> None:
         """Finish background writes and disconnect."""

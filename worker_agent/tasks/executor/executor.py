@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, session_pb2, task_pb2
@@ -58,6 +59,7 @@ class Executor:
         clock: Clock,
         metrics: Callable[[], session_pb2.NodeMetrics],
         terms: WorkerTerms | None,
+        cache_key: str,
         confinement: Confinement = NO_CONFINEMENT,
     ) -> None:
         self._terms = terms
@@ -68,7 +70,7 @@ class Executor:
         self._catalog = cluster.task_router.catalog
         self._clock = clock
         self._metrics = metrics
-        sdk = SdkSettings.from_config(config, app_directory(config, settings.id))
+        sdk = replace(SdkSettings.from_config(config, app_directory(config, settings.id)), cache_key=cache_key)
         self.recorded = RecordedMetrics(clock.monotonic())
         self._supervisor = Supervisor(settings, sdk, self.recorded, self._send_status, confinement)
         self.cache = CacheVersions(cluster)

@@ -14,12 +14,12 @@ import os
 import sys
 import traceback
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple, assert_never
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
+from worker_agent.process.confinement import memory
 from worker_agent.sdk import metrics
 from worker_agent.sdk.app import App
 from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled
@@ -193,8 +193,8 @@ def main(target: str) -> None:
     """Serve the app until the executor closes the connection."""
     endpoint = os.environ.pop(ENDPOINT_VARIABLE)
     faulthandler.enable(all_threads=False)
-    with contextlib.suppress(OSError):  # Under memory pressure, Linux should kill this process before the worker.
-        Path("/proc/self/oom_score_adj").write_text("1000")
+    if is_confined := memory.CONFINED_VARIABLE in os.environ:
+        memory.hide_from_programs()
     logs = LogWriter(os.dup(sys.stdout.fileno()))  # The app may close or redirect the original.
     capture_output()
     loop = new_shared_loop()
@@ -204,6 +204,8 @@ def main(target: str) -> None:
         app = load_app(target)  # Before the loop starts, because the module may call asyncio.run().
     except ConfigError as error:
         app = error
+    if is_confined:
+        memory.hide_from_file_tools()  # After the import, which it would slow down.
     gc.freeze()
     run_to_end(loop, _serve(app, logs, endpoint))
 

@@ -15,6 +15,7 @@ import secrets
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Protocol
 
 import psutil
@@ -27,6 +28,7 @@ from worker_agent.process.child import RunProcess, describe_exit
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.environment import without_secrets
 from worker_agent.process.watchdog import Watchdog
+from worker_agent.process.watchdog_main import RUN_ID_VARIABLE
 from worker_agent.quotas.process_limits import limit_process
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runtime import Invocation, R, Request, Response, RuntimeRequest
@@ -58,6 +60,12 @@ LOG_END_S_MAX = 5.0
 _REQUESTS = RequestDecoder[RuntimeRequest](RuntimeRequest)
 _encode_strictly = json.JSONEncoder(ensure_ascii=False, allow_nan=False, check_circular=False).encode
 _log = logging.getLogger(__name__)
+
+
+def _prefer_to_kill(process_id: int) -> None:
+    """Under memory pressure, Linux should kill a handler process before the worker."""
+    with contextlib.suppress(OSError):
+        Path(f"/proc/{process_id}/oom_score_adj").write_text("1000")
 
 
 class RunningAttempt(Protocol):
@@ -251,8 +259,10 @@ class HandlerProcess:
             with contextlib.closing(await asyncio.start_server(self._accept, "127.0.0.1", 0)) as self._listener:
                 endpoint = f"{self._listener.sockets[0].getsockname()[1]}:{self._token}"
                 command = [sys.executable, "-P", "-u", "-m", f"{__package__}.handler_main", self._settings.app]
+                command.append(f"{RUN_ID_VARIABLE}={run_id}")  # Only root can read the environment of this process.
                 environment = {**without_secrets(), **dict(self._confinement.variables), ENDPOINT_VARIABLE: endpoint}
                 self._child = await RunProcess.start(self._confinement.wrap(command), environment, run_id, self)
+                _prefer_to_kill(self._child.process_id)
                 exited = asyncio.create_task(self._child.wait())
                 exited.add_done_callback(self._end)
                 await self._ending.wait()

@@ -316,7 +316,7 @@ def test_a_failed_startup_hook_is_retried_and_pools_get_their_processes(tmp_path
         "app.pool('own', processes=1)\n"
         "@app.on_startup\n"
         "def fail_once():\n"
-        "    if not (flag := Path(__file__).with_name('failed')).exists():\n"
+        "    if not (flag := Path(__file__).resolve().with_name('failed')).exists():\n"
         "        raise OSError(flag.touch())\n"
     )
     with app_cluster(tmp_path, "flaky:app", workers=1, pools=("default", "own")) as cluster:

@@ -57,8 +57,7 @@ def test_without_landlock_the_worker_runs_and_says_so(monkeypatch: pytest.Monkey
 
 
 def test_each_missing_mechanism_is_a_gap() -> None:
-    assert not find_gaps(kernel.SIGNALS_ABI, "", [])
-    signals, mounts, imports = find_gaps(2, "not permitted", ["/app"])
+    assert not find_gaps(kernel.SIGNALS_ABI, "")
+    signals, mounts = find_gaps(2, "not permitted")
     assert "signal" in signals
     assert "truncate" in mounts
-    assert "/app" in imports

@@ -42,7 +42,8 @@ class Fleet:
 
     def process(self, **options: Any) -> TieredCache:
         config = ClusterConfig(cache=replace(self.settings, **options))
-        self.caches.append(TieredCache(SdkSettings.from_config(config, self.directory), self.clock))
+        settings = replace(SdkSettings.from_config(config, self.directory), cache_key="shared")
+        self.caches.append(TieredCache(settings, self.clock))
         return self.caches[-1]
 
     async def cache_version(self, key: str) -> tuple[int | None, CacheTuning]:

@@ -23,7 +23,7 @@ APP = """
 import asyncio, os, pathlib
 from worker_agent import App
 
-here = pathlib.Path(__file__).parent
+here = pathlib.Path(__file__).resolve().parent
 assert not (here / "broken").exists()
 assert "WORKER_AGENT_TOKEN" not in os.environ
 app = App()
