@@ -207,6 +207,7 @@ class WorkerAgent:
         self._cluster.task_router.catalog.instance_id = self._settings.id
         if self._settings.app:
             # Load the app before joining the cluster, so that a broken one does not move any shards.
+            from worker_agent.sdk.cache.encryption import load_key
             from worker_agent.tasks.executor.executor import Executor
 
             self._executor = Executor(
@@ -216,6 +217,7 @@ class WorkerAgent:
                 self._cluster_clock,
                 lambda: self._metrics,
                 credentials.loaded.leaf.terms if credentials else None,
+                await in_thread(load_key, self._directory / "cache.key"),
                 self._confinement,
             )
             stack.push_async_callback(self._executor.close)
@@ -373,7 +375,7 @@ class WorkerAgent:
         self._timers = Timers(self._shards, local, self._cluster.task_router, self._dispatchers.task_id_key)
         self._state.core.on_write = self._timers.on_write
         self._tokens = TokenVerifier(self._cluster.tokens.sync, self._clock, masters.digests)
-        callers = Callers(self._tokens, grants, self._cluster.task_router.catalog)
+        callers = Callers(self._tokens, grants, self._cluster.task_router.catalog, self._config.tasks)
         intake = Intake(self._dispatchers, callers, self._cluster.quotas, self._config.tasks)
         self._quotas = QuotaService(self._shards, self._cluster.quotas, self._cluster_clock, state.min_in_sync, grants)
         self._guard = Guard(
