@@ -75,6 +75,13 @@ async def converse(ctx: Context, text: str, failure_marker: str) -> str:
 
 
 @app.task
+async def read_and_wait(ctx: Context) -> int:
+    text = await ctx.state.get("text")
+    await ctx.wait_for("go")
+    return len(text)
+
+
+@app.task
 async def crowded(ctx: Context) -> None:
     """Change as many keys and schedules as one task may."""
     for number in range(100):

@@ -139,7 +139,7 @@ def test_one_turn_takes_appends_schedules_and_waits_through_a_retry(client: Clus
     gate.touch()
     with closing(turn.stream(WAIT_S)) as stream:
         reminder = next(stream)
-    wait_until(lambda: client.state.length(user, "sizes"), WAIT_S, "the commit point")
+    wait_until(lambda: client.state.length(user, "sizes"), "the commit point")
     assert [json.loads(each.value) for each in client.state.read(user, ["draft"]).entries] == [TEXT + "".join(texts)]
     assert [each.name for each in client.schedules.list(user=user)] == ["heartbeat"]
     turn.signal("approval", "done")
@@ -300,3 +300,23 @@ def test_blobs_survive_a_failover_collection_and_a_restore(tmp_path: Path, has_b
             wait_for_instances(cluster)
             assert (client.blobs.get("ann", "film"), client.tasks.handle(done.id).result(WAIT_S)) == (film, TEXT)
             assert bool(s3.objects()) == has_bucket
+
+
+@pytest.mark.campaign
+def test_a_waiting_task_keeps_the_large_value_that_it_has_read(tmp_path: Path) -> None:
+    with large_cluster(tmp_path, BlobSettings(grace_s=2)) as cluster:
+        client = cluster.client()
+        client.state.put("ann", "text", json.dumps(TEXT).encode())
+        task = client.tasks.submit("read_and_wait", user="ann")
+        wait_until(lambda: task.get().wait.signals, "the task waits")
+        client.state.delete("ann", "text")
+        used_bytes = client.blobs.usage("ann").used_bytes
+        for _ in range(2):  # Each is a whole round of collection.
+            client.blobs.put("ann", "canary", DATA)
+            client.blobs.delete("ann", "canary")
+            wait_until(lambda: client.blobs.usage("ann").used_bytes <= used_bytes, "the canary is collected")
+        cluster.kill("w1")
+        cluster.start(["w1"])
+        task.signal("go")
+        assert task.result(WAIT_S) == len(TEXT)
+        wait_until(lambda: not client.blobs.usage("ann").used_bytes, "the value is collected")

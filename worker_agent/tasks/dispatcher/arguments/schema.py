@@ -40,6 +40,7 @@ class CompressedText(NamedTuple):
             return "expected a JSON object in UTF-8"
         return find_problem(schema, self.before + text + self.after, may_backtrack=True)
 
+
 _HIGH, _LOW = "[dD][89abAB]..", "[dD][c-fC-F].."
 _LONE_SURROGATE = re.compile(rf"\\u(?:{_HIGH}(?!\\u{_LOW})|(?<!\\u{_HIGH}\\u){_LOW})")
 """Python parses these escapes, but a handler cannot. Escaped backslashes must be removed first."""
