@@ -10,10 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import zip_longest
 
-from coordinator.client import ClusterClient, TaskHandle
+from coordinator.client import ClusterClient
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import wait_until
 from coordinator.dev.quickstart import READY_TIMEOUT_S
+from coordinator.features.tasks.client import TaskHandle
 
 USERS = 12
 BURST = 4

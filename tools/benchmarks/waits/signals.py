@@ -39,7 +39,7 @@ class Waiter:
         begun_s, continued_s = await self.result()
         if (begun_s > sent_s) != is_parked:  # A parked handler runs again from the top.
             raise TurnError(f"the handler was {'still in memory' if is_parked else 'already parked'}")
-        return 1_000 * (continued_s - sent_s)
+        return 1_000 * float(continued_s - sent_s)
 
 
 Begin = Callable[[int], Awaitable[Waiter]]
