@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import aiohttp
@@ -70,18 +71,19 @@ async def start_ours(testbed: Testbed, http: aiohttp.ClientSession) -> Begin:
 async def start_restate(testbed: Testbed, http: aiohttp.ClientSession) -> Begin:
     """Start the nodes and one app process."""
     urls, daemons = await launch_restate(testbed, http, APPS)
+    invoke = partial(http.post, skip_auto_headers=["Content-Type"])  # A handler without input refuses that header.
     for url in urls:
-        await when_ready(http.post, f"{url}/agent/ready/awakeable", *daemons)
+        await when_ready(invoke, f"{url}/agent/ready/awakeable", *daemons)
 
     async def begin(number: int) -> Waiter:
         url = urls[number % NODES]
         agent, key = f"{url}/agent/user{number}", {"Idempotency-Key": "wait"}  # The key makes it keep the result.
-        await call(http.post, f"{agent}/wait/send", headers=key)
-        while not (name := await call(http.post, f"{agent}/awakeable")):  # noqa: ASYNC110
+        await call(invoke, f"{agent}/wait/send", headers=key)
+        while not (name := await call(invoke, f"{agent}/awakeable")):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         return Waiter(
             lambda: call(http.post, f"{url}/restate/awakeables/{name}/resolve", json=True),
-            lambda: call(http.post, f"{agent}/wait", headers=key),
+            lambda: call(invoke, f"{agent}/wait", headers=key),
         )
 
     return begin
