@@ -111,8 +111,10 @@ class AuthorizationInterceptor(aio.ServerInterceptor):
                 with self._tracked(peer) as stream:
                     request = stream.filter(request) if has_request_stream else request
                     async with aclosing(behaviour(request, context)) as responses:
+                        write: Callable[[Any], Awaitable[None]] = partial(_write_first, context)
                         async for response in responses:
-                            await context.write(response)
+                            await write(response)
+                            write = context.write
 
         return call
 
@@ -157,6 +159,16 @@ class AuthorizationInterceptor(aio.ServerInterceptor):
             raise
         finally:
             self._streams.discard(stream)
+
+
+async def _write_first(context: Context, response: object) -> None:
+    """Finish the write even if cancelled. Otherwise gRPC sends the headers again with the status, and that fails."""
+    writing = asyncio.ensure_future(context.write(response))
+    try:
+        await asyncio.shield(writing)
+    except asyncio.CancelledError:
+        await asyncio.gather(writing, return_exceptions=True)
+        raise
 
 
 @contextmanager

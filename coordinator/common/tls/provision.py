@@ -61,7 +61,9 @@ def has_worker_certificate(directory: Path, cluster: str, settings: WorkerSettin
     if not has_valid_certificate(directory, Identity(cluster, Role.INSTANCE, settings.id), now):
         return False
     path = leaf_files(directory, Role.INSTANCE, settings.id).certificate
-    return parse_peer(path.read_bytes()).terms == _terms(settings)
+    terms = parse_peer(path.read_bytes()).terms
+    # No setting asks for a gateway: only a join token or `certs issue` decides that.
+    return settings.stateless and terms == complete_terms(WorkerTerms(gateway=bool(terms and terms.gateway)), settings)
 
 
 def _terms(settings: WorkerSettings) -> WorkerTerms | None:

@@ -19,6 +19,7 @@ from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import daemon_credentials, open_channel
 from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.dev.quickstart import with_cross_user_instances
 from coordinator.features.auth.tokens.sign_in import sign_in_link
 from coordinator.features.tasks.model import CLASSES
 from tests.support.app_cluster import app_cluster
@@ -55,7 +56,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     def change(config: ClusterConfig) -> ClusterConfig:
         first, second = config.workers
         workers = replace(first, app=""), replace(second, stateless=True, gateway_origins=(ORIGIN,))
-        placement = replace(config.placement, replicas=1)
+        placement, config = replace(config.placement, replicas=1), with_cross_user_instances(config, ["default"])
         return replace(config, placement=placement, worker=replace(config.worker, app=""), workers=workers)
 
     with app_cluster(tmp_path_factory.mktemp("users"), "tests.support.apps.users:app", change=change) as running:

@@ -169,7 +169,7 @@ def test_the_pods_form_a_cluster_and_roll(
         pod.wait("readiness")
     admin = masters[0].host
     admin.run("clusterctl wait --wait-timeout 90")
-    assert workers[0].host.run("find /data -name '*.key' -printf %f") == "worker-fleet-worker-0.key"
+    assert workers[0].host.run("find /data -name '*.key' ! -name cache.key -printf %f") == "worker-fleet-worker-0.key"
 
     with running_load(admin.prefix) as wait_for_progress:
         for pod in (masters[2], workers[2], workers[1]):

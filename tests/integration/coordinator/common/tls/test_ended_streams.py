@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator
 from typing import Any
 from unittest import mock
@@ -16,11 +17,15 @@ from coordinator.common.tls import interceptor
 from tests.support.waiting import WAIT_S
 
 
-async def test_a_stream_that_ends_during_a_write_gets_a_status() -> None:
+@pytest.mark.parametrize("write", [0, 3])
+async def test_a_stream_that_ends_during_a_write_gets_a_status(write: int) -> None:
     """Without one the caller would not reconnect, and a replica would go silent after a CA rotation."""
 
     async def flood(request: bytes, context: object) -> AsyncIterator[bytes]:
-        while True:
+        for number in itertools.count():
+            if number == write:
+                credentials.find_problem.return_value = "revoked"
+                asyncio.get_running_loop().call_soon(guard.end_refused_streams)
             yield b"x"
 
     credentials: Any = mock.Mock(**{"find_problem.return_value": "", "policy.is_outsider.return_value": False})
@@ -35,9 +40,6 @@ async def test_a_stream_that_ends_during_a_write_gets_a_status() -> None:
             async with aio.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
                 method: Any = channel.unary_stream("/Test/Flood")
                 call = method(b"")
-                await call.read()
-                credentials.find_problem.return_value = "revoked"
-                guard.end_refused_streams()
                 with pytest.raises(aio.AioRpcError, match="no longer accepted"):
                     await asyncio.wait_for(_drain(call), WAIT_S)
     finally:
