@@ -6,7 +6,7 @@ import asyncio
 import uuid
 from collections.abc import Iterable
 from types import SimpleNamespace
-from typing import Any, Self
+from typing import Any, NoReturn, Self
 from unittest.mock import Mock
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
@@ -131,6 +131,10 @@ class LocalPool:
         dispatcher = self._dispatchers[-1]
         await dispatcher.ready()
         return dispatcher
+
+    def blobs(self, user: str) -> NoReturn:
+        """Fail, because this pool has no blobs."""
+        raise NotImplementedError
 
     async def restart(self) -> None:
         """Stop the dispatcher. The next call recovers a new one."""

@@ -19,7 +19,7 @@ from coordinator.features.blobs.transfer import sha256
 from worker_agent.sdk.runtime import BlobRequest, FinishBlob, ListBlobs, OpenBlob, ReadBlobPart, Response, WriteBlobPart
 
 T = TypeVar("T")
-Stored = TypeVar("Stored", bound=str | None)
+Stored = TypeVar("Stored", str, str | None)
 
 RETRY_S = 0.2
 

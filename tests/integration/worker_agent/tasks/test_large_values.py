@@ -30,6 +30,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import daemon_credentials, open_channel
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.dev.quickstart import with_cross_user_instances
 from coordinator.features.blobs.settings import BlobSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.large import digest, noise
@@ -50,6 +51,7 @@ TEXT = "é\n" * MIB
 @contextmanager
 def large_cluster(directory: Path, blobs: BlobSettings, shard_workers: int = 1) -> Iterator[LocalCluster]:
     def change(config: ClusterConfig) -> ClusterConfig:
+        config = with_cross_user_instances(config, ["default"])
         first, *others = config.workers
         workers = replace(first, stateless=True), *(replace(each, app="") for each in others)
         placement = replace(config.placement, replicas=shard_workers)

@@ -29,6 +29,7 @@ from coordinator.client import (
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.keys import SCHEDULES_MAX
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.dev.quickstart import with_cross_user_instances
 from coordinator.features.tasks.settings import QueueSettings
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
@@ -42,6 +43,7 @@ YEARLY = {"cron": "0 0 1 1 *"}
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     def change(config: ClusterConfig) -> ClusterConfig:
+        config = with_cross_user_instances(config, ["default"])
         *holders, instance = config.workers
         return replace(config, workers=(*(replace(w, app="") for w in holders), replace(instance, stateless=True)))
 
