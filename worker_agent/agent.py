@@ -61,6 +61,7 @@ from worker_agent.process.confinement.plan import app_directory, plan_confinemen
 from worker_agent.quotas.service import QuotaService
 from worker_agent.replication.interface import ReplicaRole
 from worker_agent.replication.transport import Replication
+from worker_agent.sdk.resources import SdkSettings
 from worker_agent.server import WorkerServer
 from worker_agent.session.assignments import AssignmentTracker, Stored, decode
 from worker_agent.session.cluster_clock import ClusterClock
@@ -87,6 +88,7 @@ from worker_agent.telemetry.readiness import Readiness
 from worker_agent.telemetry.recorded import RecordedMetrics
 from worker_agent.telemetry.reporter import MetricsReporter
 from worker_agent.telemetry.system import compute_metrics, read_counters
+from worker_agent.users.service import UserService
 
 if TYPE_CHECKING:
     from worker_agent.tasks.executor.executor import Executor
@@ -379,6 +381,9 @@ class WorkerAgent:
         self._guard = Guard(
             self._config, node.id, credentials, cluster_id=lambda: self._session.cluster_id, masters=masters
         )
+        blobs = self._build_blobs(journals)
+        sdk = SdkSettings.from_config(self._config, app_directory(self._config, node.id))
+        forget = self._executor.forget if self._executor else None
         self._server = WorkerServer(
             self._endpoints["grpc"].bind,
             credentials,
@@ -388,7 +393,8 @@ class WorkerAgent:
             TaskService(self._dispatchers, callers, intake),
             self._quotas,
             ScheduleService(local, self._cluster.task_router, callers),
-            BlobService(self._build_blobs(journals), callers.identify),
+            BlobService(blobs, callers.identify),
+            UserService(self._state.core, local, blobs, self._dispatchers, sdk, forget),
             self._guard,
         )
         recorded = self._executor.recorded if self._executor else RecordedMetrics(self._clock.monotonic())

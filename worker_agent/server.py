@@ -32,6 +32,8 @@ from coordinator.api.v1 import (
     state_pb2_grpc,
     task_pb2,
     task_pb2_grpc,
+    user_pb2,
+    user_pb2_grpc,
 )
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import CoordinatorError
@@ -60,6 +62,7 @@ class WorkerServer:
         quotas: quota_pb2_grpc.QuotaServiceServicer,
         schedules: schedule_pb2_grpc.ScheduleServiceServicer,
         blobs: blob_pb2_grpc.BlobServiceServicer,
+        users: user_pb2_grpc.UserServiceServicer,
         guard: Guard,
     ) -> None:
         self._address = address
@@ -77,6 +80,7 @@ class WorkerServer:
         quota_pb2_grpc.add_QuotaServiceServicer_to_server(quotas, registrar)
         schedule_pb2_grpc.add_ScheduleServiceServicer_to_server(schedules, registrar)
         blob_pb2_grpc.add_BlobServiceServicer_to_server(blobs, registrar)
+        user_pb2_grpc.add_UserServiceServicer_to_server(users, registrar)
         access_pb2_grpc.add_DaemonAccessServiceServicer_to_server(guard, registrar)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         files = (
@@ -87,6 +91,7 @@ class WorkerServer:
             dispatch_pb2.DESCRIPTOR,
             schedule_pb2.DESCRIPTOR,
             blob_pb2.DESCRIPTOR,
+            user_pb2.DESCRIPTOR,
         )
         services = [file.services_by_name.values() for file in files]
         names = [service.full_name for found in services for service in found]

@@ -258,21 +258,6 @@ def trim_log(session: Session, user: str, key: str, keep: int | None, before: in
     session.show(response, lambda: f"log {key!r} of {user} now has {length:,} entries")
 
 
-@state.command("delete-user")
-@click.argument("user")
-@pass_session
-def delete_user(session: Session, user: str) -> None:
-    """Delete all keys of USER atomically. Existing backups keep their copy.
-
-    \b
-    Example:
-      clusterctl state delete-user ann
-    """
-    written = session.client(ClusterClient).state.delete_user(user)
-    response: dict[str, Plain] = {"user": user, "version": written.version}
-    session.show(response, lambda: f"user {user} has no keys now (version {written.version})")
-
-
 @state.command("users")
 @click.option("--limit", type=click.IntRange(min=1), help="List at most this many users.")
 @pass_session

@@ -37,6 +37,7 @@ from coordinator.features.tasks.client import (
     TasksClient,
     open_router,
 )
+from coordinator.features.users.client import AsyncUsersClient, UsersClient
 
 TIMEOUT_S = 10.0
 
@@ -61,6 +62,7 @@ class AsyncClusterClient(AsyncAdminClient):
         self.queues = connection.shared(AsyncQueuesClient)
         self.pools = connection.shared(AsyncPoolsClient)
         self.schedules = connection.shared(AsyncSchedulesClient)
+        self.users = connection.shared(AsyncUsersClient)
         self.cron = connection.shared(AsyncCronClient)
         self.quotas = connection.shared(AsyncQuotasClient)
         self.metrics = connection.shared(AsyncMetricsClient)
@@ -111,6 +113,7 @@ class ClusterClient(AdminClient):
         self.queues = QueuesClient(connection)
         self.pools = PoolsClient(connection)
         self.schedules = SchedulesClient(connection)
+        self.users = UsersClient(connection)
         self.cron = CronClient(connection)
         self.quotas = QuotasClient(connection)
         self.metrics = MetricsClient(connection)

@@ -192,16 +192,6 @@ class AsyncStateClient(Namespace):
         await store_values(self._calls, request)
         return written_of(await self._calls.call(request, self._timeout_s(timeout_s)))
 
-    async def delete_user(self, user: str, *, request_id: str = "", timeout_s: float | None = None) -> Written:
-        """Delete all keys of a user atomically. Deleting an unknown user succeeds.
-
-        Raises:
-            Refused: The user has more than 16,384 keys.
-        """
-        request = write_message(Write(user, ()), request_id or new_request_id())
-        request.delete_user = True
-        return written_of(await self._calls.call(request, self._timeout_s(timeout_s)))
-
     async def send(self, request: state_pb2.ReadRequest | state_pb2.WriteRequest | state_pb2.ScanRequest) -> Any:
         """Send a protobuf request with the usual routing and retries, and return the protobuf response."""
         return await self._calls.call(request, self.timeout_s)
@@ -404,7 +394,6 @@ class StateClient(BlockingNamespace[AsyncStateClient]):
     length = blocking(AsyncStateClient.length)
     send = blocking(AsyncStateClient.send)
     execute = blocking(AsyncStateClient.execute)
-    delete_user = blocking(AsyncStateClient.delete_user)
     users = blocking_iterator(AsyncStateClient.users)
     export_shard = blocking_iterator(AsyncStateClient.export_shard)
     import_users = blocking(AsyncStateClient.import_users)

@@ -174,6 +174,15 @@ FEATURES: tuple[Feature, ...] = (
         ),
     ),
     Feature(
+        "users",
+        roles="coordinator.features.users.roles:ROLES",
+        commands=(
+            CliCommand(
+                "users", "coordinator.features.users.cli.commands:users", "Show, export, import or erase one user."
+            ),
+        ),
+    ),
+    Feature(
         "autoscaling",
         machine="coordinator.features.scaling.autoscaling.machine:PART",
         server="coordinator.features.scaling.autoscaling.server:PART",

@@ -167,7 +167,9 @@ def test_logs_match_lists_and_leave_no_rows_behind(turns: list[list[Call] | None
                 return after
 
             if calls is None:
-                shard.write(WriteRequest(user="ann", delete_user=True))
+                shard.write(
+                    WriteRequest(user="ann", mutations=[Mutation(key=key, delete=True) for key in model or "a"])
+                )
                 model, tester.state["ann"] = {}, {}
             else:
                 model = await shard.run(turn)

@@ -18,7 +18,7 @@ from coordinator.api.v1.state_pb2 import Item, Mutation
 from coordinator.common.model.errors import CoordinatorError, NotPrimary, VersionConflict
 from coordinator.common.model.keys import BLOB_PREFIX
 from coordinator.features.blobs.layout import HEAD, HOLDER, TRASH
-from coordinator.features.blobs.reference import NAME_PREFIX, parse_reference
+from coordinator.features.blobs.reference import parse_reference
 from worker_agent.blobs.store import PAGE_ROWS, BlobRows
 from worker_agent.state.interface import HostedShard
 from worker_agent.storage.interface import Reader
@@ -107,22 +107,6 @@ class BlobCollector:
         if tasks:
             stale += [tasks[index][0] for index in await self._released([holder for _, holder in tasks])]
         return stale
-
-
-async def erase_some(rows: BlobRows, user: str) -> bool:
-    """Delete a few of a user's names, blobs or objects, and return whether any were left."""
-    if names := (await rows.scan(user, NAME_PREFIX)).items:
-        await rows.write(user, [Mutation(key=each.key, delete=True) for each in names])
-    elif heads := (await rows.scan(user, HEAD, limit=1)).items:
-        await rows.delete_some(user, heads[0].key.removeprefix(HEAD), None)
-    elif trash := (await rows.scan(user, TRASH, limit=1)).items:
-        if not await rows.delete_object(user, trash[0]):
-            raise CoordinatorError(
-                "cannot delete the user's objects while a backup runs or blobs.url is not set; erase the user again"
-            )
-    else:
-        return False
-    return True
 
 
 def _reader(shard: HostedShard) -> Reader:

@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Protocol
 
 from coordinator.api.v1 import blob_pb2, blob_pb2_grpc
@@ -19,7 +20,6 @@ from coordinator.common.tls.certificates import Identity
 from coordinator.common.tls.interceptor import caller_of
 from coordinator.features.blobs.layout import HEAD, USAGE, owner_of
 from coordinator.features.blobs.reference import NAME_PREFIX, PART_BYTES, Reference, name_key, parse_reference
-from worker_agent.blobs.collector import erase_some
 from worker_agent.blobs.store import BlobRows
 from worker_agent.state.writes import check_user
 
@@ -33,7 +33,6 @@ CALL_COST_BYTES = PART_BYTES // 4
 """What a call with little or no data counts against the rate."""
 BUSY_WRITE_SHARE, BUSY_READ_SHARE = 1 / 4, 1 / 2
 """The part of the rate that is left while the worker serves other writes. A write also occupies the replicas."""
-ERASE_S = 2.0
 
 
 class Caller(Protocol):
@@ -45,6 +44,7 @@ class Caller(Protocol):
     def scope(self) -> Scope: ...
     @property
     def task_id(self) -> str: ...
+    def generation_of(self, user: str) -> int | None: ...
 
 
 Identify = Callable[[Identity | None, TaskCredential, str], Awaitable[Caller]]
@@ -95,7 +95,11 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
             if holder.task_user:
                 check_user(holder.task_user)
         size_bytes = request.size_bytes if request.HasField("size_bytes") else None
-        is_complete = await self._writes.run(owner, lambda: self._rows.open(owner, request.id, holder, size_bytes))
+        # Only this call needs the generation. The others change a blob that it has created.
+        if (generation := caller.generation_of(request.user)) is None and request.HasField("generation"):
+            generation = request.generation
+        open_blob = partial(self._rows.open, owner, request.id, holder, size_bytes, generation)
+        is_complete = await self._writes.run(owner, open_blob)
         return blob_pb2.OpenBlobResponse(is_complete=is_complete)
 
     async def WriteBlobPart(
@@ -161,14 +165,6 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
             used_bytes=usage.used_bytes,
             bytes_max=self._rows.settings.user_bytes_max,
         )
-
-    async def EraseBlobs(self, request: blob_pb2.EraseBlobsRequest, context: Context) -> blob_pb2.EraseBlobsResponse:
-        check_user(request.user)
-        loop = asyncio.get_running_loop()
-        end_s = loop.time() + ERASE_S
-        while (has_more := await erase_some(self._rows, request.user)) and loop.time() < end_s:
-            pass
-        return blob_pb2.EraseBlobsResponse(is_done=not has_more)
 
     async def _authorize(self, request: Any, context: Context, *, is_write: bool) -> Caller:
         """Allow whoever may submit tasks for the user or, for a read, see them."""

@@ -85,7 +85,9 @@ class BlobRows:
 
     # Uploads and downloads
 
-    async def open(self, owner: str, blob_id: str, holder: BlobHolder | None, size_bytes: int | None) -> bool:
+    async def open(
+        self, owner: str, blob_id: str, holder: BlobHolder | None, size_bytes: int | None, generation: int | None = None
+    ) -> bool:
         """Create or touch a blob, add a holder, and return whether it is complete. See OpenBlobRequest."""
 
         async def change(edit: _Edit) -> bool:
@@ -101,7 +103,7 @@ class BlobRows:
             self._touch(edit, blob_id)
             return head.HasField("size_bytes")
 
-        return await self._edit(owner, blob_id, change)
+        return await self._edit(owner, blob_id, change, generation)
 
     async def write_part(self, owner: str, blob_id: str, index: int, data: bytes) -> None:
         """Store a part, unless it exists. Raises PayloadTooLarge if the owner's blobs are full."""
@@ -254,12 +256,18 @@ class BlobRows:
                 await asyncio.sleep(0)
             from_key = page.next_key
 
-    async def write(self, owner: str, mutations: Sequence[Mutation], request_id: str = "") -> int:
+    async def write(
+        self, owner: str, mutations: Sequence[Mutation], request_id: str = "", generation: int | None = None
+    ) -> int:
         """Change rows atomically, and return their version."""
-        request = WriteRequest(user=owner, mutations=mutations, request_id=request_id, include_hidden=True)
+        request = WriteRequest(
+            user=owner, mutations=mutations, request_id=request_id, include_hidden=True, generation=generation
+        )
         return (await self._core.write(request, _scope(request.ByteSize(), bool(request_id)))).version
 
-    async def _edit(self, owner: str, blob_id: str, change: Callable[[_Edit], Awaitable[T]]) -> T:
+    async def _edit(
+        self, owner: str, blob_id: str, change: Callable[[_Edit], Awaitable[T]], generation: int | None = None
+    ) -> T:
         async with self._locks.setdefault(owner, asyncio.Lock()):
             found = await self.read(owner, [USAGE, HEAD + blob_id])
             usage, head = found.get(USAGE, Item()), found.get(HEAD + blob_id, Item())
@@ -267,8 +275,9 @@ class BlobRows:
             result = await change(edit)
             if edit.rows:
                 edit.rows[USAGE] = edit.usage.SerializeToString() if edit.usage.used_bytes else None
+                mutations = _mutations(edit.rows, edit.expected_versions | {USAGE: usage.version})
                 try:
-                    await self.write(owner, _mutations(edit.rows, edit.expected_versions | {USAGE: usage.version}))
+                    await self.write(owner, mutations, generation=generation)
                 except VersionConflict:  # A write whose caller gave up was still in flight.
                     raise Overloaded(f"blob {blob_id} changed meanwhile; try again") from None
             return result

@@ -45,6 +45,7 @@ from worker_agent.sdk.runtime import (
     CacheVersion,
     Invocation,
     JournalEntry,
+    Now,
     Result,
     Runtime,
     SendSignal,
@@ -276,7 +277,12 @@ class Context(_TaskInfo):
         identity = Identity(
             ENTRY_PREFIX + str(name), digest(["ctx.submit", name, user, json.loads(text)]), is_checked=True
         )
+        asked_ms = None
+        if user and user != self.user:
+            recorded = await self._replay.peek(identity)
+            asked_ms = recorded.started_unix_ms if recorded else await self._runtime.call(Now())
         submission = Submission(
+            generation=asked_ms,
             name=str(name),
             user=user,
             priority=parse_priority(priority),

@@ -118,7 +118,7 @@ class Outbox:
                 return json.dumps({"error": store_failure(error)})
 
         # A delay that is computed from the clock differs in a replay, and the key already identifies a child.
-        question = vars(replace(submission, trace_context={}, delay_s=0, deadline_s=0, timeout_s=0))
+        question = vars(replace(submission, trace_context={}, delay_s=0, deadline_s=0, timeout_s=0, generation=None))
         answer = json.loads(await self._replay.read(f"{SYSTEM_PREFIX}check/{digest(question)}", fetch) or "")
         if "error" in answer:
             raise restore_failure(answer["error"]) or InvalidRequest(answer["error"])

@@ -67,6 +67,10 @@ class Resources:
                 self._created[factory] = factory(self.settings)
             return cast(R, self._created[factory])
 
+    def find(self, factory: Callable[[SdkSettings], R]) -> R | None:
+        """Return the result of `get` if that has been called."""
+        return cast(R | None, self._created.get(factory))
+
     async def close(self) -> None:
         """Close all resources, newest first, even if one fails."""
         async with AsyncExitStack() as stack:

@@ -16,7 +16,10 @@ from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk.app import App
 from worker_agent.sdk.argument_trial import ArgumentDecoder
 from worker_agent.sdk.batching import Batcher
+from worker_agent.sdk.browser.api import user_owner
 from worker_agent.sdk.browser.pool import BrowserPool
+from worker_agent.sdk.cache.private import key_prefix
+from worker_agent.sdk.cache.tiered import TieredCache
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.errors import Suspended, Throttled
 from worker_agent.sdk.inbox import Inbox
@@ -66,6 +69,13 @@ class Runner:
             stack.push_async_callback(self._resources.close)
             for hook in self._app.shutdown_hooks:
                 stack.push_async_callback(invoke, hook)
+
+    async def forget(self, user: str) -> None:
+        """Drop what this process keeps for an erased user."""
+        if cache := self._resources.find(TieredCache):
+            cache.forget(key_prefix(self._resources.settings, user))
+        if browsers := self._resources.find(BrowserPool):
+            await browsers.forget(user_owner(user))
 
     async def run(self, invocation: Invocation, runtime: Runtime) -> tuple[str, Changes, list[str]]:
         """Run one attempt. Return its JSON result, uncommitted changes, and the names of unused recorded steps.

@@ -57,6 +57,8 @@ class Submission:
     idempotency_key: str
     """Unique only within the parent task. The runtime adds the parent's key."""
     trace_context: dict[str, str]
+    generation: int | None = None
+    """For another user: when the handler first asked for it, so that a replay cannot undo that user's erasure."""
 
 
 @dataclass

@@ -151,6 +151,18 @@ class StateCore:
         self, from_hash: int, scope: Scope, send: Callable[[state_pb2.ExportUsersResponse], Awaitable[None]]
     ) -> None:
         """Send a snapshot of a shard from `from_hash` on, with every write acknowledged before this call."""
+        await self.send_snapshot(
+            from_hash, scope, lambda snapshot, hi: bulk.export_users(snapshot, from_hash, hi), send
+        )
+
+    async def send_snapshot(
+        self,
+        from_hash: int,
+        scope: Scope,
+        batches: Callable[[Reader, int], Iterator[Result]],
+        send: Callable[[Result], Awaitable[None]],
+    ) -> None:
+        """Send what `batches` makes of a snapshot of the shard that contains a hash, and of the end of its range."""
 
         async def run_locally(shard: HostedShard) -> tuple[HostedShard, Reader]:
             return shard, await self._linearizable_read(shard, lambda reader: reader, scope)
@@ -158,7 +170,7 @@ class StateCore:
         shard, reader = await self._router.route(from_hash, scope, run_locally, None)
         try:
             with _report_corruption(shard), reader.snapshot() as snapshot:
-                for batch in bulk.export_users(snapshot, from_hash, shard.hi):
+                for batch in batches(snapshot, shard.hi):
                     if shard.reader is None:
                         raise _stopped_error(shard)
                     await send(batch)

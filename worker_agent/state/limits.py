@@ -36,7 +36,7 @@ def over_limit(amount: int, unit: str, limit: int) -> Refused:
 def state_size(reader: Reader, user: str) -> UserSize:
     """Return what counts towards a user's limits. The cost grows with the number of keys, but not of log entries."""
     totals = read_totals(reader, user)
-    if totals is None and not reader.keys(user, 1, JOURNAL_PREFIX):
+    if totals is None and not reader.keys(user, 1, "", JOURNAL_PREFIX):
         return reader.size(user)
     size = reader.size_before(user, JOURNAL_PREFIX)
     return UserSize(size.keys, size.bytes + (totals.live_bytes if totals else 0))

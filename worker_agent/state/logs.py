@@ -133,13 +133,6 @@ class LogWrite:
             self._set(_head_key(key), old, None if head is None else head.SerializeToString())
         return visible
 
-    def delete_all(self, logs_max: int) -> None:
-        """Delete all of the user's logs, of which there are at most `logs_max`. The caller deletes their keys."""
-        for item in self._reader.scan(self._user, "", HEAD, logs_max):
-            self._set(item.key, item, None)
-        self._totals.live_bytes = 0
-        self._trash[""] = _suffix(_log_prefix(self._totals.next_id))
-
     def finish(self) -> None:
         """Sweep some trash, and complete `rows`."""
         totals, rows_left = self._totals, SWEEP_ROWS + len(self.rows)
@@ -158,7 +151,7 @@ class LogWrite:
                 for key in keys:
                     if bytes_left <= 0:
                         is_swept = False
-                    elif key not in self.rows:  # The range of a deleted user covers the others.
+                    elif key not in self.rows:  # Ranges can overlap.
                         (item,) = self._reader.get(self._user, [key])
                         self._set(key, item, None)
                         bytes_left -= len(item.value)

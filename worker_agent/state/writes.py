@@ -30,15 +30,21 @@ from coordinator.common.model import KEY_BYTES_MAX, check_key
 from coordinator.common.model.errors import (
     CoordinatorError,
     InvalidRequest,
-    RefusalReason,
     Refused,
     TooManySchedules,
     VersionConflict,
 )
-from coordinator.common.model.keys import CACHE_PREFIX, JOURNAL_PREFIX, SCHEDULE_PREFIX, SCHEDULES_MAX, SYSTEM_PREFIX
+from coordinator.common.model.keys import (
+    CACHE_PREFIX,
+    GENERATION_KEY,
+    JOURNAL_PREFIX,
+    SCHEDULE_PREFIX,
+    SCHEDULES_MAX,
+    SYSTEM_PREFIX,
+)
 from coordinator.common.model.logs import LOG_MARKER, POSITION_MAX, WRITE_ENTRIES_MAX, WRITE_LOGS_MAX, holds_log
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, parse_reference
-from worker_agent.state import logs
+from worker_agent.state import generation, logs
 from worker_agent.state.limits import FULL_ROOM_BYTES, NEAR_SHARE, over_limit, state_size, used_share
 from worker_agent.state.references import with_holders
 from worker_agent.storage.interface import Reader, StateItem, UserSize
@@ -46,8 +52,6 @@ from worker_agent.storage.interface import Reader, StateItem, UserSize
 MUTATIONS_MAX = 1_000
 WRITE_BYTES_MAX = 8 << 20
 """Limit on the keys and values of one write, which shares a replication message of at most 16 MiB."""
-DELETE_USER_KEYS_MAX = WRITE_BYTES_MAX // KEY_BYTES_MAX
-"""Deleting a user is one log record that names every key. This many (16,384) always fit."""
 KEYS_READ_MAX = 1_000
 SCAN_ITEMS_DEFAULT = 100
 SCAN_ITEMS_MAX = 1_000
@@ -147,15 +151,22 @@ def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, 
         for write in pending:
             if write.request_id == request.request_id:
                 return AlreadyPending(write)
-    if request.delete_user or request.sweeps_logs:
+    if erasing := tuple(write for write in pending if GENERATION_KEY in write.keys):
+        return WaitFor(erasing)
+    is_erasure = generation.is_erasure(request)
+    if not is_erasure and (error := generation.refusal(request, reader)):
+        return Refuse(error)
+    if request.sweeps_logs:
         # Pending writes may add keys that the applied rows do not show yet.
-        return WaitFor(tuple(pending)) if pending else _clean_up(request, reader)
+        return WaitFor(tuple(pending)) if pending else _sweep(request, reader)
     conditional = [mutation for mutation in request.mutations if mutation.HasField("expected_version")]
     if conditional:
         if touching := _touching(pending, conditional):
             return WaitFor(touching)
         if conflict := _conflict(user, conditional, reader):
             return Refuse(conflict)
+    if is_erasure:
+        return _erase(request)
     if isinstance(held := with_holders(request, reader), Refused):
         return Refuse(held)
     request = held
@@ -237,25 +248,18 @@ def _admit(
     return _accept(write, rows, log_write)
 
 
-def _clean_up(request: state_pb2.WriteRequest, reader: Reader) -> Accept | Refuse:
-    """Delete a user, or only sweep the user's logs."""
-    user, keys = request.user, []
-    totals = logs.read_totals(reader, user)
-    log_write = None if totals is None else logs.LogWrite(reader, user, totals)
-    if request.delete_user:
-        # Journals stay, because they are what keeps a finished task from running again.
-        keys = [key for key in reader.keys(user, DELETE_USER_KEYS_MAX + 1) if key < JOURNAL_PREFIX]
-        if len(keys) > DELETE_USER_KEYS_MAX:
-            message = (
-                f"cannot delete a user with more than {DELETE_USER_KEYS_MAX} keys atomically; delete some keys first"
-            )
-            return Refuse(Refused(RefusalReason.PRECONDITION, message))
-        if log_write:
-            log_write.delete_all(len(keys))
+def _sweep(request: state_pb2.WriteRequest, reader: Reader) -> Accept:
+    totals = logs.read_totals(reader, request.user)
+    log_write = None if totals is None else logs.LogWrite(reader, request.user, totals)
     if log_write:
         log_write.finish()
-    write = PendingWrite(user, request.request_id, frozenset(keys), 0, 0, bool(keys), bool(keys))
-    return _accept(write, dict.fromkeys(keys), log_write)
+    return _accept(PendingWrite(request.user, request.request_id, frozenset(), 0, 0), {}, log_write)
+
+
+def _erase(request: state_pb2.WriteRequest) -> Accept:
+    rows = {mutation.key: mutation.put if mutation.HasField("put") else None for mutation in request.mutations}
+    write = PendingWrite(request.user, request.request_id, frozenset(rows), 0, 0, needs_upkeep=True, frees_space=True)
+    return _accept(write, rows, None)
 
 
 def _accept(write: PendingWrite, rows: dict[str, bytes | None], log_write: logs.LogWrite | None) -> Accept:
@@ -330,13 +334,11 @@ def check_write(request: state_pb2.WriteRequest, settings: StateSettings) -> Non
     """Raise InvalidRequest if the write is malformed or too large."""
     check_user(request.user, request.include_hidden)
     count = len(request.mutations)
-    if request.delete_user and count:
-        raise InvalidRequest("delete_user cannot be combined with mutations; send two writes")
     if request.sweeps_logs and (count or not request.include_hidden):
         raise InvalidRequest("sweeps_logs is for workers only; leave it unset")
     if len(request.task_name) > KEY_BYTES_MAX:
         raise InvalidRequest(f"a task name must have at most {KEY_BYTES_MAX} characters")
-    if not request.delete_user and not request.sweeps_logs and not 1 <= count <= MUTATIONS_MAX:
+    if not request.sweeps_logs and not 1 <= count <= MUTATIONS_MAX:
         raise InvalidRequest(f"a write must have 1 to {MUTATIONS_MAX} mutations, got {count}")
     total = _check_log_changes(request, settings)
     seen: set[str] = set()

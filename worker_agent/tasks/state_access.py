@@ -17,7 +17,7 @@ from coordinator.api.v1.schedule_pb2 import Outbox, ScheduleDefinition
 from coordinator.api.v1.state_pb2 import Mutation, ReadRequest, ScanRequest, WriteRequest
 from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, TASK_STATE_TAKEN, TASK_STATE_UNSPECIFIED
 from coordinator.common.model.errors import Forbidden, InvalidSchedule, TaskNotFound
-from coordinator.common.model.keys import SYSTEM_PREFIX, TIMER_PREFIX
+from coordinator.common.model.keys import GENERATION_KEY, SYSTEM_PREFIX, TIMER_PREFIX
 from coordinator.features.auth.keys.grants import Grants, submission_digest
 from coordinator.features.blobs.reference import NAME_PREFIX
 from coordinator.features.schedules.model import ARGUMENTS_BYTES_MAX, check_name
@@ -33,11 +33,14 @@ _DONE_VALUE = re.compile(rb"([0-9a-f]{1,64}) [0-9]{1,18}")
 
 
 def check_access(grants: Grants, request: Request, instance_id: str) -> None:
-    """Raise Forbidden unless an instance's request has a valid grant that covers all of it."""
+    """Raise Forbidden unless an instance's request has a valid grant that covers all of it.
+
+    A write is given the grant's generation, so that an instance cannot choose its own.
+    """
     grant, user = grants.verify(request.grant, instance_id), request.user
     match request:
         case ReadRequest():
-            is_allowed = all(_may_reach(grant, user, key) for key in request.keys or [""])
+            is_allowed = all(_may_read(grant, user, key) for key in request.keys or [""])
         case ScanRequest() if request.prefix == DEFINITION:
             is_allowed = user == grant.user
         case ScanRequest() if request.include_hidden:
@@ -45,13 +48,17 @@ def check_access(grants: Grants, request: Request, instance_id: str) -> None:
         case ScanRequest():
             is_allowed = user == grant.user
         case WriteRequest():
-            is_whole_user = request.delete_user or request.sweeps_logs
-            is_allowed = not is_whole_user and all(_may_write(grant, user, each) for each in request.mutations)
+            request.generation = grant.generation
+            is_allowed = not request.sweeps_logs and all(_may_write(grant, user, each) for each in request.mutations)
     if not is_allowed:
         raise Forbidden(
             f"the grant for task {grant.task_id} does not cover this request for user {user[:64]!r}; "
             "an instance may only use that task's journal and its user's state"
         )
+
+
+def _may_read(grant: Grant, user: str, key: str) -> bool:
+    return user == grant.user if key == GENERATION_KEY else _may_reach(grant, user, key)
 
 
 def _may_reach(grant: Grant, user: str, key: str) -> bool:

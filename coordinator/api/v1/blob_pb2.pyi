@@ -30,12 +30,15 @@ class OpenBlobRequest(_message.Message):
     CREDENTIAL_FIELD_NUMBER: _builtins.int
     HOLDER_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """Empty for tasks without a user."""
     id: _builtins.str
     """32 hexadecimal digits that others cannot guess. Repeat an id only for the same content."""
     size_bytes: _builtins.int
     """If set, the blob must be complete and have this size."""
+    generation: _builtins.int
+    """As in WriteRequest. That of a grant for this user replaces it."""
     @_builtins.property
     def credential(self) -> _task_pb2.TaskCredential:
         """See BlobService."""
@@ -52,13 +55,19 @@ class OpenBlobRequest(_message.Message):
         credential: _task_pb2.TaskCredential | None = ...,
         holder: Global___BlobHolder | None = ...,
         size_bytes: _builtins.int | None = ...,
+        generation: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "credential", b"credential", "holder", b"holder", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "_size_bytes", b"_size_bytes", "credential", b"credential", "generation", b"generation", "holder", b"holder", "size_bytes", b"size_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "credential", b"credential", "holder", b"holder", "id", b"id", "size_bytes", b"size_bytes", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "_size_bytes", b"_size_bytes", "credential", b"credential", "generation", b"generation", "holder", b"holder", "id", b"id", "size_bytes", b"size_bytes", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
+    _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015
     _WhichOneofReturnType__size_bytes: _TypeAlias = _typing.Literal["size_bytes"]  # noqa: Y015
     _WhichOneofArgType__size_bytes: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__generation) -> _WhichOneofReturnType__generation | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__size_bytes) -> _WhichOneofReturnType__size_bytes | None: ...
 
 Global___OpenBlobRequest: _TypeAlias = OpenBlobRequest  # noqa: Y015
@@ -465,50 +474,6 @@ class ListStoredBlobsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListStoredBlobsResponse: _TypeAlias = ListStoredBlobsResponse  # noqa: Y015
-
-@_typing.final
-class EraseBlobsRequest(_message.Message):
-    """Deletes a user's blobs."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    USER_FIELD_NUMBER: _builtins.int
-    user: _builtins.str
-    """The user."""
-    def __init__(
-        self,
-        *,
-        user: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["user", b"user"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___EraseBlobsRequest: _TypeAlias = EraseBlobsRequest  # noqa: Y015
-
-@_typing.final
-class EraseBlobsResponse(_message.Message):
-    """Progress."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    IS_DONE_FIELD_NUMBER: _builtins.int
-    is_done: _builtins.bool
-    """Nothing is left, in the shard or in the bucket."""
-    def __init__(
-        self,
-        *,
-        is_done: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_done", b"is_done"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___EraseBlobsResponse: _TypeAlias = EraseBlobsResponse  # noqa: Y015
 
 @_typing.final
 class BlobHolder(_message.Message):

@@ -74,11 +74,6 @@ class BlobServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_blob__pb2.ListStoredBlobsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_blob__pb2.ListStoredBlobsResponse.FromString,
                 _registered_method=True)
-        self.EraseBlobs = channel.unary_unary(
-                '/coordinator.api.v1.BlobService/EraseBlobs',
-                request_serializer=coordinator_dot_api_dot_v1_dot_blob__pb2.EraseBlobsRequest.SerializeToString,
-                response_deserializer=coordinator_dot_api_dot_v1_dot_blob__pb2.EraseBlobsResponse.FromString,
-                _registered_method=True)
 
 
 class BlobServiceServicer:
@@ -138,13 +133,6 @@ class BlobServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def EraseBlobs(self, request, context):
-        """Deletes some of a user's blobs and names, whatever refers to them. Repeat it until it is done.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_BlobServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -182,11 +170,6 @@ def add_BlobServiceServicer_to_server(servicer, server):
                     servicer.ListStoredBlobs,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_blob__pb2.ListStoredBlobsRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_blob__pb2.ListStoredBlobsResponse.SerializeToString,
-            ),
-            'EraseBlobs': grpc.unary_unary_rpc_method_handler(
-                    servicer.EraseBlobs,
-                    request_deserializer=coordinator_dot_api_dot_v1_dot_blob__pb2.EraseBlobsRequest.FromString,
-                    response_serializer=coordinator_dot_api_dot_v1_dot_blob__pb2.EraseBlobsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -383,33 +366,6 @@ class BlobService:
             '/coordinator.api.v1.BlobService/ListStoredBlobs',
             coordinator_dot_api_dot_v1_dot_blob__pb2.ListStoredBlobsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_blob__pb2.ListStoredBlobsResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def EraseBlobs(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/coordinator.api.v1.BlobService/EraseBlobs',
-            coordinator_dot_api_dot_v1_dot_blob__pb2.EraseBlobsRequest.SerializeToString,
-            coordinator_dot_api_dot_v1_dot_blob__pb2.EraseBlobsResponse.FromString,
             options,
             channel_credentials,
             insecure,

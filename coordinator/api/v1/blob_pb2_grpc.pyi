@@ -52,8 +52,6 @@ class BlobServiceStub:
     """Returns a page of a user's named blobs."""
     ListStoredBlobs: _grpc.UnaryUnaryMultiCallable[_blob_pb2.ListStoredBlobsRequest, _blob_pb2.ListStoredBlobsResponse]
     """Returns a page of all of a user's complete blobs, including large values and those that await collection."""
-    EraseBlobs: _grpc.UnaryUnaryMultiCallable[_blob_pb2.EraseBlobsRequest, _blob_pb2.EraseBlobsResponse]
-    """Deletes some of a user's blobs and names, whatever refers to them. Repeat it until it is done."""
 
 @_typing.type_check_only
 class BlobServiceAsyncStub(BlobServiceStub):
@@ -79,8 +77,6 @@ class BlobServiceAsyncStub(BlobServiceStub):
     """Returns a page of a user's named blobs."""
     ListStoredBlobs: _aio.UnaryUnaryMultiCallable[_blob_pb2.ListStoredBlobsRequest, _blob_pb2.ListStoredBlobsResponse]  # type: ignore[assignment]
     """Returns a page of all of a user's complete blobs, including large values and those that await collection."""
-    EraseBlobs: _aio.UnaryUnaryMultiCallable[_blob_pb2.EraseBlobsRequest, _blob_pb2.EraseBlobsResponse]  # type: ignore[assignment]
-    """Deletes some of a user's blobs and names, whatever refers to them. Repeat it until it is done."""
 
 class BlobServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by the primary of the user's shard; calls are not forwarded. Every call can be repeated.
@@ -145,13 +141,5 @@ class BlobServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_blob_pb2.ListStoredBlobsResponse, _abc.Awaitable[_blob_pb2.ListStoredBlobsResponse]]:
         """Returns a page of all of a user's complete blobs, including large values and those that await collection."""
-
-    @_abc_1.abstractmethod
-    def EraseBlobs(
-        self,
-        request: _blob_pb2.EraseBlobsRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_blob_pb2.EraseBlobsResponse, _abc.Awaitable[_blob_pb2.EraseBlobsResponse]]:
-        """Deletes some of a user's blobs and names, whatever refers to them. Repeat it until it is done."""
 
 def add_BlobServiceServicer_to_server(servicer: BlobServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -173,6 +173,7 @@ class Grant(_message.Message):
     INSTANCE_ID_FIELD_NUMBER: _builtins.int
     EXPIRES_UNIX_MS_FIELD_NUMBER: _builtins.int
     SUBMISSION_DIGEST_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The task's user; may be empty."""
     task_id: _builtins.str
@@ -187,6 +188,8 @@ class Grant(_message.Message):
     """In the cluster's time."""
     submission_digest: _builtins.bytes
     """Identifies the assignment that the instance may store in the task's journal."""
+    generation: _builtins.int
+    """The task's generation."""
     def __init__(
         self,
         *,
@@ -197,10 +200,11 @@ class Grant(_message.Message):
         instance_id: _builtins.str = ...,
         expires_unix_ms: _builtins.int = ...,
         submission_digest: _builtins.bytes = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_unix_ms", b"expires_unix_ms", "instance_id", b"instance_id", "priority_max", b"priority_max", "submission_digest", b"submission_digest", "task_id", b"task_id", "task_name", b"task_name", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_unix_ms", b"expires_unix_ms", "generation", b"generation", "instance_id", b"instance_id", "priority_max", b"priority_max", "submission_digest", b"submission_digest", "task_id", b"task_id", "task_name", b"task_name", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -194,20 +194,18 @@ class WriteRequest(_message.Message):
     MUTATIONS_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     IS_FORWARDED_FIELD_NUMBER: _builtins.int
-    DELETE_USER_FIELD_NUMBER: _builtins.int
     STARTS_JOURNAL_FIELD_NUMBER: _builtins.int
     SWEEPS_LOGS_FIELD_NUMBER: _builtins.int
     TASK_NAME_FIELD_NUMBER: _builtins.int
     INCLUDE_HIDDEN_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The user, 1 to 512 bytes of UTF-8."""
     request_id: _builtins.str
     """Optional idempotency key. Must be unique per user within `state.request_id_ttl_s`."""
     is_forwarded: _builtins.bool
     """True if another worker forwarded the request. It is not forwarded again."""
-    delete_user: _builtins.bool
-    """Deletes all keys of the user atomically, except for task journals. `mutations` must be empty."""
     starts_journal: _builtins.bool
     """The write starts a task journal. It is refused while the user's journals exceed the shard's budget."""
     sweeps_logs: _builtins.bool
@@ -218,6 +216,8 @@ class WriteRequest(_message.Message):
     """Allows the user's hidden keys, which hold task journals. Not for applications."""
     grant: _builtins.bytes
     """A signed Grant (keys.proto). Required from a stateless instance, and otherwise ignored."""
+    generation: _builtins.int
+    """If set, the write fails with UserErased if the user has been erased since this generation; see user.proto."""
     @_builtins.property
     def mutations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Mutation]:
         """The changes, with at most one per key."""
@@ -229,18 +229,20 @@ class WriteRequest(_message.Message):
         mutations: _abc.Iterable[Global___Mutation] | None = ...,
         request_id: _builtins.str = ...,
         is_forwarded: _builtins.bool = ...,
-        delete_user: _builtins.bool = ...,
         starts_journal: _builtins.bool = ...,
         sweeps_logs: _builtins.bool = ...,
         task_name: _builtins.str = ...,
         include_hidden: _builtins.bool = ...,
         grant: _builtins.bytes = ...,
+        generation: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_user", b"delete_user", "grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "mutations", b"mutations", "request_id", b"request_id", "starts_journal", b"starts_journal", "sweeps_logs", b"sweeps_logs", "task_name", b"task_name", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation", "grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "mutations", b"mutations", "request_id", b"request_id", "starts_journal", b"starts_journal", "sweeps_logs", b"sweeps_logs", "task_name", b"task_name", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
+    _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__generation) -> _WhichOneofReturnType__generation | None: ...
 
 Global___WriteRequest: _TypeAlias = WriteRequest  # noqa: Y015
 

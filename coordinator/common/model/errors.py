@@ -9,6 +9,7 @@
     │   │   ├── InvalidSchedule   a schedule's name or time is invalid
     │   │   ├── TooManySchedules  the user has as many schedules as allowed
     │   │   ├── QuotaTooSmall     the amount exceeds what a quota can ever allow
+    │   │   ├── UserErased        the task's user has been erased since it was submitted
     │   │   ├── WaitCycle         tasks wait for each other
     │   │   └── PayloadTooLarge   a task payload exceeds the limit
     │   ├── TaskNotFound          no such task id, or its record has expired
@@ -33,6 +34,7 @@
     │   ├── OutcomeUnknown        the leader changed while the command was in flight
     │   └── TimedOut              no response before the deadline
     ├── TaskError                 a task finished without a result: TaskFailed, TaskCancelled or TaskExpired
+    ├── ErasureIncomplete         a part of the cluster may still hold a user's data; erase the user again
     ├── UpgradeRequired           the log or a snapshot needs newer software; the daemon must stop
     └── CorruptData               data on disk is corrupt and must not be used
 
@@ -125,6 +127,15 @@ class InvalidSchedule(InvalidRequest):
 
 class TooManySchedules(InvalidRequest):
     """The user has as many schedules as allowed. Replacing one is still possible."""
+
+
+class UserErased(InvalidRequest):
+    """The user has been erased since the task or import began."""
+
+    @classmethod
+    def of(cls, user: str) -> UserErased:
+        """Return the error for a user."""
+        return cls(f"user {user[:100]!r} was erased after this work began; submit it again if it is still wanted")
 
 
 class QuotaTooSmall(InvalidRequest):
@@ -302,6 +313,12 @@ class TaskCancelled(TaskError):
 
 class TaskExpired(TaskError):
     """The task's deadline or time to live passed."""
+
+
+class ErasureIncomplete(CoordinatorError):
+    """An erasure did not reach the places that the message names. Repeat it."""
+
+    GRPC_STATUS = "UNAVAILABLE"
 
 
 class UpgradeRequired(CoordinatorError):

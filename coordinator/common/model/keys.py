@@ -27,10 +27,13 @@ LOG_PREFIX = f"{SYSTEM_PREFIX}log/"
 TIMER_PREFIX = f"{JOURNAL_PREFIX}timer/"
 """The hidden keys of schedules and outboxes, which sort after those of journals."""
 SCHEDULE_PREFIX = f"{TIMER_PREFIX}schedule/definition/"
+SCHEDULE_STATUS_PREFIX = f"{TIMER_PREFIX}schedule/status/"
 SCHEDULES_MAX = 100
 """The number of keys with SCHEDULE_PREFIX that a user can have."""
 BLOB_PREFIX = f"{SYSTEM_PREFIX}stored/"
 """The hidden keys that store blobs. They sort after the logs, and have a limit of their own."""
+GENERATION_KEY = f"{SYSTEM_PREFIX}user/generation"
+"""The hidden key that an erased user keeps: a UserGeneration. It sorts after the blobs."""
 HASH_SPACE = 1 << 64
 """Number of key hashes; the `hi` of the last shard."""
 

@@ -43,6 +43,7 @@ _BY_NAME: dict[str, type[CoordinatorError]] = {
         errors.TooManySignals,
         errors.QuotaTooSmall,
         errors.WaitCycle,
+        errors.UserErased,
         errors.QuotaExceeded,
         errors.BackendUnavailable,
         errors.TaskError,

@@ -71,7 +71,12 @@ _CORE_ROLES: dict[str, frozenset[Role]] = {
     "/grpc.health.v1.Health/Watch": EVERYBODY,
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": READERS,
 }
-_SERVED_BY_INSTANCES = ("/coordinator.api.v1.DaemonAccessService/", "/grpc.")
+_SERVED_BY_INSTANCES = (
+    "/coordinator.api.v1.DaemonAccessService/",
+    "/coordinator.api.v1.UserService/EraseUserCache",
+    "/grpc.",
+)
+_AUDITED = ("TriggerJob", "ResolveDeadLetters", "RenewCertificate", "RegisterApp", "EraseUser", "ExportUser")
 
 
 @cache
@@ -92,7 +97,7 @@ def is_audited(method: str) -> bool:
     if name.startswith(("Get", "List")) or name == "ImportUsers":  # A restore is recorded once, by FinishRestore.
         return False
     is_for_operators = allowed_roles().get(method, READERS) <= OPERATORS
-    return is_for_operators or name in ("TriggerJob", "ResolveDeadLetters", "RenewCertificate", "RegisterApp")
+    return is_for_operators or name in _AUDITED
 
 
 def check_served(server: Identity, method: str) -> None:

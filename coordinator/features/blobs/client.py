@@ -63,8 +63,6 @@ class AsyncBlobsClient(Namespace):
         page = await self._of(user).call("ListStoredBlobs", blob_pb2.ListStoredBlobsRequest())
         return BlobUsage(page.used_bytes, page.bytes_max)
 
-    # One user as a whole
-
     async def stored(self, user: str) -> AsyncGenerator[Reference, None]:
         """Yield all complete blobs of a user: named ones, large values, and those that await collection."""
         request = blob_pb2.ListStoredBlobsRequest()
@@ -75,30 +73,6 @@ class AsyncBlobsClient(Namespace):
             if not page.next_id:
                 return
             request.from_id = page.next_id
-
-    async def copy_user(self, user: str, target: str) -> None:
-        """Copy all blobs of a user to another, with their names.
-
-        The copies keep their ids, so rows with references can be copied as they are. Write those within
-        `blobs.grace_s`, because the copies that nothing refers to are collected.
-        """
-        source, copy = self._of(user), self._of(target)
-        names = await self._names(user, "")
-        references = [reference async for reference in self.stored(user)]
-        for reference in references:
-            if not await copy.open_as(reference.id):
-                for index in range(reference.parts):
-                    await copy.write_part(reference.id, index, await source.read_part(reference.id, index))
-                await copy.finish(reference)
-        for reference in references:  # The grace period of the first ones has been running.
-            await copy.hold(reference)
-        for name, reference in names.items():
-            await copy.set_name(name, reference)
-
-    async def erase_user(self, user: str) -> None:
-        """Delete all blobs of a user now, also from the bucket. Large values that remain can no longer be read."""
-        while not (await self._of(user).call("EraseBlobs", blob_pb2.EraseBlobsRequest())).is_done:
-            pass
 
     async def _names(self, user: str, prefix: str) -> dict[str, Reference]:
         names, from_name = await self._of(user).list_page(prefix, "", PAGE_NAMES)
@@ -124,5 +98,3 @@ class BlobsClient(BlockingNamespace[AsyncBlobsClient]):
     list = blocking(AsyncBlobsClient.list)
     usage = blocking(AsyncBlobsClient.usage)
     stored = blocking_iterator(AsyncBlobsClient.stored)
-    copy_user = blocking(AsyncBlobsClient.copy_user)
-    erase_user = blocking(AsyncBlobsClient.erase_user)

@@ -15,5 +15,4 @@ ROLES = {
     _BLOBS + "NameBlob": _CALLERS,
     _BLOBS + "ListBlobs": _CALLERS,
     _BLOBS + "ListStoredBlobs": _CLIENTS,
-    _BLOBS + "EraseBlobs": frozenset({Role.OPERATOR}),
 }

@@ -33,6 +33,8 @@ class Rows(NamedTuple):
     status: ScheduleStatus
     definition_version: int = 0
     status_version: int = 0
+    generation: int = 0
+    """The user's generation when the rows were read."""
 
 
 def describe(rows: Rows) -> ScheduleInfo:

@@ -18,6 +18,11 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
+def user_owner(user: str) -> str:
+    """Return the owner of a user's pages in the pool."""
+    return f"user/{user}"
+
+
 class Browser:
     """Opens pages that share cookies, storage and cached resources only with the same user's other pages."""
 
@@ -26,7 +31,7 @@ class Browser:
     ) -> None:
         self._hold = hold
         self._pool = pool
-        self._owner = f"user/{user}" if user else f"task/{task_id}"
+        self._owner = user_owner(user) if user else f"task/{task_id}"
 
     def page(self, *, block: Collection[ResourceType] | None = None) -> AbstractAsyncContextManager[Page]:
         """Borrow a blank Playwright page for an `async with` block. `block` replaces `browser.blocked_types`."""

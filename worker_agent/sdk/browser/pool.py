@@ -68,6 +68,12 @@ class BrowserPool:
             browser.ending.set()
         await asyncio.gather(*self._tasks)
 
+    async def forget(self, owner: str) -> None:
+        """Discard an owner's contexts, with their cookies and storage."""
+        for browser in list(self._running):
+            if browser.launched.done() and isinstance(sessions := browser.launched.result(), Sessions):
+                await sessions.forget(owner)
+
     @contextlib.asynccontextmanager
     async def page(self, owner: str, block: Collection[str] = ()) -> AsyncIterator[Page]:
         """Wait for a free tab and open a page in the owner's context, without the resource types in `block`."""

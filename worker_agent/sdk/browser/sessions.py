@@ -55,6 +55,14 @@ class Sessions:
         self._is_closed = True
         await self._tasks.close()
 
+    async def forget(self, owner: str) -> None:
+        """Close an owner's context. One that is in use gets no more callers, and is closed like any that is idle."""
+        if (session := self._by_owner.pop(owner, None)) and session.callers:
+            self._by_owner = {f"forgotten {id(session)}": session, **self._by_owner}
+        elif session:
+            with contextlib.suppress(Exception):  # The browser has ended.
+                await (await session.context).close()
+
     @contextlib.asynccontextmanager
     async def page(self, owner: str, block: Collection[str]) -> AsyncIterator[GuardedPage]:
         """Open a page in the owner's context. After any exception, the browser must be replaced."""

@@ -13,6 +13,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import check_key
 from coordinator.common.model.options import DAY_S
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX
+from worker_agent.sdk.cache.private import key_prefix
 from worker_agent.sdk.cache.tiered import TieredCache, Versions
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.resources import SdkSettings
@@ -80,7 +81,8 @@ class Cache:
     def _digest(self, key: str) -> str:
         check_key(key, "cache key")
         name = json.dumps([self._settings.cluster_name, self._scope, key])
-        return hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
+        prefix = key_prefix(self._settings, self._scope) if self._scope else ""
+        return prefix + hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
 
     def _encode(self, key: str, value: Any) -> str:
         return encode(

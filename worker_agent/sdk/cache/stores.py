@@ -33,6 +33,9 @@ class Store(Protocol):
     async def delete(self, key: str) -> None:
         """Delete a key if it exists."""
 
+    async def delete_prefix(self, prefix: str) -> None:
+        """Delete the keys that continue a prefix with a hexadecimal digit."""
+
     async def close(self) -> None:
         """Close the connections."""
 
@@ -53,6 +56,10 @@ class RedisStore:
 
     async def delete(self, key: str) -> None:
         await self._redis.delete(f"fleet_cache:{key}")
+
+    async def delete_prefix(self, prefix: str) -> None:
+        async for key in self._redis.scan_iter(f"fleet_cache:{prefix}*", count=1000):
+            await self._redis.unlink(key)
 
     async def close(self) -> None:
         await self._redis.aclose()
@@ -93,6 +100,11 @@ class _SqlStore(ABC):
 
     async def delete(self, key: str) -> None:
         await self._run("DELETE FROM fleet_cache WHERE key = ?", key)
+
+    async def delete_prefix(self, prefix: str) -> None:
+        # A range uses the index. Some collations put other keys into it, which LIKE leaves out.
+        statement = "DELETE FROM fleet_cache WHERE key > ? AND key < ? AND key LIKE ?"
+        await self._run(statement, prefix, f"{prefix}g", f"{prefix}%")
 
     async def close(self) -> None:
         self._is_closed = True

@@ -15,7 +15,6 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Protocol
 
 from cachetools import LRUCache
@@ -23,6 +22,7 @@ from cachetools import LRUCache
 from coordinator.common.model.clock import Clock, SystemClock
 from coordinator.common.runtime.backoff import Backoff
 from worker_agent.sdk.cache.entry import Entry
+from worker_agent.sdk.cache.private import disk_path
 from worker_agent.sdk.cache.stores import DiskStore, PostgresStore, RedisStore
 from worker_agent.sdk.cache.tier import Tier
 from worker_agent.sdk.cache.tuning import CacheTuning
@@ -71,7 +71,7 @@ class TieredCache:
         if options.postgres_url:
             self._tiers.append(Tier("postgres", PostgresStore(options.postgres_url), options.persistent_ttl_s))
         else:
-            disk = DiskStore(Path(settings.directory, "cache", "entries.db"), options.disk_bytes_max)
+            disk = DiskStore(disk_path(settings), options.disk_bytes_max)
             self._tiers.append(Tier("disk", disk, options.persistent_ttl_s))
 
     async def close(self) -> None:
@@ -113,6 +113,11 @@ class TieredCache:
         await self._invalidate(versions, key)
         for tier in self._tiers:
             await tier.delete(key, behind=self._tuning.write_behind)
+
+    def forget(self, prefix: str) -> None:
+        """Drop the keys with a prefix from memory."""
+        for key in [key for key in self._memory if key.startswith(prefix)]:
+            del self._memory[key]
 
     async def _read_memory(self, versions: Versions, key: str) -> tuple[str | None, int | None]:
         """Return the valid value in memory, if any, and the key's version."""

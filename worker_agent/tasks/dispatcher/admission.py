@@ -65,6 +65,7 @@ def admit(
         trace_context=submission.trace_context or None,
         parent_id=submission.parent_id,
         pipeline=position,
+        generation=submission.generation if submission.HasField("generation") else None,
     )
 
 

@@ -55,6 +55,13 @@ class Caller(NamedTuple):
     scope: Scope = Scope()
     task_id: str = ""
     """The task of a grant."""
+    user: str = ""
+    generation: int = 0
+    """Those of that task."""
+
+    def generation_of(self, user: str) -> int | None:
+        """Return the generation that limits what the caller does for a user, if one does."""
+        return self.generation if user and user == self.user else None
 
     def check_origin(self, submission: TaskSubmission) -> None:
         """Raise Forbidden if a submission claims an id, a parent or a pipeline position that is not the caller's."""
@@ -75,6 +82,8 @@ class Caller(NamedTuple):
         self.check_origin(submission)
         if self.kind not in ("token", "grant"):
             return
+        if (generation := self.generation_of(submission.user)) is not None:
+            submission.generation = generation
         explicit = model.CLASSES.get(submission.priority)
         self.scope.check(submission.user, submission.name, explicit.name if explicit else "")
         submission.priority_max = model.parse_priority(self.scope.priority_max)
@@ -163,7 +172,7 @@ class Callers:
         )
         limit = model.CLASSES[grant.priority_max].name if grant.priority_max else ""
         scope = Scope.of_handler(grant.user, bool(definition and definition.cross_user), limit)
-        return Caller("grant", f"task/{grant.task_name}", scope, grant.task_id)
+        return Caller("grant", f"task/{grant.task_name}", scope, grant.task_id, grant.user, grant.generation)
 
 
 def audit_refusal(caller_name: str, method: str, error: CoordinatorError) -> None:

@@ -15,7 +15,7 @@ from typing import Protocol, TypeVar
 
 from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
-from coordinator.common.model.errors import CoordinatorError, TaskNotFound
+from coordinator.common.model.errors import CoordinatorError, TaskNotFound, UserErased
 from coordinator.common.model.options import DAY_S
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.features.tasks import model
@@ -71,7 +71,7 @@ class Cascade:
             parents += [stage for stages in await _each(self._finish, children) for stage in stages]
 
     async def _children(self, parent: Task) -> list[Task]:
-        """Return the id, name and user of each child that is not detached."""
+        """Return the id, name, user and generation of each child that is not detached."""
         address = Address.of(parent.id, parent.user)
         head, _ = await self._journals.head(address)
         found: dict[Child, None] = {}
@@ -89,9 +89,13 @@ class Cascade:
         children: list[Task] = []
         for child in found:
             if child.user == parent.user or not is_confined:
+                generation = parent.generation if child.user == parent.user else self._journals.clock.wall_ms()
                 key = f"{parent.id}.{head.submitted_unix_ms}/{child.key}"
                 submission = TaskSubmission(name=child.name, user=child.user, parent_id=parent.id, idempotency_key=key)
-                children += [Task(id=each, name=child.name, user=child.user) for each in self._ids(submission, catalog)]
+                children += [
+                    Task(id=each, name=child.name, user=child.user, generation=generation)
+                    for each in self._ids(submission, catalog)
+                ]
             await asyncio.sleep(0)
         return children
 
@@ -105,9 +109,10 @@ class Cascade:
         try:
             await self._router.cancel(child.id)
         except TaskNotFound:  # Its submission may be on its way, so make sure that it cannot run.
-            closing = Task(id=child.id, user=child.user, closing_state=lifecycle.CANCELLED)
+            closing = Task(id=child.id, user=child.user, generation=child.generation, closing_state=lifecycle.CANCELLED)
             closing.error, closing.run_unix_ms = lifecycle.CANCEL_REASON, self._journals.clock.wall_ms() + FENCED_MS
-            await self._journals.seal(closing)
+            with suppress(UserErased):
+                await self._journals.seal(closing)
 
     async def _finish(self, child: Task) -> list[Task]:
         """Wait until a child has ended. Return its stages whose children have not been cancelled."""
@@ -120,7 +125,11 @@ class Cascade:
         except TaskNotFound:
             return [child]
         is_done = len(stages) == 1 and stages[0].state == lifecycle.CANCELLED and not stages[0].HasField("pipeline")
-        return [] if is_done else [Task(id=each.id, name=each.name, user=each.user) for each in stages]
+        return (
+            []
+            if is_done
+            else [Task(id=each.id, name=each.name, user=each.user, generation=each.generation) for each in stages]
+        )
 
 
 async def _each(call: Callable[[Task], Awaitable[T]], tasks: list[Task]) -> list[T]:

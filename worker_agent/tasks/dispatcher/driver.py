@@ -26,6 +26,7 @@ from coordinator.api.v1.dispatch_pb2 import DispatcherFrame, ExecutorFrame
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.metrics_pb2 import PartitionSamples
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
+from coordinator.api.v1.user_pb2 import EraseUserTasksResponse
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import (
@@ -37,6 +38,7 @@ from coordinator.common.model.errors import (
     TaskFinished,
     TaskNotFound,
     TooManySignals,
+    UserErased,
 )
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
@@ -50,6 +52,7 @@ from worker_agent.tasks.dispatcher.admission import admit, interrupts
 from worker_agent.tasks.dispatcher.backlog import BacklogPump
 from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch, WatchedStore
 from worker_agent.tasks.dispatcher.children import Cascade, Relatives
+from worker_agent.tasks.dispatcher.erasure import Erasures
 from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.tasks.dispatcher.machine import LEASE_MARGIN, DispatchMachine
 from worker_agent.tasks.dispatcher.queues import Phase
@@ -158,6 +161,8 @@ class Dispatcher:
         self._streams: set[Attachment] = set()
         self._listeners: dict[str, list[Listener]] = {}
         self._pumps: dict[str, BacklogPump] = {}
+        self._erasing: list[str] = []
+        """Unfinished tasks of erased users, oldest first. Each turn ends a page of them."""
         self._sealing = asyncio.Semaphore(SEALS_MAX)
         self._resources = AsyncExitStack()
         self._tasks = BackgroundTasks(self._on_task_error)
@@ -254,6 +259,31 @@ class Dispatcher:
             page = task_ids[start : start + PAGE_ROWS]
             count += await self._request(partial(self.machine.resolve_dead, page, drop), page)
         return count
+
+    async def erase_user(self, user: str, generation: int, wait_s: float) -> EraseUserTasksResponse:
+        """End a user's tasks of earlier generations, and wait for a while until their records are deleted.
+
+        Raises:
+            BackendUnavailable: A store is offline. Its records are deleted when it returns.
+        """
+        generations = self.machine.generations
+        if generations.of(user) < generation <= generations.start:
+            return EraseUserTasksResponse(generation_in_use=generations.start)
+        await self._erase(user, generation)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._erasures.is_purged.wait(), wait_s)
+        self.check_running()
+        if self.machine.table.is_partial:
+            raise BackendUnavailable(next(iter(self.machine.problems.values())))
+        return EraseUserTasksResponse(is_done=self._erasures.is_purged.is_set() and not self._erasing)
+
+    async def _erase(self, user: str, generation: int) -> None:
+        def begin() -> None:
+            if generation > self.machine.generations.of(user):
+                self._erasures.add(user, generation)
+                self._erasing += [entry.id for entry in self.machine.table.entries.values() if entry.user == user]
+
+        await self._request(begin)
 
     async def read(self, query: Awaitable[T]) -> T:
         """Await a query on `records`. A storage error stops the dispatcher."""
@@ -361,6 +391,9 @@ class Dispatcher:
             offline_queues=offline,
             user_weight=self._user_weight,
         )
+        self.machine.generations.start = fence
+        self._erasures = Erasures(self._home, self.records, self.machine)
+        await self._erasures.load()
         table = self.machine.table
         async for task in self.records.unfinished():
             self.machine.recover(task)
@@ -423,8 +456,9 @@ class Dispatcher:
                 for store in remote:
                     await store.ping()
                 sweep_at_s = self.clock.monotonic() + (0 if await self._sweep() else sweep_s)
+            is_erasing = bool(self._erasing) or await self._erasures.purge_page()
             delay_s = min(self.machine.wake_at_s, sweep_at_s) - self.clock.monotonic()
-            if self._inbox or delay_s <= 0:
+            if self._inbox or is_erasing or delay_s <= 0:
                 await asyncio.sleep(0)
                 continue
             timer = loop.call_later(max(delay_s, 0.001), self._wake.set)
@@ -442,6 +476,11 @@ class Dispatcher:
         await self._supply([task_id for event in events for task_id in event.task_ids])
         self._applying = [self._inbox.popleft() for _ in events]
         replies = [_apply(event) for event in events]
+        if erased := self._erasing[-PAGE_ROWS:]:
+            del self._erasing[-PAGE_ROWS:]
+            await self._supply(erased)
+            machine.erase(erased)
+        await self._erasures.save()
         while missing := machine.advance():
             await self._supply([entry.id for entry in missing])
         turn = machine.table.take_turn()
@@ -542,16 +581,31 @@ class Dispatcher:
                 report = partial(self.machine.on_forwarded, task.id, accepted.id, is_cancelled, len(signals))
             except CoordinatorError as error:
                 report = partial(self.machine.on_forward_failed, task.id, error)
-            if await self._request(report):
+            if await self._request(partial(self._unless_erased, task, report)):
                 return
             await asyncio.sleep(backoff.next_s())
 
     async def _seal(self, task: Task) -> None:
         """Seal a task's journal, however long its shard is unavailable, and report the outcome to the machine."""
-        head = await self._call_journal(partial(self.journals.seal, task, lambda: self.read(self._home.confirm())))
+
+        async def seal() -> JournalHead | None:
+            try:
+                return await self.journals.seal(task, lambda: self.read(self._home.confirm()))
+            except UserErased:  # The erasure has not come here yet, or was interrupted.
+                if (generation := await self.journals.generation(task.user)).is_erasing:
+                    raise
+            await self._erase(task.user, generation.number)
+            return None
+
+        if (head := await self._call_journal(seal)) is None:
+            return
         if head.state == lifecycle.CANCELLED and (head.steps or task.pipeline.stage):
             await Cascade(self._next_stage, self.journals, self._grants.keys().task_id_key).run(task)
-        self._post(_Event(partial(self.machine.on_sealed, task.id, head)))
+        self._post(_Event(partial(self._unless_erased, task, partial(self.machine.on_sealed, task.id, head))))
+
+    def _unless_erased(self, task: Task, report: Callable[[], object]) -> bool:
+        """Report on background work and return whether it is over. The task's id may be gone, or be another task's."""
+        return self.machine.generations.is_erased(task) or bool(report())
 
     async def _check_taken(self, task: Task) -> None:
         """Tell the machine what the journals say about a taken message, until it needs no further check."""
@@ -562,7 +616,7 @@ class Dispatcher:
 
         while True:
             heads = await self._call_journal(partial(taken.settle, self.journals, task))
-            if await self._request(partial(report, heads)):
+            if await self._request(partial(self._unless_erased, task, partial(report, heads))):
                 return
             await asyncio.sleep(backoff.next_s())
 

@@ -49,6 +49,7 @@ class Intake:
                 continue
             model.add_nonce(task)
             try:
+                dispatcher.machine.generations.check(caller.user, caller.generation)
                 caller.restrict(task, partition, catalog, self._settings)
             except CoordinatorError as error:
                 outcomes[index] = SubmitOutcome(error=encode_error(error))

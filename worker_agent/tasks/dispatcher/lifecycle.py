@@ -1,4 +1,4 @@
-"""The lifecycle of one task record. Pure. Every state change is checked against `TRANSITIONS`."""
+"""The lifecycle of one task record. Pure. Every state change but `erased` is checked against `TRANSITIONS`."""
 
 from __future__ import annotations
 
@@ -71,6 +71,12 @@ def finish(task: Task, state: task_pb2.TaskState.ValueType, now_ms: int, error: 
         task.arguments = ""
 
 
+def erased(task: Task, now_ms: int) -> Task:
+    """Return the record that ends an erased task in any state. It needs no seal, because its writes are refused."""
+    kept = {name: getattr(task, name) for name in ("id", "name", "user", "pool", "priority", "generation")}
+    return Task(**kept, state=CANCELLED, error="its user was erased", finished_unix_ms=now_ms)
+
+
 def drop_signals(task: Task, ids: Collection[str]) -> bool:
     """Remove those of a task's pending signals that have one of the ids. Return whether there were any."""
     dropped = [index for index, each in enumerate(task.signals) if each.id in ids] if ids else []
@@ -110,6 +116,7 @@ def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -
         pipeline=task.pipeline if task.HasField("pipeline") else None,
         deadline_unix_ms=task.expires_unix_ms if task.has_deadline else 0,
         signals=task.signals,
+        generation=task.generation,
     )
 
 
@@ -238,6 +245,7 @@ def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
         attempts_max=position.attempts_max,
         timeout_s=position.timeout_s,
         pipeline=position,
+        generation=task.generation,
     )
 
 

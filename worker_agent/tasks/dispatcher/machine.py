@@ -36,6 +36,7 @@ from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
 from coordinator.features.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Priority
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.tasks.dispatcher import lifecycle, messages, waits
+from worker_agent.tasks.dispatcher.generations import Generations
 from worker_agent.tasks.dispatcher.queues import WAITING_PHASES, Entry, Lane, Phase
 from worker_agent.tasks.dispatcher.table import TaskTable
 from worker_agent.tasks.dispatcher.throttles import Gate
@@ -100,6 +101,7 @@ class DispatchMachine:
         """Create an empty machine. `offline_queues` maps each queue whose records are unreadable to the reason."""
         self.pool = settings.pool(pool)
         self.table = TaskTable(brokered_queues, is_partial=bool(offline_queues))
+        self.generations = Generations()
         self.instances: dict[str, Instance] = {}
         self.problems = dict(offline_queues or {})
         """Why a queue refuses submissions, by queue."""
@@ -150,8 +152,13 @@ class DispatchMachine:
 
     def submit(self, task: Task, interrupts: bool = False) -> bool:
         """Queue a task, or return False if it already exists. Raises QueueFull, QuotaExceeded or BackendUnavailable."""
+        self.generations.assign(task)
         table, entry = self.table, Entry(task)
-        if entry.id in table.entries or entry.id in table.turn.changed or entry.id in self._finished:
+        if (old := table.turn.changed.get(entry.id) or self._finished.get(entry.id)) and self.generations.is_erased(
+            old
+        ):
+            raise QueueFull(f"an earlier task {entry.id} is being erased; try again in a few seconds")
+        if old or entry.id in table.entries:
             return False
         if entry.queue in self.problems:
             raise BackendUnavailable(f"queue {entry.queue} is unavailable: {self.problems[entry.queue]}")
@@ -246,7 +253,7 @@ class DispatchMachine:
             if (task := self._finished.get(task_id)) and self.table.remove_replayable(task):
                 count += 1
                 del self._finished[task_id]
-                if not drop:
+                if not drop and not self.generations.is_erased(task):
                     lifecycle.replay(task, self._now_ms)
                     self.table.add(Entry(task), self._now_ms)
         return count
@@ -257,9 +264,26 @@ class DispatchMachine:
             return
         if self.resolve_dead([task_id], drop=False):
             task.run_unix_ms = head.run_unix_ms
-            if head.state:
+            if head.state and task_id in self.table.entries:
                 lifecycle.begin_sealing(task, lifecycle.FAILED, head.error)
                 self.table.update(self.table.entries[task_id], self._now_ms)
+
+    def erase(self, task_ids: Iterable[str]) -> None:
+        """Cancel those of the unfinished tasks whose generation has ended, and revoke their attempts."""
+        entries = [entry for each in task_ids if (entry := self.table.entries.get(each))]
+        for entry in reversed(entries):  # Newest first, so that no task moves up in its line.
+            if not self.generations.is_erased(task := entry.task):
+                continue
+            if entry.phase is Phase.RUNNING:
+                attempt = task.attempts[-1]
+                del self.instances[attempt.instance_id].running[entry.id]
+                self.table.turn.frames[attempt.instance_id].revoked.add(task_id=entry.id, attempt=attempt.number)
+            elif entry.phase is Phase.TAKEN:
+                self.table.drop_from_taker(entry)
+            self._refusals[entry.stage].pop(entry.id, None)
+            self._user_refusals[entry.stage].pop(entry.id, None)
+            entry.record = lifecycle.erased(task, self._now_ms)
+            self.table.update(entry, self._now_ms)
 
     def not_found(self, task_id: str) -> CoordinatorError:
         """Return the error for a task that has no readable record."""
@@ -329,6 +353,9 @@ class DispatchMachine:
             if entry := self._check_attempt(instance, pause):
                 waits.on_pause(self.table, entry, pause, self._now_ms)
         for result in frame.results:
+            entry = instance.running.get(result.task_id)
+            if entry and result.HasField("generation") and result.generation < self.generations.of(entry.user):
+                continue  # It is about an erased task with the same id, whose attempt has been revoked.
             if entry := self._check_attempt(instance, result):
                 if result.outputs > entry.task.outputs:
                     self._note_output(entry)

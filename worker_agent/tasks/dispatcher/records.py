@@ -30,7 +30,7 @@ from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.options import DAY_S
 from coordinator.features.tasks.model import BATCH_TASKS_MAX, CLASSES, FINAL_STATES, Priority, batches
 from worker_agent.tasks.backends.interface import RecordStore
-from worker_agent.tasks.dispatcher.lifecycle import EXPIRED, FAILED, FORWARDED
+from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, EXPIRED, FAILED, FORWARDED, SUCCEEDED
 from worker_agent.tasks.dispatcher.table import DeadLetter, Turn
 
 OPEN, DONE, DEAD = "open/", "done/", "dead/"
@@ -45,6 +45,8 @@ USER_SHARE = 1 / 8
 SURPLUS_SHARE = 1 / 4
 """Surplus tasks keep this share, so that their callers have time to fetch the results."""
 USERS_MAX = 10_000
+
+_INDEX_OF = {SUCCEEDED: FINISHED_INDEX, CANCELLED: FINISHED_INDEX, FORWARDED: FORWARDED_INDEX, EXPIRED: EXPIRED_INDEX}
 
 Rows = dict[str, bytes | None]
 
@@ -154,6 +156,24 @@ class Records:
                     added.update(group.sizes())
                 await self._write(store, rows, added)
 
+    async def delete(self, store: RecordStore, tasks: Sequence[Task]) -> None:
+        """Delete tasks ahead of their time. They leave their index rows too, because new tasks may get their ids."""
+        rows: Rows = {prefix + task.id: None for task in tasks for prefix in (OPEN, DONE, DEAD)}
+        sizes, added = {task.id: _Group.of("", 0, [task]).size_bytes for task in tasks}, Counter[str]()
+        places = {(_INDEX_OF.get(task.state), task.is_surplus, task.finished_unix_ms) for task in tasks}
+        for index, is_surplus, time_ms in places if store in self._totals else ():
+            if index is None:
+                continue
+            async for key, value in scan_rows(store, f"{AGE}{SURPLUS * is_surplus}{index}{time_ms:015d}/"):
+                old = _Group.parse(index, key, value)
+                rows |= dict.fromkeys(old.rows())
+                added.subtract(old.sizes())
+                if ids := [each for each in old.ids if each not in sizes]:
+                    new = old._replace(ids=ids, size_bytes=old.size_bytes - sum(sizes.get(each, 0) for each in old.ids))
+                    rows |= new.rows()
+                    added.update(new.sizes())
+        await self._write(store, rows, added)
+
     def _charge_user(self, task: Task) -> bool:
         """Count a finished task, and return whether it is surplus."""
         recent, size_bytes = self._recent_bytes, task.ByteSize()
@@ -191,7 +211,7 @@ class Records:
     async def unfinished(self) -> AsyncIterator[Task]:
         """Yield all unfinished tasks in no particular order."""
         for store in self.stores:
-            async for _, value in _scan(store, OPEN):
+            async for _, value in scan_rows(store, OPEN):
                 if self._owns(store, (task := Task.FromString(value)).priority):
                     yield task
 
@@ -199,7 +219,7 @@ class Records:
         """Return the index of dead letters."""
         letters = {}
         for store in self.stores:
-            async for key, value in _scan(store, DEAD):
+            async for key, value in scan_rows(store, DEAD):
                 finished_ms, priority = map(int, value.split())
                 if self._owns(store, Priority(priority)):
                     letters[key.removeprefix(DEAD)] = DeadLetter(finished_ms, Priority(priority))
@@ -252,7 +272,7 @@ async def _oldest(store: RecordStore, kind: str, index: str, before_ms: float, l
     return [group for group in groups if group.time_ms <= before_ms]
 
 
-async def _scan(store: RecordStore, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
+async def scan_rows(store: RecordStore, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
     after = ""
     while page := await store.scan(prefix, after, PAGE_ROWS):
         for row in page:

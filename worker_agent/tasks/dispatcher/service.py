@@ -40,7 +40,10 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
 
     async def _caller(self, request: Any, context: Context, method: str) -> Caller:
         _check_not_routed(request, [request.credential])
-        return await self._callers.identify(caller_of(context), request.credential, method)
+        caller = await self._callers.identify(caller_of(context), request.credential, method)
+        if caller.user:  # An attempt that outlived its user must leave the user's new tasks alone.
+            (await self._dispatchers.get(request.partition)).machine.generations.check(caller.user, caller.generation)
+        return caller
 
     async def SubmitTasks(self, request: task_pb2.SubmitTasksRequest, context: Context) -> task_pb2.SubmitTasksResponse:
         _check_count(request.tasks)

@@ -179,7 +179,7 @@ class Attempt:
     def _send(self, request: ReadRequest | ScanRequest | WriteRequest) -> Awaitable[Any]:
         request.grant = self.grant
         if isinstance(request, WriteRequest):
-            request.task_name = self._assignment.name
+            request.task_name, request.generation = self._assignment.name, self._assignment.generation
         return self._services.full_users.observe(
             request.user, self._assignment.name, self._services.journals.send(request)
         )
@@ -221,7 +221,7 @@ class Attempt:
         if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED and self.pause.condition:
             result.wait.CopyFrom(self.pause.condition)
             result.wait.steps = self._journal.head.steps
-        result.tokens = self.quotas.tokens_charged
+        result.tokens, result.generation = self.quotas.tokens_charged, self._assignment.generation
         self._result = result
         self._stream.send(self, result)
 
@@ -271,7 +271,7 @@ class Attempt:
             mutations = await self._mutations(changes)
             await self._journal.commit(result.result, mutations, list(self.pause.consumed))
             if changes.children:
-                await outbox.forward_early(changes, assignment.task_id, self._idempotency_key, self._router)
+                await outbox.forward_early(changes, assignment, self._idempotency_key, self._router)
         return result
 
     async def _mutations(self, changes: Changes) -> list[Mutation]:
@@ -352,9 +352,9 @@ class Attempt:
             case ReadKeys(prefix):
                 return request.respond(await self._ask(read_keys, prefix))
             case CacheVersion(key):
-                return request.respond((await cache.read(key, self.grant), cache.tuning))
+                return request.respond((await cache.read(key, self._assignment, self.grant), cache.tuning))
             case CacheInvalidate(key):
-                return request.respond((await cache.invalidate(key, self.grant), cache.tuning))
+                return request.respond((await cache.invalidate(key, self._assignment, self.grant), cache.tuning))
             case ReadJournal(cursor):
                 return request.respond(await self._read_journal(cursor))
             case Append(entries):
@@ -413,7 +413,7 @@ class Attempt:
         mutations = await self._mutations(changes)
         await self._journal.commit_point([task_pb2.JournalEntry(**vars(entry)) for entry in entries], mutations)
         if changes.children:
-            await outbox.forward_early(changes, self._assignment.task_id, self._idempotency_key, self._router)
+            await outbox.forward_early(changes, self._assignment, self._idempotency_key, self._router)
         self._reads, self._older_reads = {}, {}
         self._lines.renew()
         self._limit.update(is_idle=False, renews=True)
@@ -486,7 +486,7 @@ class Attempt:
     async def _submit(self, submission: Submission, is_check: bool = False) -> str:
         await self._journal.open()
         self._check_lease()
-        child = outbox.child_submission(submission, self._assignment.task_id, self._idempotency_key)
+        child = outbox.child_submission(submission, self._assignment, self._idempotency_key)
         child.is_check = is_check
         return (await self._router.submit(child)).id
 

@@ -2,6 +2,8 @@
 
 Keys hash into a fixed set of about a million rows, so the rows need no garbage collection. A row exists only once one
 of its keys has been set or deleted. Keys that share a row invalidate each other, which costs a miss.
+
+The version of a private key also depends on its user's generation, so an erasure invalidates it in every tier.
 """
 
 from __future__ import annotations
@@ -9,11 +11,14 @@ from __future__ import annotations
 import asyncio
 import secrets
 
+from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.state_pb2 import ReadRequest, WriteRequest
+from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.client import AsyncClusterClient
-from coordinator.common.model.errors import CoordinatorError
-from coordinator.common.model.keys import CACHE_PREFIX, key_hash
+from coordinator.common.model.errors import CoordinatorError, UserErased
+from coordinator.common.model.keys import CACHE_PREFIX, GENERATION_KEY, key_hash
 from coordinator.common.rpc.masters import new_request_id
+from worker_agent.sdk.cache.private import PRIVATE
 from worker_agent.sdk.cache.tuning import CacheTuning
 
 SYSTEM_KEYS = 256
@@ -32,26 +37,35 @@ class CacheVersions:
         self.tuning = CacheTuning()
         """Assign to this at any time. Each handler process adopts it when it next reads or changes a version."""
 
-    async def read(self, key: str, grant: bytes) -> int | None:
-        """Return a key's version, or None if its shard is unavailable."""
-        user, row = _locate(key)
+    async def read(self, key: str, task: TaskAssignment, grant: bytes) -> int | None:
+        """Return a key's version, or None if a shard is unavailable or the key is private to an erased generation."""
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
-                response = await self._cluster.state.send(
-                    ReadRequest(user=user, keys=[row], include_hidden=True, grant=grant)
-                )
+                version = int.from_bytes(await self._read_row(*_locate(key), grant))
+                return version ^ await self._generation(key, task, grant)
         except (CoordinatorError, TimeoutError):
             return None
-        return int.from_bytes(response.items[0].value) if response.items else 0
 
-    async def invalidate(self, key: str, grant: bytes) -> int:
+    async def invalidate(self, key: str, task: TaskAssignment, grant: bytes) -> int:
         """Change a key's version and return it. Raises CoordinatorError."""
         user, row = _locate(key)
         version = secrets.token_bytes(VERSION_BYTES)  # A counter would repeat its values after a restore.
         request = WriteRequest(user=user, request_id=new_request_id(), include_hidden=True, grant=grant)
         request.mutations.add(key=row, put=version)
         await self._cluster.state.send(request)
-        return int.from_bytes(version)
+        return int.from_bytes(version) ^ await self._generation(key, task, grant)
+
+    async def _generation(self, key: str, task: TaskAssignment, grant: bytes) -> int:
+        if not key.startswith(PRIVATE):
+            return 0
+        number = UserGeneration.FromString(await self._read_row(task.user, GENERATION_KEY, grant)).number
+        if task.generation < number:
+            raise UserErased.of(task.user)
+        return number
+
+    async def _read_row(self, user: str, key: str, grant: bytes) -> bytes:
+        response = await self._cluster.state.send(ReadRequest(user=user, keys=[key], include_hidden=True, grant=grant))
+        return b"".join(item.value for item in response.items)
 
 
 def is_version_row(user: str, key: str) -> bool:

@@ -65,6 +65,13 @@ class AnnounceMessage(Request[None]):
 
 
 @dataclass(frozen=True)
+class ForgetUser(Request[None]):
+    """Drop a user's private cache entries from memory, and the user's browser contexts."""
+
+    user: str
+
+
+@dataclass(frozen=True)
 class CollectMetrics(Request[tuple[list[tuple[str, str, float, int]], list[tuple[str, str, int]]]]):
     """Return the events since the last call, and the gauges."""
 
@@ -86,4 +93,6 @@ class Close(Request[None]):
     """Run the shutdown hooks."""
 
 
-Command: TypeAlias = Load | Start | Run | Cancel | AnnounceMessage | CollectMetrics | Ping | CheckDependencies | Close
+Command: TypeAlias = (
+    Load | Start | Run | Cancel | AnnounceMessage | ForgetUser | CollectMetrics | Ping | CheckDependencies | Close
+)

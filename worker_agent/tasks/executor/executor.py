@@ -121,6 +121,10 @@ class Executor:
             asyncio.create_task(self._quotas.keep_renewing()),
         ]
 
+    async def forget(self, user: str) -> None:
+        """See `Supervisor.forget`."""
+        await self._supervisor.forget(user)
+
     async def drain(self) -> None:
         """Take no more tasks, and give running ones `stop_grace_s`. Return the rest without using up an attempt."""
         self._is_stopping = True

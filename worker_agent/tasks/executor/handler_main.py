@@ -36,6 +36,7 @@ from worker_agent.tasks.executor.commands import (
     Close,
     CollectMetrics,
     Command,
+    ForgetUser,
     HandlerResult,
     Load,
     Ping,
@@ -90,6 +91,9 @@ class _Service:
                 return command.respond(None)
             case AnnounceMessage(task_id, attempt, message_id, may_take):
                 self._runner.interrupt(task_id, attempt, message_id, may_take)
+                return command.respond(None)
+            case ForgetUser(user):
+                await self._runner.forget(user)
                 return command.respond(None)
             case CollectMetrics():
                 metrics.record("gc_frequency", self._collections.take())

@@ -20,9 +20,11 @@ from worker_agent.tasks.timers.layout import DEFINITION, schedule_name, turn_mut
 FORWARD_TIMEOUT_S = 2.0
 
 
-def child_submission(submission: Submission, task_id: str, parent_key: str) -> TaskSubmission:
-    """Complete a handler's submission with its parent's id and idempotency key."""
-    child = TaskSubmission(**vars(submission), parent_id=task_id, caller_id=task_id)
+def child_submission(submission: Submission, parent: TaskAssignment, parent_key: str) -> TaskSubmission:
+    """Complete a handler's submission with its parent's id, idempotency key and generation."""
+    child = TaskSubmission(**vars(submission), parent_id=parent.task_id, caller_id=parent.task_id)
+    if child.user == parent.user:
+        child.generation = parent.generation
     child.idempotency_key = f"{parent_key}/{submission.idempotency_key}"
     return child
 
@@ -39,16 +41,14 @@ def outbox_mutations(changes: Changes, task: TaskAssignment, parent_key: str, no
         name: ScheduleDefinition.FromString(bytes.fromhex(text)) if text else None
         for name, text in changes.schedules.items()
     }
-    children = [child_submission(each, task.task_id, parent_key) for each in changes.children.values()]
+    children = [child_submission(each, task, parent_key) for each in changes.children.values()]
     for child, task_id in zip(children, changes.children, strict=True):
         child.id = task_id
     return turn_mutations(task, schedules, children, now_ms)
 
 
-async def forward_early(changes: Changes, task_id: str, parent_key: str, router: TaskRouter) -> None:
+async def forward_early(changes: Changes, task: TaskAssignment, parent_key: str, router: TaskRouter) -> None:
     """Try to queue committed children, so that whoever gets their ids from the parent's result finds them."""
     with suppress(CoordinatorError, TimeoutError):  # The shard's primary forwards them in any case.
         async with asyncio.timeout(FORWARD_TIMEOUT_S):
-            await router.submit_many(
-                [child_submission(each, task_id, parent_key) for each in changes.children.values()]
-            )
+            await router.submit_many([child_submission(each, task, parent_key) for each in changes.children.values()])

@@ -12,13 +12,14 @@ from collections.abc import Callable, Mapping
 
 from coordinator.api.v1 import catalog_pb2
 from coordinator.common.config.settings import WorkerSettings
-from coordinator.common.model.errors import ConfigError
+from coordinator.common.model.errors import ConfigError, TimedOut
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import next_tick
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.sdk.resources import SdkSettings
+from worker_agent.tasks.executor.commands import ForgetUser
 from worker_agent.tasks.executor.process import HandlerProcess
 from worker_agent.telemetry.recorded import RecordedMetrics
 
@@ -28,6 +29,7 @@ ISOLATED_MAX = 4
 """Processes that run one attempt each. Those whose attempt waits do not count, which prevents a deadlock."""
 ISOLATED_POLL_S = 0.05
 COVER_CHECK_INTERVAL_S = 1.0
+FORGET_TIMEOUT_S = 8.0
 RETIRED_MAX = 4
 """Retired processes that may still be finishing attempts. Beyond this, replacements wait."""
 
@@ -103,6 +105,16 @@ class Supervisor:
                 raise ConfigError([self.problem])
             await self._changed.wait()
         return [process for group in self._groups for process in self._usable(group)]
+
+    async def forget(self, user: str) -> None:
+        """Make every process forget an erased user. Raises TimedOut."""
+        started = {*self._isolated, *(process for group in self._groups.values() for process in group)}
+        calls = [each.call(ForgetUser(user)) for each in started & self._processes]
+        try:
+            async with asyncio.timeout(FORGET_TIMEOUT_S):
+                await asyncio.gather(*calls, return_exceptions=True)  # A process that has ended has forgotten.
+        except TimeoutError:
+            raise TimedOut(f"a handler process did not answer within {FORGET_TIMEOUT_S:g} s") from None
 
     async def pick(self, pool: str) -> HandlerProcess:
         """Return the pool's least busy process, waiting for a replacement. Raises ConfigError if that fails."""

@@ -250,7 +250,7 @@ class Collector:
             elif state in REPLAYABLE_STATES:  # It may have been replayed just now. It is checked again once it expires.
                 continue
             closing = task_pb2.Task(id=task_id, user=assignment.user, run_unix_ms=assignment.run_unix_ms, error=error)
-            closing.closing_state = task_pb2.TASK_STATE_CANCELLED
+            closing.closing_state, closing.generation = task_pb2.TASK_STATE_CANCELLED, assignment.generation
             await self._journals.seal(closing)
 
 
@@ -302,5 +302,6 @@ def _submission(assignment: TaskAssignment, now_ms: int) -> task_pb2.TaskSubmiss
         trace_context=assignment.trace_context,
         parent_id=assignment.parent_id,
         caller_id=assignment.caller_id,
+        generation=assignment.generation,
         pipeline=assignment.pipeline if assignment.HasField("pipeline") else None,
     )

@@ -12,8 +12,10 @@ from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.journal_pb2 import JournalBatch, JournalHead
 from coordinator.api.v1.state_pb2 import Item, Mutation, ReadRequest, ScanRequest, WriteRequest
 from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, TASK_STATE_TAKEN, JournalEntry, Task
+from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import VersionConflict
+from coordinator.common.model.keys import GENERATION_KEY
 from coordinator.common.rpc.masters import new_request_id
 from worker_agent.tasks.journal import layout
 from worker_agent.tasks.journal.layout import HEAD, OPEN, Address
@@ -47,6 +49,10 @@ class Journals:
         """Return one row of a user, with version 0 if it does not exist."""
         response = await self.send(ReadRequest(user=owner, keys=[key], include_hidden=True))
         return next(iter(response.items), Item())
+
+    async def generation(self, user: str) -> UserGeneration:
+        """Return a user's generation."""
+        return UserGeneration.FromString((await self.read_key(user, GENERATION_KEY)).value)
 
     async def head(self, address: Address) -> tuple[JournalHead, int]:
         """Return a journal's head and fence; an empty head and 0 if it does not exist."""
@@ -136,6 +142,9 @@ class Journals:
 
         A journal of a later run means that `task` is out of date, or that its record was rewound. It is sealed only if
         `confirm` then shows that the caller still owns the record, by not raising.
+
+        Raises:
+            UserErased: The task's generation has ended.
         """
         address = Address.of(task.id, task.user)
         while True:
@@ -151,5 +160,7 @@ class Journals:
             new.run_unix_ms = max(new.run_unix_ms, task.run_unix_ms)
             # Written even without a known attempt: a rewound record hides one, whose commit may be on its way.
             with suppress(VersionConflict):
-                await self.send(self.prepare(address, old, fence, new))
+                request = self.prepare(address, old, fence, new)
+                request.generation = task.generation
+                await self.send(request)
                 return new

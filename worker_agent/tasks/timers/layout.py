@@ -2,7 +2,7 @@
 
 outbox/TOKEN              an Outbox. TOKEN starts with the parent's token prefix.
 schedule/definition/NAME  a ScheduleDefinition. A turn replaces or deletes it without reading it.
-schedule/status/NAME      a ScheduleStatus. Only shard workers write it.
+schedule/status/NAME      a ScheduleStatus. Only shard workers and imports write it.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.schedule_pb2 import Outbox, ScheduleDefinition, ScheduleStatus
 from coordinator.api.v1.state_pb2 import Item, Mutation
 from coordinator.api.v1.task_pb2 import TaskSubmission
-from coordinator.common.model.keys import SCHEDULE_PREFIX, TIMER_PREFIX
+from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX, TIMER_PREFIX
 from coordinator.features.schedules.status import Rows
 from coordinator.features.tasks.model import batches
 from worker_agent.storage.interface import StateItem
 from worker_agent.tasks.journal.layout import token_prefix
 
 OUTBOX, SCHEDULES = f"{TIMER_PREFIX}outbox/", f"{TIMER_PREFIX}schedule/"
-DEFINITION, STATUS = SCHEDULE_PREFIX, f"{SCHEDULES}status/"
+DEFINITION, STATUS = SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX
 
 
 def parse_rows(name: str, items: Mapping[str, Item] | Mapping[str, StateItem]) -> Rows:

@@ -9,7 +9,7 @@ from copy import copy
 from coordinator.api.v1.schedule_pb2 import Outbox
 from coordinator.api.v1.state_pb2 import Mutation
 from coordinator.api.v1.task_pb2 import TaskSubmission
-from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, UserErased
 from coordinator.common.model.options import DAY_S
 from coordinator.features.tasks import model
 from worker_agent.tasks.journal.store import Journals
@@ -31,6 +31,8 @@ async def forward(journals: Journals, queues: Queues, owner: str, key: str, secr
     outcomes = await queues.submit_many([_submission(row, child, elapsed_s) for child in children])
     remaining: list[TaskSubmission] = []
     for child, outcome in zip(children, outcomes, strict=True):
+        if isinstance(outcome, UserErased):
+            continue
         if isinstance(outcome, InvalidRequest) and not elapsed_s < child.delay_s + INVALID_KEPT_S:
             _log.error("dropping task %s, a delayed child of %s: %s", child.id, row.parent_id, outcome)
         elif isinstance(outcome, CoordinatorError):

@@ -11,14 +11,17 @@ from typing import Any, Protocol, TypeVar
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.schedule_pb2 import ScheduleStatus, ScheduleTiming
-from coordinator.api.v1.state_pb2 import Mutation, ReadRequest, WriteRequest
+from coordinator.api.v1.state_pb2 import Item, Mutation, ReadRequest, WriteRequest
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
+from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, TaskNotFound, UnknownTask
+from coordinator.common.model.keys import GENERATION_KEY
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.features.schedules import status as decide
 from coordinator.features.schedules.model import check_definition
 from coordinator.features.schedules.status import Rows
 from coordinator.features.tasks import model
+from worker_agent.state.generation import being_erased
 from worker_agent.tasks.journal.layout import Address
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.tasks.timers.layout import DEFINITION, STATUS, parse_rows, replace_rows
@@ -60,8 +63,12 @@ async def calculate(timing: ScheduleTiming, function: Callable[..., T], *args: A
 
 async def read_rows(journals: Journals, user: str, name: str) -> Rows:
     """Read a schedule."""
-    response = await journals.send(ReadRequest(user=user, keys=[DEFINITION + name, STATUS + name], include_hidden=True))
-    return parse_rows(name, {item.key: item for item in response.items})
+    request = ReadRequest(user=user, keys=[DEFINITION + name, STATUS + name, GENERATION_KEY], include_hidden=True)
+    items = {item.key: item for item in (await journals.send(request)).items}
+    generation = UserGeneration.FromString(items.get(GENERATION_KEY, Item()).value)
+    if generation.is_erasing:
+        raise being_erased(user)
+    return parse_rows(name, items)._replace(generation=generation.number)
 
 
 async def write_rows(journals: Journals, user: str, mutations: Sequence[Mutation], request_id: str = "") -> None:
@@ -133,7 +140,7 @@ class Scheduler:
         refusal: CoordinatorError | None = None
         if rows.definition is not None and decide.is_current(rows) and not status.is_paused:
             submission = decide.submission(user, rows.name, rows.definition)
-            submission.id = run.task_id
+            submission.id, submission.generation = run.task_id, rows.generation
             (outcome,) = await self._queues.submit_many([submission])
             if not isinstance(outcome, CoordinatorError):
                 run.is_queued, run.error = True, ""
@@ -143,7 +150,7 @@ class Scheduler:
                     raise outcome
                 decide.note_error(status, f"{type(outcome).__name__}: {outcome}", self._journals.clock.wall_ms())
                 return
-        if not await self._withdraw(user, run.task_id):
+        if not await self._withdraw(user, run.task_id, rows.generation):
             run.is_queued, run.error = True, ""
         elif refusal:
             await self._fail(user, rows, refusal)
@@ -151,13 +158,14 @@ class Scheduler:
             decide.make_due_again(rows)
             status.ClearField("last_run")
 
-    async def _withdraw(self, user: str, task_id: str) -> bool:
+    async def _withdraw(self, user: str, task_id: str, generation: int) -> bool:
         """Make sure that a claimed run never starts. Return False if an earlier try has already queued it."""
         try:
             await self._queues.get(task_id)
         except TaskNotFound:
             task = Task(id=task_id, user=user, run_unix_ms=self._journals.clock.wall_ms() + SEAL_AHEAD_MS)
             task.closing_state, task.error = task_pb2.TASK_STATE_CANCELLED, "its schedule was changed"
+            task.generation = generation
             return (await self._journals.seal(task)).state != task_pb2.TASK_STATE_SUCCEEDED
         return False
 

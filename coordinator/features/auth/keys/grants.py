@@ -64,6 +64,7 @@ class Grants:
             task_id=task_id,
             task_name=task.name,
             priority_max=task.priority_max,
+            generation=task.generation,
             instance_id=instance_id,
             expires_unix_ms=now_ms + self._ttl_ms,
             submission_digest=submission_digest(task),

@@ -94,7 +94,7 @@ def test_a_step_runs_again_on_erased_state(client: ClusterClient, effects: Effec
     client.state.put("erased", "history", b'["secret"]')
     handle = client.tasks.submit("remember", effects.arguments, user="erased")
     effects.wait_paused()
-    client.state.delete_user("erased")
+    client.state.delete("erased", "history")
     effects.resume()
     assert handle.result(WAIT_S) == "[]"
     assert (stored(client, "erased"), list(handle.stream(WAIT_S))) == ({"history": ["[]"]}, ["[]"])

@@ -170,9 +170,8 @@ def test_named_blobs_commit_with_the_task(cluster: LocalCluster, client: Cluster
     http(cluster, token, "DELETE blobs/c", 204)
     http(cluster, token, "GET blobs/c", 404)
     assert http(cluster, token, "GET blobs").json() == {"blobs": [{"name": "b", "size_bytes": len(DATA)}], "next": ""}
-    client.blobs.copy_user(user, "twin")
-    client.blobs.erase_user(user)
-    assert (client.blobs.get("twin", "b"), client.blobs.list(user), client.blobs.usage(user)[0]) == (DATA, [], 0)
+    client.users.erase(user)
+    assert (client.blobs.list(user), client.blobs.usage(user).used_bytes) == ([], 0)
 
 
 @pytest.mark.parametrize(
@@ -255,8 +254,8 @@ def test_blobs_survive_a_failover_collection_and_a_restore(tmp_path: Path, has_b
             client.blobs.delete("ann", "film")
             wait_until(lambda: client.blobs.usage("ann").used_bytes < 2 * len(DATA), "the film is collected")
             assert (done.result(), next(client.state.scan("ann")).value) == (TEXT, DATA)
-            client.state.delete_user("ann")
-            client.blobs.erase_user("bob")
+            client.state.delete("ann", "photo")
+            client.users.erase("bob")
             wait_until(lambda: not client.blobs.usage("ann").used_bytes and not s3.objects(), "all is collected")
             for log in cluster.directory.rglob("*.log"):
                 assert PASSWORD not in (text := log.read_text(errors="replace"))

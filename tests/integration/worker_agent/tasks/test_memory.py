@@ -87,7 +87,7 @@ def test_the_command_line(cluster: LocalCluster) -> None:
     assert shown == {"key": "notes", "length": 2, "entries": [{"position": 2, "value": '"c"'}]}
     assert "2 of 2 entries" in clusterctl(cluster, "state log cid notes --from 0")
     assert "(log)" in clusterctl(cluster, "state scan cid")
-    clusterctl(cluster, "state delete-user cid")
+    clusterctl(cluster, "users erase cid")
     assert "0 of 0 entries" in clusterctl(cluster, "state log cid notes")
 
 

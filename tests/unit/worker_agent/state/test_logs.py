@@ -92,12 +92,11 @@ def test_one_oversized_write_does_not_stop_a_task_and_refusals_expire() -> None:
     assert [refusals.of(now_s, "ann") for now_s in (2, 1 + limits.REFUSAL_TTL_S)] == [["chat"], []]
 
 
-@pytest.mark.parametrize("options", [{"mutations": [Mutation(key="log", delete=True)]}, {"delete_user": True}])
-async def test_a_long_log_is_deleted_at_once_and_swept_by_the_next_primary(ann: Ann, options: dict[str, Any]) -> None:
+async def test_a_long_log_is_deleted_at_once_and_swept_by_the_next_primary(ann: Ann) -> None:
     """Its 400 rows count as one key, and the deletion touches a bounded number of them."""
     for _ in range(400):
         await ann.append(b"x")
-    await ann.state.send(WriteRequest(user="ann", **options))
+    await ann.state.send(WriteRequest(user="ann", mutations=[Mutation(key="log", delete=True)]))
     assert (await ann.read()).log.end == limits.state_size(ann.shard.rows, "ann").bytes == 0
     assert ann.shard.rows.size("ann").keys > 400 - 2 * logs.SWEEP_ROWS
     ann.state.core.marked_users.clear()

@@ -18,7 +18,7 @@ from coordinator.features.blobs.settings import BlobSettings
 from tests.support.apps.large import app, digest, noise
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent import App, Context
-from worker_agent.blobs.collector import BlobCollector, erase_some
+from worker_agent.blobs.collector import BlobCollector
 from worker_agent.blobs.store import BlobRows
 from worker_agent.sdk.handler import Handler
 from worker_agent.sdk.order import GRACE_S, CompletionOrder
@@ -138,9 +138,8 @@ async def test_a_full_user_is_refused_until_space_is_freed(world: World) -> None
     await world.refer(await transfer.upload(world, DATA))
     with pytest.raises(PayloadTooLarge, match="user_bytes_max"):
         await transfer.upload(world, noise(len(DATA), seed=1))
-    while await erase_some(world.rows, "ann"):
+    while await world.rows.delete_some("ann", (await world.rows.scan("ann", HEAD)).items[0].key[len(HEAD) :], None):
         pass
-    assert await world.is_empty()
     await transfer.upload(world, noise(len(DATA), seed=1))
 
 

@@ -230,11 +230,11 @@ async def test_journals_do_not_count_against_a_users_limits(shard: Shard) -> Non
 
 
 async def test_a_user_who_has_only_journals_is_not_listed(shard: Shard) -> None:
-    """Deleting a user keeps them, because they stop finished tasks from running again."""
+    """Deleting the last key keeps them, because they stop finished tasks from running again."""
     await (await shard.start("a")).commit("1", puts({"x": "1"}))
     await shard.finish("b", "")
     assert bulk.list_users(state_pb2.ListUsersRequest(), shard.rows, HASH_SPACE).users == ["ann"]
-    await shard.state.send(WriteRequest(user="ann", delete_user=True))
+    await shard.state.send(WriteRequest(user="ann", mutations=[state_pb2.Mutation(key="x", delete=True)]))
     assert bulk.list_users(state_pb2.ListUsersRequest(), shard.rows, HASH_SPACE).users == []
     assert await shard.collect() == {"a", "b"}
 

@@ -35,6 +35,7 @@ from coordinator.api.v1 import (
     state_pb2,
     task_pb2,
     token_pb2,
+    user_pb2,
 )
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.common.tls import authorization, credentials, tls
@@ -196,6 +197,7 @@ def services() -> list[ServiceDescriptor]:
         access_pb2,
         keys_pb2,
         blob_pb2,
+        user_pb2,
         bottleneck_pb2,
         scaling_pb2,
         schedule_pb2,
@@ -237,8 +239,8 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
         for role in Role:
             if "ScheduleService" in method:
                 expected = role is not Role.READER
-            elif name in ("ListStoredBlobs", "EraseBlobs"):
-                expected = role is Role.OPERATOR or (role, name) == (Role.SERVICE, "ListStoredBlobs")
+            elif name == "ListStoredBlobs" or "UserService" in method:
+                expected = role in (Role.OPERATOR, Role.SERVICE)
             elif "BlobService" in method:
                 expected = role not in (Role.READER, Role.MASTER)
             elif role is Role.INSTANCE:

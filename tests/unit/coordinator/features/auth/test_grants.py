@@ -15,6 +15,7 @@ from coordinator.api.v1.schedule_pb2 import Outbox, ScheduleDefinition
 from coordinator.api.v1.state_pb2 import Mutation, ScanRequest, WriteRequest
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import Forbidden
+from coordinator.common.model.keys import GENERATION_KEY
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.features.auth.keys.machine import current_keys
 from tests.support.drivers.machine import MachineDriver
@@ -56,7 +57,7 @@ def test_a_grant_covers_only_its_own_journal(user: str) -> None:
     refused += [write(HEAD + "t", JournalHead(token=foreign).SerializeToString())]
     refused += [
         write(done_key("t", 1), f"{foreign} 1".encode()),
-        WriteRequest(user=owner, delete_user=True, grant=grant),
+        WriteRequest(user=owner, mutations=[Mutation(key=GENERATION_KEY, delete=True)], grant=grant),
     ]
     refused += [ScanRequest(user=owner, prefix=ROWS, include_hidden=True, grant=grant)]
     for request in refused:

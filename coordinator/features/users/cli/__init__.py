@@ -1,0 +1,1 @@
+"""The `clusterctl users` commands."""

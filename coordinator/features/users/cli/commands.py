@@ -1,0 +1,118 @@
+"""clusterctl users: show, export, import or erase one user as a whole."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+
+import click
+
+from coordinator.common.console.formatting import size
+from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.common.console.table import facts
+from coordinator.common.model.escaping import escape
+from coordinator.features.users.client import UsersClient
+from coordinator.features.users.model import Contents, UserSummary
+
+FILE = click.Path(dir_okay=False, path_type=Path)
+
+
+def summary_text(found: UserSummary) -> str:
+    """Format what the cluster holds for a user."""
+    tasks = ", ".join(f"{count:,} {state}" for state, count in found.tasks.items()) or "none"
+    rows = [
+        ("user", escape(found.user)),
+        ("shard", str(found.shard_id)),
+        ("state", f"{found.keys:,} keys, {size(found.state_bytes)}"),
+        ("blobs", f"{found.blobs:,} named, {size(found.blob_bytes)} with large values"),
+        ("schedules", f"{found.schedules} ({found.paused_schedules} paused)"),
+        ("tasks", tasks + " among the latest" * found.has_more_tasks),
+        ("generation", f"{found.generation} (erased before)" if found.generation else "0 (never erased)"),
+    ]
+    if found.unfinished:
+        rows.append(("unfinished", f"`clusterctl users {found.unfinished}` is running, or must be repeated"))
+    return facts(rows)
+
+
+def contents_text(contents: Contents) -> str:
+    """Format what a file holds."""
+    return ", ".join(f"{name.replace('_', ' ')}: {count:,}" for name, count in asdict(contents).items())
+
+
+@click.group(cls=Group)
+def users() -> None:
+    """Show, export, import or erase everything that the cluster holds for one user.
+
+    \b
+    Examples:
+      clusterctl users show ann
+      clusterctl users export ann ann.jsonl.gz
+      clusterctl users import ann-copy ann.jsonl.gz
+      clusterctl users erase ann-copy
+    """
+
+
+@users.command("show")
+@click.argument("user")
+@pass_session
+def show_user(session: Session, user: str) -> None:
+    """Show the state, blobs, schedules and tasks of USER in numbers.
+
+    \b
+    Example:
+      clusterctl users show ann
+    """
+    found = session.client(UsersClient).show(user)
+    session.show(asdict(found), lambda: summary_text(found))
+
+
+@users.command("export", short_help="Write the data of USER to FILE.")
+@click.argument("user")
+@click.argument("file", type=FILE)
+@pass_session
+def export_user(session: Session, user: str, file: Path) -> None:
+    """Write a snapshot of the values, logs, schedules and blobs of USER to FILE, as compressed JSON lines.
+
+    \b
+    Example:
+      clusterctl users export ann ann.jsonl.gz
+    """
+    contents = session.client(UsersClient).export(user, file)
+    session.show(asdict(contents), lambda: f"exported {escape(user)} to {file} ({contents_text(contents)})")
+
+
+@users.command("import", short_help="Create USER from an export.")
+@click.argument("user")
+@click.argument("file", type=FILE)
+@click.option("--replace", is_flag=True, help="Erase USER first, if the user exists.")
+@pass_session
+def import_user(session: Session, user: str, file: Path, replace: bool) -> None:
+    """Create USER from an export of any user. The copy has no tasks, and its schedules are paused.
+
+    A corrupt file changes nothing. If the import is interrupted, repeat it.
+
+    \b
+    Examples:
+      clusterctl users import ann-copy ann.jsonl.gz
+      clusterctl users import ann ann.jsonl.gz --replace
+    """
+    contents = session.client(UsersClient).import_(user, file, replace=replace)
+    note = "; the schedules are paused" * bool(contents.schedules)
+    session.show(asdict(contents), lambda: f"imported {escape(user)} ({contents_text(contents)}){note}")
+
+
+@users.command("erase", short_help="Delete all data and tasks of USER.")
+@click.argument("user")
+@pass_session
+def erase_user(session: Session, user: str) -> None:
+    """Delete the state, tasks, journals, schedules, blobs and private cache of USER. This cannot be undone.
+
+    Running tasks cannot write afterwards. If a part of the cluster cannot be reached, the command names it and fails;
+    repeat it later. Existing backups and exports keep their copy.
+
+    \b
+    Example:
+      clusterctl users erase ann
+    """
+    session.client(UsersClient).erase(user)
+    session.show({"user": user}, lambda: f"erased {escape(user)}")

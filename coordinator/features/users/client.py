@@ -1,0 +1,117 @@
+"""The client namespace for one user as a whole."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+from coordinator.api.v1.state_pb2 import DescribeUserRequest
+from coordinator.api.v1.task_pb2 import ListTasksRequest
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused
+from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
+from coordinator.common.rpc.blocking import blocking
+from coordinator.common.rpc.connection import BlockingNamespace, Namespace
+from coordinator.common.rpc.locator import StrPath
+from coordinator.features.blobs.client import AsyncBlobsClient
+from coordinator.features.schedules.client import AsyncSchedulesClient
+from coordinator.features.tasks.client import open_router
+from coordinator.features.tasks.model import LIST_TASKS_MAX, state_name
+from coordinator.features.users.erase import erase, read_generation, read_hidden
+from coordinator.features.users.export import export
+from coordinator.features.users.load import load, verify
+from coordinator.features.users.model import IMPORT_KEY, Contents, UserSummary
+
+
+class AsyncUsersClient(Namespace):
+    """`cluster.users`: everything that the cluster holds for one user. It needs the role operator or service."""
+
+    async def show(self, user: str) -> UserSummary:
+        """Return how much state, and how many blobs, schedules and tasks a user has."""
+        _check_user(user)
+        connection = self._connection
+        generation = await read_generation(connection, user)
+        is_importing = await read_hidden(connection, user, IMPORT_KEY)
+        about: Any = await connection.state_calls.call(DescribeUserRequest(user=user), self._masters.timeout_s)
+        blobs = connection.shared(AsyncBlobsClient)
+        schedules = await connection.shared(AsyncSchedulesClient).list(user=user)
+        page = await connection.shared(open_router).list_tasks(ListTasksRequest(user=user, limit=LIST_TASKS_MAX))
+        return UserSummary(
+            user=user,
+            shard_id=about.shard_id,
+            keys=about.keys,
+            state_bytes=about.bytes,
+            blobs=len(await blobs.list(user)),
+            blob_bytes=(await blobs.usage(user)).used_bytes,
+            schedules=len(schedules),
+            paused_schedules=sum(each.is_paused for each in schedules),
+            tasks=dict(sorted(Counter(state_name(task.state) for task in page.tasks).items())),
+            has_more_tasks=page.is_truncated,
+            generation=generation.number,
+            unfinished="erase" if generation.is_erasing else "import" if is_importing else "",
+        )
+
+    async def export(self, user: str, path: StrPath) -> Contents:
+        """Write a snapshot of a user's values, logs, schedules and blobs to a file. A failure leaves `path` as it was.
+
+        Raises:
+            Refused: The user has none of these, or has been imported only in part.
+        """
+        _check_user(user)
+        if await read_hidden(self._connection, user, IMPORT_KEY):
+            raise Refused(RefusalReason.PRECONDITION, f"the import of user {user!r} is unfinished; repeat it first")
+        return await export(self._connection, user, Path(path))
+
+    async def import_(self, user: str, path: StrPath, *, replace: bool = False) -> Contents:
+        """Create a user from an export, with no tasks and with paused schedules. Repeat it if it fails.
+
+        Args:
+            replace: Erase the user first, if the user exists. What an unfinished import has left is always erased.
+
+        Raises:
+            CorruptData: The file is cut off or corrupt. Nothing has changed.
+            Refused: The user exists. Nothing has changed.
+        """
+        _check_user(user)
+        contents = await asyncio.to_thread(verify, Path(path))
+        found = await self.show(user)
+        if found.exists and not (replace or found.unfinished):
+            message = f"user {user!r} already exists; use another id, or ask to replace the user"
+            raise Refused(RefusalReason.ALREADY_EXISTS, message)
+        if found.exists:
+            await self.erase(user)
+        generation = await read_generation(self._connection, user)
+        try:
+            await load(self._connection, Path(path), user, generation.number)
+        except CoordinatorError as error:
+            raise CoordinatorError(f"the import of user {user!r} is unfinished ({error}); repeat it") from error
+        return contents
+
+    async def erase(self, user: str) -> None:
+        """Delete everything that the cluster holds for a user. It cannot be undone, and is safe to repeat.
+
+        Tasks and schedules from before cannot write afterwards. New ones with the same user id start empty.
+
+        Raises:
+            ErasureIncomplete: A shard, dispatcher, worker, cache or bucket was not reached. Erase the user again.
+        """
+        _check_user(user)
+        await erase(self._connection, user)
+
+
+class UsersClient(BlockingNamespace[AsyncUsersClient]):
+    """The blocking form of `AsyncUsersClient`."""
+
+    _ASYNC = AsyncUsersClient
+
+    show = blocking(AsyncUsersClient.show)
+    export = blocking(AsyncUsersClient.export)
+    import_ = blocking(AsyncUsersClient.import_)
+    erase = blocking(AsyncUsersClient.erase)
+
+
+def _check_user(user: str) -> None:
+    check_key(user, "user")
+    if user.startswith(SYSTEM_PREFIX):
+        raise InvalidRequest(f"user {user[:40]!r} starts with a reserved prefix; use another name")

@@ -1,0 +1,127 @@
+"""Erase a user: the shard first, which stops all old writes, then every dispatcher and every worker's cache."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from functools import partial
+from typing import Any
+
+from coordinator.api.v1 import cluster_pb2, types_pb2, user_pb2
+from coordinator.api.v1.state_pb2 import ReadRequest
+from coordinator.api.v1.user_pb2_grpc import UserServiceStub
+from coordinator.common.model.errors import CoordinatorError, ErasureIncomplete, Forbidden, InvalidRequest
+from coordinator.common.model.keys import GENERATION_KEY, key_hash
+from coordinator.common.rpc.connection import Connection
+from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.common.rpc.workers import WorkerLink
+from coordinator.common.tls import attribution
+from coordinator.features.tasks import model
+from coordinator.features.tasks.client import open_router
+
+CALL_S_MIN = 10.0
+"""A worker works for some seconds before it answers."""
+CACHE_TIMEOUT_S = 60.0
+CONNECT_TIMEOUT_S = 3.0
+WORKERS_TOGETHER = 16
+
+
+async def read_hidden(connection: Connection, user: str, key: str) -> bytes:
+    """Return one of a user's hidden rows; empty if it does not exist."""
+    request = ReadRequest(user=user, keys=[key], include_hidden=True)
+    response: Any = await connection.state_calls.call(request, connection.masters.timeout_s)
+    return b"".join(item.value for item in response.items)
+
+
+async def read_generation(connection: Connection, user: str) -> user_pb2.UserGeneration:
+    """Return a user's generation."""
+    return user_pb2.UserGeneration.FromString(await read_hidden(connection, user, GENERATION_KEY))
+
+
+async def erase(connection: Connection, user: str) -> None:
+    """See `AsyncUsersClient.erase`."""
+    above = (await read_generation(connection, user)).number
+    while True:
+        erased = await _erase_rows(connection, user, above)
+        problems = {"the bucket": erased.bucket_problem} if erased.bucket_problem else {}
+        # Only now, so that a pool that is missing from the catalog starts after the erasure.
+        partitions = await _note(problems, "the list of pools", _list_partitions(connection)) or []
+        in_use = await asyncio.gather(
+            *(
+                _note(problems, f"the queues of {each}", _erase_tasks(connection, user, erased.generation, each))
+                for each in partitions
+            )
+        )
+        if not (above := max(filter(None, in_use), default=0)):
+            break
+    await _note(problems, "the list of workers", _erase_caches(connection, user, problems))
+    if problems:
+        raise ErasureIncomplete(
+            f"the state of user {user!r} is erased, but data may remain in "
+            + "; ".join(f"{place} ({problem})" for place, problem in sorted(problems.items()))
+            + "; erase the user again when they are available"
+        )
+
+
+async def _note(problems: dict[str, str], place: str, work: Awaitable[Any]) -> Any:
+    try:
+        return await work
+    except CoordinatorError as error:
+        problems[place] = str(error)
+
+
+async def _erase_rows(connection: Connection, user: str, above: int) -> user_pb2.EraseUserResponse:
+    request, response = user_pb2.EraseUserRequest(user=user, above=above), user_pb2.EraseUserResponse()
+    try:
+        while not response.generation:
+            response = await _call_primary(connection, user, "EraseUser", request)
+    except (Forbidden, InvalidRequest):
+        raise
+    except CoordinatorError as error:
+        raise ErasureIncomplete(
+            f"the erasure of user {user!r} was interrupted ({error}); erase the user again, who may be unable to write "
+            "until then"
+        ) from None
+    return response
+
+
+async def _list_partitions(connection: Connection) -> list[str]:
+    cache = connection.shared(open_router).catalog
+    await cache.refresh()  # This one may join a fetch that began too early.
+    counts = (await cache.refresh()).partitions
+    return [name for pool, count in counts.items() for name in model.pool_partitions(pool, count)]
+
+
+async def _erase_tasks(connection: Connection, user: str, generation: int, partition: str) -> int:
+    """Return 0, or the generation that another erasure has to exceed."""
+    request = user_pb2.EraseUserTasksRequest(user=user, generation=generation, partition=partition)
+    while True:
+        response = await _call_primary(connection, model.partition_key(partition), "EraseUserTasks", request)
+        if response.is_done or response.generation_in_use:
+            return int(response.generation_in_use)
+
+
+async def _erase_caches(connection: Connection, user: str, problems: dict[str, str]) -> None:
+    async def erase_on(node: types_pb2.Node) -> None:
+        async with limit:
+            links = connection.instances if node.is_stateless else connection.workers
+            link = await links.connect(node.grpc_address, CONNECT_TIMEOUT_S)
+            with translate_rpc_errors(node.grpc_address):
+                await _call("EraseUserCache", user_pb2.EraseUserCacheRequest(user=user), link, CACHE_TIMEOUT_S)
+
+    limit = asyncio.Semaphore(WORKERS_TOGETHER)
+    views = (await connection.masters.call(lambda link: link.cluster.ListNodes, cluster_pb2.ListNodesRequest())).nodes
+    # An instance that has left is gone with its disk. A shard worker keeps its directory until it is removed.
+    nodes = [
+        each.node for each in views if not (each.node.is_stateless and each.node.state == types_pb2.NODE_STATE_LEFT)
+    ]
+    await asyncio.gather(*(_note(problems, f"the cache of worker {node.id}", erase_on(node)) for node in nodes))
+
+
+def _call(method: str, request: object, link: WorkerLink, timeout_s: float) -> Any:
+    return getattr(UserServiceStub(link.channel), method)(request, timeout=timeout_s, **attribution.call_options())
+
+
+async def _call_primary(connection: Connection, key: str, method: str, request: object) -> Any:
+    timeout_s = max(connection.masters.timeout_s, CALL_S_MIN)
+    return await connection.state_calls.call_primary(key_hash(key), partial(_call, method, request), timeout_s)

@@ -1,0 +1,108 @@
+"""Write a user's snapshot to a file, batch by batch."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from pathlib import Path
+from typing import Any
+
+from google.protobuf.json_format import MessageToDict
+
+from coordinator.api.v1.user_pb2 import ExportUserRequest, ExportUserResponse
+from coordinator.api.v1.user_pb2_grpc import UserServiceStub
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused, TimedOut
+from coordinator.common.model.keys import key_hash
+from coordinator.common.rpc.connection import Connection
+from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.common.rpc.retry import may_retry
+from coordinator.common.rpc.workers import WorkerLink
+from coordinator.features.blobs.reference import NAME_PREFIX, Reference, parse_reference
+from coordinator.features.blobs.remote import RemoteBlobs
+from coordinator.features.users.file import Record, Writer, encode_data
+from coordinator.features.users.model import Contents
+
+ATTEMPTS = 3
+"""A failover ends the snapshot, and the export starts again."""
+
+
+async def export(connection: Connection, user: str, path: Path) -> Contents:
+    """See `AsyncUsersClient.export`."""
+    attempts = 0
+    while True:
+        try:
+            return await _write(connection, user, path)
+        except OSError as error:
+            raise InvalidRequest(f"cannot write {path}: {error.strerror}; use another path") from None
+        except CoordinatorError as error:
+            if (attempts := attempts + 1) == ATTEMPTS or not may_retry(error):
+                raise
+
+
+async def _write(connection: Connection, user: str, path: Path) -> Contents:
+    contents, writer = Contents(), await asyncio.to_thread(Writer, path, user)
+    is_empty = True
+    try:
+        async with aclosing(_records(connection, user)) as batches:
+            async for records in batches:
+                for record in records:
+                    contents.add(record)
+                    is_empty = False
+                await asyncio.to_thread(writer.write, records)
+        if is_empty:
+            raise Refused(RefusalReason.NOT_FOUND, f"user {user!r} has no state, schedules or blobs; check the id")
+        await asyncio.to_thread(writer.finish)
+    finally:
+        await asyncio.to_thread(writer.close)
+    return contents
+
+
+async def _records(connection: Connection, user: str) -> AsyncGenerator[list[Record], None]:
+    blobs, holders = RemoteBlobs(connection.state_calls, user), dict[Reference, list[Record]]()
+    async with aclosing(_snapshot(connection, user)) as batches:
+        async for batch in batches:
+            records: list[Record] = [
+                {"type": "schedule", "name": name, "definition": MessageToDict(each, preserving_proto_field_name=True)}
+                for name, each in sorted(batch.schedules.items())
+            ]
+            for item in batch.items:
+                if not (reference := parse_reference(item.value)):
+                    records.append({"type": "value", "key": item.key, "value": encode_data(item.value)})
+                    continue
+                name = item.key.removeprefix(NAME_PREFIX)
+                holder = {"type": "large", "key": name} if name == item.key else {"type": "blob", "name": name}
+                holders.setdefault(reference, []).append(holder | {"reference": str(reference)})
+            if batch.log_key:
+                values = list(map(encode_data, batch.log.values))
+                records.append({"type": "log", "key": batch.log_key, "start": batch.log.start, "values": values})
+            yield records
+    # Blobs never change, so they are read after the snapshot is closed. One that was collected since raises Refused.
+    for reference, records in holders.items():
+        for index in range(reference.parts):
+            data = encode_data(await blobs.read_part(reference.id, index))
+            yield [{"type": "part", "id": reference.id, "index": index, "data": data}]
+        yield records
+
+
+async def _snapshot(connection: Connection, user: str) -> AsyncGenerator[ExportUserResponse, None]:
+    async def read(address: str, stream: Any, timeout_s: float) -> Any:
+        try:
+            with translate_rpc_errors(address):
+                async with asyncio.timeout(timeout_s):
+                    return await stream.read()
+        except TimeoutError:
+            raise TimedOut(f"worker at {address} sent nothing for {timeout_s:.1f} s; export the user again") from None
+
+    async def start(link: WorkerLink, attempt_s: float) -> tuple[str, Any, Any]:
+        stream = UserServiceStub(link.channel).ExportUser(ExportUserRequest(user=user))
+        return link.address, stream, await read(link.address, stream, attempt_s)
+
+    timeout_s = connection.masters.timeout_s
+    address, stream, batch = await connection.state_calls.call_primary(key_hash(user), start, timeout_s)
+    try:
+        while isinstance(batch, ExportUserResponse):
+            yield batch
+            batch = await read(address, stream, timeout_s)
+    finally:
+        stream.cancel()

@@ -1,0 +1,132 @@
+"""Import an export file. State goes through ordinary writes, so the limits of the target cluster apply."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from google.protobuf.json_format import ParseDict, ParseError
+
+from coordinator.api.v1.blob_pb2 import OpenBlobRequest
+from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleStatus
+from coordinator.api.v1.state_pb2 import LogChange, Mutation, WriteRequest
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX, SYSTEM_PREFIX, check_key
+from coordinator.common.model.logs import WRITE_ENTRIES_MAX, check_count
+from coordinator.common.rpc.connection import Connection
+from coordinator.common.rpc.masters import new_request_id
+from coordinator.features.blobs.reference import Reference, name_key, parse_reference
+from coordinator.features.blobs.remote import RemoteBlobs
+from coordinator.features.schedules.model import check_definition, check_name
+from coordinator.features.users.file import Record, corrupt, decode_data, read_records
+from coordinator.features.users.model import IMPORT_KEY, Contents
+
+WRITE_KEYS = 200
+WRITE_BYTES = 1 << 20
+
+
+class _Part(NamedTuple):
+    blob_id: str
+    number: int
+    data: bytes
+
+
+_Step = list[Mutation] | _Part | Reference
+"""A write, a part to upload, or a blob to finish."""
+
+
+def verify(path: Path) -> Contents:
+    """Read a whole file, and return what it holds. Blocks. Raises CorruptData or InvalidRequest."""
+    for _ in _steps(path, contents := Contents()):
+        pass
+    return contents
+
+
+async def load(connection: Connection, path: Path, user: str, generation: int) -> None:
+    """Write a verified file to a user who has no data. Raises UserErased if the user is erased meanwhile."""
+
+    async def write(*mutations: Mutation) -> None:
+        request = WriteRequest(
+            user=user, mutations=mutations, request_id=new_request_id(), include_hidden=True, generation=generation
+        )
+        await connection.state_calls.call(request, connection.masters.timeout_s)
+
+    async def open_blob(blob_id: str) -> None:
+        nonlocal open_id
+        if blob_id != open_id:
+            await blobs.call("OpenBlob", OpenBlobRequest(id=(open_id := blob_id), generation=generation))
+
+    blobs, open_id, steps = RemoteBlobs(connection.state_calls, user), "", _steps(path, Contents())
+    await write(Mutation(key=IMPORT_KEY, put=b"unfinished", expected_version=0))  # Refuses a concurrent import.
+    while (step := await asyncio.to_thread(next, steps, None)) is not None:
+        if isinstance(step, _Part):
+            await open_blob(step.blob_id)
+            await blobs.write_part(*step)
+        elif isinstance(step, Reference):
+            await open_blob(step.id)
+            await blobs.finish(step)
+        else:
+            await write(*step)
+    await write(Mutation(key=IMPORT_KEY, delete=True))
+
+
+def _steps(path: Path, contents: Contents) -> Iterator[_Step]:
+    values: list[Mutation] = []
+    size_bytes, log_ends = 0, dict[str, int]()
+    try:
+        for record in read_records(path):
+            contents.add(record)
+            if record["type"] != "value":
+                yield from _steps_of(record, log_ends)
+                continue
+            values.append(Mutation(key=_visible(record["key"]), put=decode_data(record["value"])))
+            size_bytes += len(values[-1].put)
+            if len(values) == WRITE_KEYS or size_bytes >= WRITE_BYTES:
+                yield values
+                values, size_bytes = [], 0
+    except (ValueError, KeyError, TypeError, ParseError) as error:
+        raise corrupt(path, error) from None
+    if values:
+        yield values
+
+
+def _steps_of(record: Record, log_ends: dict[str, int]) -> Iterator[_Step]:
+    match record["type"]:
+        case "log":
+            key, start = _visible(record["key"]), check_count("start", record["start"])
+            if log_ends.get(key, start) != start:
+                raise ValueError(f"log {key!r} has a gap before position {start}")
+            # Handlers may have stored positions. Entries that are trimmed as they are added restore the first one.
+            for position in range(log_ends.get(key, 0), start, WRITE_ENTRIES_MAX):
+                yield [
+                    Mutation(key=key, log=LogChange(values=[b""] * min(WRITE_ENTRIES_MAX, start - position), keep=0))
+                ]
+            log_ends[key] = start + len(record["values"])
+            yield [Mutation(key=key, log=LogChange(values=map(decode_data, record["values"])))]
+        case "schedule":
+            check_name(name := record["name"])
+            check_definition(definition := ParseDict(record["definition"], ScheduleDefinition()))
+            # Unlike PutSchedule, this needs no app. The task is looked up when the schedule is resumed and runs.
+            yield [
+                Mutation(key=SCHEDULE_PREFIX + name, put=definition.SerializeToString()),
+                Mutation(key=SCHEDULE_STATUS_PREFIX + name, put=ScheduleStatus(is_paused=True).SerializeToString()),
+            ]
+        case "part":
+            yield _Part(record["id"], check_count("index", record["index"]), decode_data(record["data"]))
+        case "large" | "blob" as kind:
+            if (reference := parse_reference(record["reference"])) is None:
+                raise ValueError("invalid reference")
+            yield reference
+            key = name_key(record["name"]) if kind == "blob" else _visible(record["key"])
+            yield [Mutation(key=key, put=str(reference).encode())]
+        case kind:
+            raise ValueError(f"unknown record type {kind!r}")
+
+
+def _visible(key: str) -> str:
+    check_key(key)
+    if key.startswith(SYSTEM_PREFIX):
+        raise InvalidRequest(f"key {key[:40]!r} starts with a reserved prefix; export the user again")
+    return key

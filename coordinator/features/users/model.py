@@ -1,0 +1,58 @@
+"""What the client reports about a user."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.features.users.file import Record
+
+IMPORT_KEY = f"{SYSTEM_PREFIX}user/import"
+"""A hidden key that exists while an import is unfinished."""
+
+
+@dataclass(frozen=True)
+class UserSummary:
+    """What the cluster holds for a user."""
+
+    user: str
+    shard_id: int
+    keys: int
+    """Values and logs."""
+    state_bytes: int
+    blobs: int
+    """Named blobs."""
+    blob_bytes: int
+    """Includes large values, and blobs that await collection."""
+    schedules: int
+    paused_schedules: int
+    tasks: dict[str, int]
+    """The number of tasks in each state."""
+    has_more_tasks: bool
+    """`tasks` may be too low, because only the latest 10,000 of each partition were searched."""
+    generation: int
+    """0 if the user was never erased; otherwise about the Unix time of the last erasure, in milliseconds."""
+    unfinished: str
+    """The operation, "erase" or "import", that is running or was interrupted; otherwise empty."""
+
+    @property
+    def exists(self) -> bool:
+        """Whether the user has any data or tasks."""
+        return bool(self.keys or self.blobs or self.schedules or self.tasks or self.unfinished)
+
+
+@dataclass
+class Contents:
+    """What an export file holds."""
+
+    values: int = 0
+    log_entries: int = 0
+    schedules: int = 0
+    blobs: int = 0
+
+    def add(self, record: Record) -> None:
+        """Count a record."""
+        self.values += record["type"] in ("value", "large")
+        self.log_entries += len(record.get("values", ()))
+        self.schedules += record["type"] == "schedule"
+        self.blobs += record["type"] == "blob"

@@ -1,0 +1,49 @@
+"""Tasks that leave a user's data in every place that an erasure must reach."""
+
+import asyncio
+from pathlib import Path
+
+from worker_agent import App, Context
+from worker_agent.sdk.errors import PermanentError
+
+app = App()
+
+
+@app.task(serial=True)
+async def remember(ctx: Context, text: str) -> list[object]:
+    """Return what the user had before."""
+    before = [await ctx.state.tail("history", 5), await ctx.cache.private.get("last")]
+    print(text)
+    await ctx.state.append("history", text)
+    await ctx.cache.private.set("last", text)
+    await ctx.schedule("daily", remember, {"text": text}, every_s=300 * 86_400)
+    return before
+
+
+@app.task(pool="other")
+async def fail(ctx: Context, text: str) -> None:
+    raise PermanentError(text)
+
+
+@app.task(pool="other")
+async def wait(ctx: Context, text: str) -> None:
+    await ctx.submit("remember", {"text": text}, delay_s=3600)
+    await ctx.wait_for("never")
+
+
+@app.task
+async def hold(ctx: Context, text: str, marker: str) -> None:
+    await ctx.state.put("held", text)
+    await asyncio.to_thread(Path(marker).touch)
+    await asyncio.Event().wait()
+
+
+@app.task(cross_user=True)
+async def notify(ctx: Context, text: str, to: str) -> str:
+    child = await ctx.submit("remember", {"text": text}, user=to, delay_s=3600)
+    await ctx.wait_for("go")
+    try:
+        await ctx.result(child)
+    except Exception as error:
+        return type(error).__name__
+    return "delivered"

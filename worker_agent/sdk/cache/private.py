@@ -1,0 +1,53 @@
+"""Find and delete one user's private cache entries. Their keys share a prefix in every tier."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+from contextlib import suppress
+from pathlib import Path
+
+from coordinator.common.model.errors import BackendUnavailable
+from worker_agent.sdk.cache.stores import DiskStore, PostgresStore, RedisStore, Store
+from worker_agent.sdk.resources import SdkSettings
+
+PRIVATE = "user-"
+ERASE_TIMEOUT_S = 50.0
+"""Redis has to scan all its keys."""
+
+
+def key_prefix(settings: SdkSettings, user: str) -> str:
+    """Return the start of the keys of a user's private entries."""
+    name = json.dumps([settings.cluster_name, user])
+    return f"{PRIVATE}{hashlib.blake2b(name.encode(), digest_size=16).hexdigest()}"
+
+
+def disk_path(settings: SdkSettings) -> Path:
+    """Return the file of a worker's own tier."""
+    return Path(settings.directory, "cache", "entries.db")
+
+
+async def erase_entries(settings: SdkSettings, user: str) -> None:
+    """Delete a user's entries from the lower tiers that this worker uses. Raises BackendUnavailable."""
+    options, problems = settings.cache, []
+    stores: dict[str, Store] = {}
+    if options.redis_url:
+        stores["redis"] = RedisStore(options.redis_url)
+    if options.postgres_url:
+        stores["postgres"] = PostgresStore(options.postgres_url)
+    if await asyncio.to_thread(disk_path(settings).exists):
+        stores["disk"] = DiskStore(disk_path(settings), options.disk_bytes_max)
+
+    async def erase(name: str, store: Store) -> None:
+        try:
+            await asyncio.wait_for(store.delete_prefix(key_prefix(settings, user)), ERASE_TIMEOUT_S)
+        except Exception as error:  # Its message may quote a password.
+            problems.append(f"cache tier {name} failed with {type(error).__name__}")
+        finally:
+            with suppress(Exception):
+                await store.close()
+
+    await asyncio.gather(*(erase(*each) for each in stores.items()))
+    if problems:
+        raise BackendUnavailable(", and ".join(problems))

@@ -1,0 +1,55 @@
+"""Read what an export contains from a snapshot of a user's shard. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from coordinator.api.v1.state_pb2 import Item, LogRange
+from coordinator.api.v1.user_pb2 import ExportUserResponse
+from coordinator.common.model.errors import CorruptData
+from coordinator.common.model.keys import SCHEDULE_PREFIX, SYSTEM_PREFIX
+from coordinator.common.model.logs import LOG_MARKER, PAGE_ENTRIES_MAX
+from coordinator.features.blobs.reference import NAME_PREFIX
+from worker_agent.state import logs
+from worker_agent.state.bulk import BATCH_BYTES, BATCH_ITEMS
+from worker_agent.state.generation import being_erased, read_generation
+from worker_agent.storage.interface import Reader, StateItem
+
+
+def export_user(user: str, snapshot: Reader) -> Iterator[ExportUserResponse]:
+    """Yield a user's data in small batches. Raises Overloaded during an erasure, or CorruptData."""
+    if (generation := read_generation(snapshot, user)) and generation.is_erasing:
+        raise being_erased(user)
+    batch, size_bytes, count = ExportUserResponse(), 0, 0
+    for prefix in ("", NAME_PREFIX, SCHEDULE_PREFIX):
+        for item in _items(snapshot, user, prefix):
+            if prefix == SCHEDULE_PREFIX:
+                batch.schedules[item.key.removeprefix(prefix)].ParseFromString(item.value)
+            elif item.value == LOG_MARKER:
+                yield from _log_pages(snapshot, user, item.key)
+            else:
+                batch.items.append(Item(key=item.key, value=item.value))
+            size_bytes, count = size_bytes + len(item.value), count + 1
+            if size_bytes >= BATCH_BYTES or count >= BATCH_ITEMS:
+                yield batch
+                batch, size_bytes, count = ExportUserResponse(), 0, 0
+    yield batch
+
+
+def _items(snapshot: Reader, user: str, prefix: str) -> Iterator[StateItem]:
+    from_key = prefix
+    while keys := [key for key in snapshot.keys(user, BATCH_ITEMS, prefix, from_key) if prefix or key < SYSTEM_PREFIX]:
+        for key in keys:
+            yield from snapshot.get(user, [key])
+        from_key = keys[-1] + "\0"
+
+
+def _log_pages(snapshot: Reader, user: str, key: str) -> Iterator[ExportUserResponse]:
+    start = 0
+    while True:
+        page = logs.read_page(snapshot, user, key, LogRange(start=start, limit=PAGE_ENTRIES_MAX))
+        if page is None or (not page.values and page.start < page.end):
+            raise CorruptData(f"log {key!r} of user {user!r} has lost entries; restore a backup, or delete the log")
+        yield ExportUserResponse(log_key=key, log=page)
+        if (start := page.start + len(page.values)) >= page.end:
+            return

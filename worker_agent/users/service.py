@@ -1,0 +1,112 @@
+"""UserService: this worker's part in exporting and erasing a user."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from coordinator.api.v1 import user_pb2, user_pb2_grpc
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, TimedOut
+from coordinator.common.model.keys import key_hash
+from coordinator.common.runtime.grpc_handlers import Context
+from coordinator.features.blobs.layout import TRASH
+from worker_agent.blobs.store import BlobRows
+from worker_agent.sdk.cache.private import erase_entries
+from worker_agent.sdk.resources import SdkSettings
+from worker_agent.state.core import StateCore
+from worker_agent.state.operations import request_deadline_s
+from worker_agent.state.routing import Scope
+from worker_agent.state.service import CALL_TIMEOUT_S
+from worker_agent.state.writes import check_user
+from worker_agent.tasks.dispatcher.host import Dispatchers
+from worker_agent.tasks.journal.store import Journals
+from worker_agent.users.export import export_user
+from worker_agent.users.rows import erase_step
+
+WORK_S = 2.0
+"""A call returns after about this long, and the client calls again."""
+GENERATION_MAX = 1 << 53
+
+
+class UserService(user_pb2_grpc.UserServiceServicer):
+    """The methods are documented in user.proto. `forget` makes this worker's handler processes forget a user."""
+
+    def __init__(
+        self,
+        core: StateCore,
+        journals: Journals,
+        blobs: BlobRows,
+        dispatchers: Dispatchers,
+        sdk: SdkSettings,
+        forget: Callable[[str], Awaitable[None]] | None,
+    ) -> None:
+        self._core = core
+        self._journals = journals
+        self._blobs = blobs
+        self._dispatchers = dispatchers
+        self._sdk = sdk
+        self._forget = forget
+
+    async def EraseUser(self, request: user_pb2.EraseUserRequest, context: Context) -> user_pb2.EraseUserResponse:
+        _check(user := request.user, request.above)
+        self._dispatchers.task_id_key()  # Raises NotPrimary until the cluster's time is known.
+        await self._blobs.scan(user, TRASH, limit=1)  # Raises NotPrimary unless the user is served here.
+        loop = asyncio.get_running_loop()
+        end_s = loop.time() + WORK_S
+        while not (generation := await erase_step(self._journals, user, request.above)):
+            if loop.time() >= end_s:
+                return user_pb2.EraseUserResponse()
+        response = user_pb2.EraseUserResponse(generation=generation)
+        async for page in self._blobs.pages(user, TRASH):
+            # A row with a later time belongs to an upload that may still arrive. The collector deletes it then.
+            for trash in (each for each in page if int(each.value) <= self._blobs.clock.wall_ms()):
+                if loop.time() >= end_s + WORK_S:
+                    return user_pb2.EraseUserResponse()
+                try:
+                    async with asyncio.timeout(WORK_S):
+                        if not await self._blobs.delete_object(user, trash):
+                            response.bucket_problem = "a backup is running, or blobs.url is not set"
+                except (CoordinatorError, TimeoutError) as error:
+                    response.bucket_problem = str(error) or f"it did not answer within {WORK_S:g} s"
+                if response.bucket_problem:
+                    return response
+        return response
+
+    async def EraseUserTasks(
+        self, request: user_pb2.EraseUserTasksRequest, context: Context
+    ) -> user_pb2.EraseUserTasksResponse:
+        _check(request.user, request.generation)
+        dispatcher = await self._dispatchers.get(request.partition)
+        return await dispatcher.erase_user(request.user, request.generation, WORK_S)
+
+    async def EraseUserCache(
+        self, request: user_pb2.EraseUserCacheRequest, context: Context
+    ) -> user_pb2.EraseUserCacheResponse:
+        check_user(request.user)
+        try:
+            await erase_entries(self._sdk, request.user)
+        finally:
+            if self._forget:
+                await self._forget(request.user)
+        return user_pb2.EraseUserCacheResponse()
+
+    async def ExportUser(  # type: ignore[override]  # The generated types do not allow `context.write` handlers.
+        self, request: user_pb2.ExportUserRequest, context: Context
+    ) -> None:
+        async def send(batch: user_pb2.ExportUserResponse) -> None:
+            try:
+                async with asyncio.timeout(CALL_TIMEOUT_S):  # An open snapshot blocks checkpoints.
+                    await context.write(batch)
+            except TimeoutError:
+                raise TimedOut(f"export aborted: the client read nothing for {CALL_TIMEOUT_S:g} s") from None
+
+        check_user(request.user)
+        scope = Scope(request_deadline_s(context.time_remaining()), is_forwarded=True)
+        user = request.user
+        await self._core.send_snapshot(key_hash(user), scope, lambda snapshot, _: export_user(user, snapshot), send)
+
+
+def _check(user: str, generation: int) -> None:
+    check_user(user)
+    if generation >= GENERATION_MAX:
+        raise InvalidRequest(f"generation {generation} is too large; use `clusterctl users erase`")
