@@ -13,7 +13,6 @@ app = App()
 async def remember(ctx: Context, text: str) -> list[object]:
     """Return what the user had before."""
     before = [await ctx.state.tail("history", 5), await ctx.cache.private.get("last")]
-    print(text)
     await ctx.state.append("history", text)
     await ctx.cache.private.set("last", text)
     await ctx.schedule("daily", remember, {"text": text}, every_s=300 * 86_400)

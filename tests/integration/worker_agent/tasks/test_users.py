@@ -21,7 +21,6 @@ from coordinator.features.tasks.settings import QueueSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.large import noise
 from tests.support.servers.brokers import RedisServer, running
-from tests.support.servers.programs import require_program
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full
@@ -31,8 +30,8 @@ SECRET = {"text": "secret"}
 
 
 @pytest.fixture(scope="module")
-def redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer]:
-    with running(RedisServer(require_program("redis-server"), tmp_path_factory.mktemp("redis"))) as server:
+def redis(tmp_path_factory: pytest.TempPathFactory, redis_binary: Path) -> Iterator[RedisServer]:
+    with running(RedisServer(redis_binary, tmp_path_factory.mktemp("redis"))) as server:
         yield server
 
 

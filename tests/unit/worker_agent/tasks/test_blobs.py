@@ -138,8 +138,9 @@ async def test_a_full_user_is_refused_until_space_is_freed(world: World) -> None
     await world.refer(await transfer.upload(world, DATA))
     with pytest.raises(PayloadTooLarge, match="user_bytes_max"):
         await transfer.upload(world, noise(len(DATA), seed=1))
-    while await world.rows.delete_some("ann", (await world.rows.scan("ann", HEAD)).items[0].key[len(HEAD) :], None):
-        pass
+    await world.refer(None)
+    await world.collect(3)
+    assert await world.is_empty()
     await transfer.upload(world, noise(len(DATA), seed=1))
 
 
