@@ -463,6 +463,7 @@ class World(logging.Handler):
                 await asyncio.sleep(0.2)
 
         router: Any = SimpleNamespace(connect=connect, take_pending=take_pending, on_behalf_of=lambda _: router)
+        router.submit, router.submit_many = getattr(self, "submit", None), getattr(self, "submit_many", None)
 
         async def allocate(*_: object) -> str:
             return ""

@@ -8,7 +8,7 @@ import json
 from contextlib import suppress
 from pathlib import Path
 
-from coordinator.common.model.errors import BackendUnavailable
+from coordinator.common.model.errors import BackendUnavailable, ConfigError
 from worker_agent.sdk.cache.stores import DiskStore, PostgresStore, RedisStore, Store
 from worker_agent.sdk.resources import SdkSettings
 
@@ -28,16 +28,23 @@ def disk_path(settings: SdkSettings) -> Path:
     return Path(settings.directory, "cache", "entries.db")
 
 
+def _open_stores(settings: SdkSettings) -> dict[str, Store]:
+    options, stores = settings.cache, dict[str, Store]()
+    for name, store, url in (
+        ("redis", RedisStore, options.redis_url),
+        ("postgres", PostgresStore, options.postgres_url),
+    ):
+        if url:
+            with suppress(ConfigError):  # A worker without the library has not used the tier.
+                stores[name] = store(url)
+    if disk_path(settings).exists():
+        stores["disk"] = DiskStore(disk_path(settings), options.disk_bytes_max)
+    return stores
+
+
 async def erase_entries(settings: SdkSettings, user: str) -> None:
     """Delete a user's entries from the lower tiers that this worker uses. Raises BackendUnavailable."""
-    options, problems = settings.cache, []
-    stores: dict[str, Store] = {}
-    if options.redis_url:
-        stores["redis"] = RedisStore(options.redis_url)
-    if options.postgres_url:
-        stores["postgres"] = PostgresStore(options.postgres_url)
-    if await asyncio.to_thread(disk_path(settings).exists):
-        stores["disk"] = DiskStore(disk_path(settings), options.disk_bytes_max)
+    stores, problems = await asyncio.to_thread(_open_stores, settings), []  # The libraries are slow to import.
 
     async def erase(name: str, store: Store) -> None:
         try:
