@@ -290,7 +290,9 @@ class Context(_TaskInfo):
             deadline_s=float(deadline_s),
             timeout_s=float(timeout_s),
             idempotency_key=await self._replay.child_key(identity, str(name), user, bool(detached)),
-            arguments=await store_value(TaskBlobs(self._runtime, user), text, PAYLOAD_INLINE_BYTES_MAX),
+            arguments=await store_value(
+                TaskBlobs(self._runtime, user, False, asked_ms), text, PAYLOAD_INLINE_BYTES_MAX
+            ),
             trace_context=trace_context,
         )
         if submission.delay_s > 0 and not _is_awaited.get():

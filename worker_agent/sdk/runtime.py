@@ -319,6 +319,7 @@ class OpenBlob(Request[tuple[str, bool]]):
     user: str | None
     digest: str
     is_temporary: bool
+    generation: int | None
 
 
 @dataclass(frozen=True)

@@ -28,10 +28,12 @@ class TaskBlobs(NamedTuple):
     """None for the task's own user."""
     is_temporary: bool = False
     """Whether the task keeps its uploads only while it can run, because a row will keep them afterwards."""
+    generation: int | None = None
+    """See `Submission`."""
 
     async def open(self, digest: str) -> tuple[str, bool]:
         """See `BlobStore`."""
-        return await self.runtime.call(OpenBlob(self.user, digest, self.is_temporary))
+        return await self.runtime.call(OpenBlob(self.user, digest, self.is_temporary, self.generation))
 
     async def write_part(self, blob_id: str, index: int, data: bytes) -> None:
         """See `BlobStore`."""

@@ -41,9 +41,12 @@ class RemoteBlobs:
         blob_id = secrets.token_hex(16)
         return blob_id, await self.open_as(blob_id)
 
-    async def open_as(self, blob_id: str, holder: blob_pb2.BlobHolder | None = None) -> bool:
+    async def open_as(
+        self, blob_id: str, holder: blob_pb2.BlobHolder | None = None, generation: int | None = None
+    ) -> bool:
         """Start or resume an upload, and return whether it is complete."""
-        return bool((await self.call("OpenBlob", blob_pb2.OpenBlobRequest(id=blob_id, holder=holder))).is_complete)
+        request = blob_pb2.OpenBlobRequest(id=blob_id, holder=holder, generation=generation)
+        return bool((await self.call("OpenBlob", request)).is_complete)
 
     async def hold(self, reference: Reference, holder: blob_pb2.BlobHolder | None = None) -> None:
         """Keep a complete blob for a task, or else for another `blobs.grace_s`. Raises Refused if it does not exist."""

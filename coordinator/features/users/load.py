@@ -9,7 +9,6 @@ from typing import NamedTuple
 
 from google.protobuf.json_format import ParseDict, ParseError
 
-from coordinator.api.v1.blob_pb2 import OpenBlobRequest
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleStatus
 from coordinator.api.v1.state_pb2 import LogChange, Mutation, WriteRequest
 from coordinator.common.model.errors import InvalidRequest
@@ -56,7 +55,7 @@ async def load(connection: Connection, path: Path, user: str, generation: int) -
     async def open_blob(blob_id: str) -> None:
         nonlocal open_id
         if blob_id != open_id:
-            await blobs.call("OpenBlob", OpenBlobRequest(id=(open_id := blob_id), generation=generation))
+            await blobs.open_as(open_id := blob_id, generation=generation)
 
     blobs, open_id, steps = RemoteBlobs(connection.state_calls, user), "", _steps(path, Contents())
     await write(Mutation(key=IMPORT_KEY, put=b"unfinished", expected_version=0))  # Refuses a concurrent import.

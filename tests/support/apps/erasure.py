@@ -39,7 +39,7 @@ async def hold(ctx: Context, text: str, marker: str) -> None:
 
 @app.task(cross_user=True)
 async def notify(ctx: Context, text: str, to: str) -> str:
-    child = await ctx.submit("remember", {"text": text}, user=to, delay_s=3600)
+    child = await ctx.submit("remember", {"text": text * 100_000}, user=to, delay_s=3600)
     await ctx.wait_for("go")
     try:
         await ctx.result(child)

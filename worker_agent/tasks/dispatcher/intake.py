@@ -39,6 +39,7 @@ class Intake:
         policy, secret = await self._quotas.policy_cache.get(), self._dispatchers.grants.keys().task_id_key
         outcomes: dict[int, SubmitOutcome] = {}
         gateways: dict[int, str] = {}
+        generations = dispatcher.machine.generations
 
         def remaining() -> list[int]:
             return [index for index in range(len(tasks)) if index not in outcomes]
@@ -49,7 +50,9 @@ class Intake:
                 continue
             model.add_nonce(task)
             try:
-                dispatcher.machine.generations.check(caller.user, caller.generation)
+                generations.check(caller.user, caller.generation)
+                if task.HasField("generation"):  # Before its large arguments are found to be missing.
+                    generations.check(task.user, task.generation)
                 caller.restrict(task, partition, catalog, self._settings)
             except CoordinatorError as error:
                 outcomes[index] = SubmitOutcome(error=encode_error(error))

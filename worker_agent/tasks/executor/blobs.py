@@ -10,7 +10,7 @@ from functools import partial
 from typing import TypeVar, assert_never
 
 from coordinator.api.v1.blob_pb2 import BlobHolder
-from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.errors import CoordinatorError, UserErased
 from coordinator.common.rpc.retry import may_retry
 from coordinator.features.blobs.client import PAGE_NAMES
 from coordinator.features.blobs.reference import Reference, parse_reference
@@ -35,10 +35,15 @@ class AttemptBlobs:
         """Perform a request. See sdk/runtime.py."""
         store = self._blobs_of(self._user if request.user is None else request.user)
         match request:
-            case OpenBlob(_, digest, is_temporary):
+            case OpenBlob(_, digest, is_temporary, generation):
                 # A retry or a replay finds what this task has uploaded before.
                 blob_id = sha256(f"{self._task_id}/{digest}".encode())[:32] if digest else secrets.token_hex(16)
-                is_complete = await _retry(partial(store.open_as, blob_id, self._holder(is_temporary)))
+                try:
+                    is_complete = await _retry(partial(store.open_as, blob_id, self._holder(is_temporary), generation))
+                except UserErased:
+                    if generation is None:
+                        raise
+                    is_complete = True  # The arguments of an erased child. It is refused if it is submitted again.
                 return request.respond((blob_id, is_complete))
             case WriteBlobPart(_, blob_id, index, data):
                 await _retry(partial(store.write_part, blob_id, index, base64.b64decode(data)))
