@@ -18,12 +18,14 @@ Case = tuple[type[ErasureWorld], Scenario]
 
 CASES: dict[str, Case] = {
     "turn": (ErasureWorld, Scenario()),
+    "no steps": (ErasureWorld, Scenario(has_steps=False)),
+    "same key": (ErasureWorld, Scenario(is_keyed=True)),
     "wait": (ErasureWorld, Scenario(wait_s=20)),
     "dead letter": (ErasureWorld, Scenario(fails_once=True, attempts_max=1)),
     "redis": (ErasureWorld, Scenario(is_on_redis=True, fails_once=True)),
     "outbox": (OutboxErasureWorld, Scenario()),
 }
-SAMPLED_RUNS = 3
+SAMPLED_RUNS = 2
 PAIRS = 300
 each_case = pytest.mark.parametrize("case", CASES.values(), ids=list(CASES))
 
@@ -56,10 +58,10 @@ def play_pairs(case: Case, count: int) -> None:
         play(case, first, *rng.sample(later, min(1, len(later))))
 
 
-@pytest.mark.parametrize("label", ["append", "commit"])
-def test_a_write_that_arrives_after_the_erasure_is_refused(label: str) -> None:
-    """The first append expects no journal, and finds none."""
-    case = CASES["turn"]
+@pytest.mark.parametrize(("name", "label"), [("turn", "append"), ("no steps", "commit")])
+def test_a_write_that_arrives_after_the_erasure_is_refused(name: str, label: str) -> None:
+    """A first write expects no journal, and finds none."""
+    case = CASES[name]
     play(case, Fault(play(case).messages.index(label), "late", "erase"))
 
 

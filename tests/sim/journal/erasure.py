@@ -28,7 +28,7 @@ ERASE_EVENTS = ("erase", "freeze executor, erase", "freeze dispatcher, erase", "
 
 
 class ErasureWorld(World):
-    """Its event "erase" can follow another one, after a comma."""
+    """Its event "erase" can follow another one, after a comma. If the old task is keyed, the new one comes at once."""
 
     def __init__(self, scenario: Scenario, faults: Iterable[Fault] = ()) -> None:
         super().__init__(scenario, faults)
@@ -72,6 +72,8 @@ class ErasureWorld(World):
     async def _keep_submitting(self) -> None:
         """A broker can lose the new task, so submit it until it has run."""
         task = TaskSubmission(id=self._task.id, name=NEW, user=USER, arguments='{"is_new": true}', idempotency_key="k")
+        if not self.scenario.is_keyed:  # Its journal would stop late writes even without generations.
+            await asyncio.sleep(1.5 * LONG_S)
         while not self._is_expiring:
             if not self._has_new_result():
                 self._request(partial(self._ask, "", lambda each: each.submit([task], CATALOG)))
