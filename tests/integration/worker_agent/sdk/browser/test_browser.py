@@ -112,6 +112,8 @@ async def test_isolation_caching_and_blocking(settings: BrowserSettings, site: S
         assert [site.requests[path] for path in ("/script", "/image", "/tracker")] == [2, 0, 0]
         assert [await tester.run("visit") for _ in range(2)] == [["", 0], ["", 0]]
         assert site.requests["/image"] == 2
+        await tester._runner.forget("ann")
+        assert await tester.run("visit", user="ann") == ["", 0]
 
 
 @pytest.mark.parametrize("victim", ["browser", "driver"])

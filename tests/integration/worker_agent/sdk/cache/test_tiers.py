@@ -20,6 +20,7 @@ from tests.support.raft.cluster import until
 from tests.support.servers.brokers import RedisServer
 from tests.support.servers.postgres import PostgresServer
 from worker_agent.sdk import metrics
+from worker_agent.sdk.cache.private import erase_entries, key_prefix
 from worker_agent.sdk.cache.stores import DiskStore
 from worker_agent.sdk.cache.tiered import STALE_S_MAX, TieredCache
 from worker_agent.sdk.cache.tuning import CacheTuning
@@ -102,6 +103,18 @@ async def test_falsy_values_hit_in_every_tier(fleet: Fleet, level: int) -> None:
     for text in ("0", "false", '""', "[]", "null"):
         await writer.set(fleet, text, text, DAY_S)
         assert [await fleet.find(reader, text) for _ in range(2)] == [(text, level), (text, 1)]
+
+
+async def test_erasing_a_user_deletes_only_that_users_entries(fleet: Fleet, level: int) -> None:
+    """The versions stay the same here, so a miss shows that the entry is gone."""
+    cache, settings = fleet.process(), SdkSettings.from_config(ClusterConfig(cache=fleet.settings), fleet.directory)
+    keys = [key_prefix(settings, user) + digit * 32 for user in ("ann", "bob") for digit in "0f"]
+    for key in keys:
+        await cache.set(fleet, key, "1", DAY_S)
+    await erase_entries(settings, "ann")
+    cache.forget(key_prefix(settings, "ann"))
+    assert [await cache.get(fleet, key) for key in keys] == [None, None, "1", "1"]
+    assert await fleet.find(fleet.process(), keys[-1]) == ("1", level)
 
 
 @pytest.mark.parametrize("write_behind", [False, True])
