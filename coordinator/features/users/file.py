@@ -21,6 +21,7 @@ import os
 import secrets
 import zlib
 from collections.abc import Generator, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -74,11 +75,10 @@ class Writer:
 
     def close(self) -> None:
         """Discard the file, unless it is finished."""
-        try:
-            with self._file:
-                self._lines.close()
-        finally:
-            self._temporary.unlink(missing_ok=True)
+        for file in (self._lines, self._file):
+            with suppress(OSError):
+                file.close()
+        self._temporary.unlink(missing_ok=True)
 
 
 def read_records(path: Path) -> Generator[Record, None, None]:
