@@ -207,6 +207,7 @@ class WorkerAgent:
         masters = [master.grpc_address for master in self._config.masters]
         self._cluster = await stack.enter_async_context(AsyncClusterClient(masters, credentials=credentials))
         self._cluster.task_router.catalog.instance_id = self._settings.id
+        self._cache_key = await in_thread(load_key, self._directory / "cache.key")
         if self._settings.app:
             # Load the app before joining the cluster, so that a broken one does not move any shards.
             from worker_agent.tasks.executor.executor import Executor
@@ -218,6 +219,7 @@ class WorkerAgent:
                 self._cluster_clock,
                 lambda: self._metrics,
                 credentials.loaded.leaf.terms if credentials else None,
+                self._cache_key,
                 self._confinement,
             )
             stack.push_async_callback(self._executor.close)
@@ -375,7 +377,7 @@ class WorkerAgent:
         self._timers = Timers(self._shards, local, self._cluster.task_router, self._dispatchers.task_id_key)
         self._state.core.on_write = self._timers.on_write
         self._tokens = TokenVerifier(self._cluster.tokens.sync, self._clock, masters.digests)
-        callers = Callers(self._tokens, grants, self._cluster.task_router.catalog)
+        callers = Callers(self._tokens, grants, self._cluster.task_router.catalog, self._config.tasks)
         intake = Intake(self._dispatchers, callers, self._cluster.quotas, self._config.tasks)
         self._quotas = QuotaService(self._shards, self._cluster.quotas, self._cluster_clock, state.min_in_sync, grants)
         self._guard = Guard(
@@ -383,6 +385,7 @@ class WorkerAgent:
         )
         blobs = self._build_blobs(journals)
         sdk = SdkSettings.from_config(self._config, app_directory(self._config, node.id))
+        sdk = replace(sdk, cache_key=self._cache_key)
         forget = self._executor.forget if self._executor else None
         self._server = WorkerServer(
             self._endpoints["grpc"].bind,

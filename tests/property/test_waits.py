@@ -184,7 +184,7 @@ class ChildWorld(World):
             return Wakeup(self.now_ms, [], must_suspend=True)
         if isinstance(request, Result) and not self.state:
             await asyncio.Event().wait()
-        return await super().serve(request)
+        return ("null", "ann") if isinstance(request, Result) else await super().serve(request)
 
 
 async def test_a_suspended_parent_keeps_its_reads_until_a_write_conflicts() -> None:

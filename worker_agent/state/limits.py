@@ -1,6 +1,6 @@
 """Measure users against their limits, and remember which tasks a full user has refused. Pure.
 
-A user's size is the keys, the values and the entries of the logs. Task journals and unswept log rows do not count.
+A user's size is the keys, the values and the entries of the logs. Journals, blobs and unswept log rows do not count.
 """
 
 from __future__ import annotations

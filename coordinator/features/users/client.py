@@ -45,7 +45,7 @@ class AsyncUsersClient(Namespace):
             blobs=len(await blobs.list(user)),
             blob_bytes=(await blobs.usage(user)).used_bytes,
             schedules=len(schedules),
-            paused_schedules=sum(each.is_paused for each in schedules),
+            paused_schedules=sum(each.state == "paused" for each in schedules),
             tasks=dict(sorted(Counter(state_name(task.state) for task in page.tasks).items())),
             has_more_tasks=page.is_truncated,
             generation=generation.number,

@@ -126,7 +126,7 @@ def test_a_copy_has_the_data_and_paused_schedules(cluster: LocalCluster, client:
     assert client.state.page("twin", "history", 0, 3000).values == entries[7:]
     assert [each.value for each in client.state.read("twin", ["binary", "large"]).entries] == [b"\xff", DATA]
     assert [client.blobs.get("twin", name) for name in ("photo", "empty")] == [DATA[::-1], b""]
-    assert [each.is_paused for each in client.schedules.list(user="twin")] == [True]
+    assert [each.state for each in client.schedules.list(user="twin")] == ["paused"]
     assert client.schedules.resume("daily", user="twin") == 1
 
     with pytest.raises(Refused, match="already exists"):
