@@ -61,6 +61,7 @@ from worker_agent.process.confinement.plan import app_directory, plan_confinemen
 from worker_agent.quotas.service import QuotaService
 from worker_agent.replication.interface import ReplicaRole
 from worker_agent.replication.transport import Replication
+from worker_agent.sdk.cache.encryption import load_key
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.server import WorkerServer
 from worker_agent.session.assignments import AssignmentTracker, Stored, decode

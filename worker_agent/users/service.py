@@ -14,9 +14,8 @@ from worker_agent.blobs.store import BlobRows
 from worker_agent.sdk.cache.private import erase_entries
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.state.core import StateCore
-from worker_agent.state.operations import request_deadline_s
+from worker_agent.state.operations import CALL_TIMEOUT_S, request_deadline_s
 from worker_agent.state.routing import Scope
-from worker_agent.state.service import CALL_TIMEOUT_S
 from worker_agent.state.writes import check_user
 from worker_agent.tasks.dispatcher.host import Dispatchers
 from worker_agent.tasks.journal.store import Journals

@@ -46,6 +46,8 @@ def verify(path: Path) -> Contents:
 async def load(connection: Connection, path: Path, user: str, generation: int) -> None:
     """Write a verified file to a user who has no data. Raises UserErased if the user is erased meanwhile."""
 
+    blobs, open_id = RemoteBlobs(connection.state_calls, user), ""
+
     async def write(*mutations: Mutation) -> None:
         request = WriteRequest(
             user=user, mutations=mutations, request_id=new_request_id(), include_hidden=True, generation=generation
@@ -57,7 +59,7 @@ async def load(connection: Connection, path: Path, user: str, generation: int) -
         if blob_id != open_id:
             await blobs.open_as(open_id := blob_id, generation=generation)
 
-    blobs, open_id, steps = RemoteBlobs(connection.state_calls, user), "", _steps(path, Contents())
+    steps = _steps(path, Contents())
     await write(Mutation(key=IMPORT_KEY, put=b"unfinished", expected_version=0))  # Refuses a concurrent import.
     while (step := await asyncio.to_thread(next, steps, None)) is not None:
         if isinstance(step, _Part):
