@@ -17,7 +17,7 @@ from coordinator.client import ClusterClient, CoordinatorError, CorruptData, Era
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.keys import GENERATION_KEY
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.features.tasks.settings import QueueSettings
+from coordinator.features.tasks.settings import PoolSettings, QueueSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.large import noise
 from tests.support.servers.brokers import RedisServer, running
@@ -43,7 +43,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, redis: RedisServer) -> Ite
             config,
             worker=replace(config.worker, app=""),
             workers=(replace(first, stateless=True), *(replace(each, app="") for each in others)),
-            tasks=replace(config.tasks, queues=QueueSettings(normal=redis.url)),
+            tasks=replace(
+                config.tasks,
+                queues=QueueSettings(normal=redis.url),
+                pools=(PoolSettings(name="default", cross_user_instances=True),),
+            ),
             cache=replace(config.cache, redis_url=redis.url),
         )
 

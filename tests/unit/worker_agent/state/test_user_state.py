@@ -8,9 +8,11 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1 import replication_pb2, state_pb2
+from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import HASH_SPACE, WallMs
-from coordinator.common.model.errors import InvalidRequest, Refused, VersionConflict
+from coordinator.common.model.errors import InvalidRequest, Refused, UserErased, VersionConflict
+from coordinator.common.model.keys import GENERATION_KEY
 from tests.support.fakes.state import Rows
 from worker_agent.state.writes import (
     MUTATIONS_MAX,
@@ -306,13 +308,12 @@ def test_page_of_large_values_is_a_consistent_snapshot(tmp_path: Path, monkeypat
     store.close()
 
 
-def test_deleting_a_user_includes_pending_writes() -> None:
-    """The deletion waits for earlier writes, so it also removes the keys they add."""
-    shard, request = Shard(), state_pb2.WriteRequest(user=ANN, delete_user=True)
-    pending = shard.submit(put("a"), put("b"))
+def test_a_write_waits_for_a_pending_erasure() -> None:
+    """Otherwise it would follow the erasure in the log without having seen it."""
+    shard = Shard()
+    pending = shard.submit(put(GENERATION_KEY, UserGeneration(number=5).SerializeToString()))
+    request = state_pb2.WriteRequest(user=ANN, mutations=[put("a")], generation=4)
     assert shard.evaluate(request) == WaitFor((pending,))
     shard.apply_all()
-    verdict = shard.evaluate(request)
-    assert isinstance(verdict, Accept)
-    shard.rows.apply(verdict.payload)
-    assert shard.rows.users("", 10) == []
+    assert isinstance(verdict := shard.evaluate(request), Refuse)
+    assert isinstance(verdict.error, UserErased)
