@@ -65,6 +65,14 @@ def test_a_write_that_arrives_after_the_erasure_is_refused(name: str, label: str
     play(case, Fault(play(case).messages.index(label), "late", "erase"))
 
 
+def test_an_instance_still_holds_the_old_attempt_of_a_reused_id() -> None:
+    """It has not seen the ack of its result, and the new task has the same attempt number."""
+    case = CASES["same key"]
+    messages = play(case).messages
+    last_reply = max(at for at in range(messages.index("erase rows")) if messages[at] == "report reply")
+    play(case, Fault(last_reply, "very late", "erase"))
+
+
 def test_a_broker_brings_back_an_erased_task() -> None:
     """The next dispatcher deletes it again."""
     case = CASES["redis"]

@@ -355,7 +355,9 @@ class DispatchMachine:
         for result in frame.results:
             entry = instance.running.get(result.task_id)
             if entry and result.HasField("generation") and result.generation < self.generations.of(entry.user):
-                continue  # It is about an erased task with the same id, whose attempt has been revoked.
+                # An erased task had the same id. The instance may have taken the assignment for a duplicate.
+                turn.frames[instance_id].revoked.add(task_id=entry.id, attempt=entry.task.attempts[-1].number)
+                self._give_up(instance, entry, task_pb2.ATTEMPT_OUTCOME_RELEASED, "still held an erased task")
             if entry := self._check_attempt(instance, result):
                 if result.outputs > entry.task.outputs:
                     self._note_output(entry)
