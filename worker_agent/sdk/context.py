@@ -45,6 +45,7 @@ from worker_agent.sdk.runtime import (
     CacheVersion,
     Invocation,
     JournalEntry,
+    Now,
     Result,
     Runtime,
     SendSignal,
@@ -276,7 +277,12 @@ class Context(_TaskInfo):
         identity = Identity(
             ENTRY_PREFIX + str(name), digest(["ctx.submit", name, user, json.loads(text)]), is_checked=True
         )
+        asked_ms = None
+        if user and user != self.user:
+            recorded = await self._replay.peek(identity)
+            asked_ms = recorded.started_unix_ms if recorded else await self._runtime.call(Now())
         submission = Submission(
+            generation=asked_ms,
             name=str(name),
             user=user,
             priority=parse_priority(priority),
@@ -284,7 +290,9 @@ class Context(_TaskInfo):
             deadline_s=float(deadline_s),
             timeout_s=float(timeout_s),
             idempotency_key=await self._replay.child_key(identity, str(name), user, bool(detached)),
-            arguments=await store_value(TaskBlobs(self._runtime, user), text, PAYLOAD_INLINE_BYTES_MAX),
+            arguments=await store_value(
+                TaskBlobs(self._runtime, user, False, asked_ms), text, PAYLOAD_INLINE_BYTES_MAX
+            ),
             trace_context=trace_context,
         )
         if submission.delay_s > 0 and not _is_awaited.get():

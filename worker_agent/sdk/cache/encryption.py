@@ -10,6 +10,8 @@ from pathlib import Path
 from coordinator.common.runtime.files import read_if_exists, write_durably
 from worker_agent.sdk.cache.stores import Store
 
+PREFIX_CHARS = 37
+"""Keys that agree in this many characters can be deleted together: those that are private to one user."""
 _NONCE_BYTES = 12
 
 
@@ -48,8 +50,15 @@ class EncryptedStore:
     async def delete(self, key: str) -> None:
         await self._store.delete(self._name(key))
 
+    async def delete_prefix(self, prefix: str) -> None:
+        assert len(prefix) == PREFIX_CHARS
+        await self._store.delete_prefix(self._hash(prefix))
+
     async def close(self) -> None:
         await self._store.close()
 
     def _name(self, key: str) -> str:
+        return self._hash(key[:PREFIX_CHARS]) + self._hash(key)
+
+    def _hash(self, key: str) -> str:
         return hmac.digest(self._names_key, key.encode(), "sha256")[:16].hex()

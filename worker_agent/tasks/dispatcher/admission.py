@@ -68,6 +68,7 @@ def admit(
         parent_id=submission.parent_id,
         pipeline=position,
         schedule=submission.schedule,
+        generation=submission.generation if submission.HasField("generation") else None,
     )
 
 

@@ -12,7 +12,7 @@ from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.schedule_pb2 import Outbox
 from coordinator.api.v1.state_pb2 import Mutation
 from coordinator.api.v1.task_pb2 import TASK_STATE_CANCELLED, TaskSubmission
-from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, UserErased
 from coordinator.features.tasks import model
 from worker_agent.tasks.journal.layout import Address
 from worker_agent.tasks.journal.store import Journals
@@ -38,6 +38,8 @@ async def forward(journals: Journals, queues: Queues, owner: str, key: str, secr
     outcomes = await queues.submit_many([_submission(row, child, elapsed_s, catalog) for child in children])
     remaining: list[TaskSubmission] = []
     for child, outcome in zip(children, outcomes, strict=True):
+        if isinstance(outcome, UserErased):
+            continue
         if isinstance(outcome, InvalidRequest):  # Only a faulty instance commits a child that was never valid.
             _log.error("dropping task %s, a delayed child of %s: %s", child.id, row.parent_id, outcome)
         elif isinstance(outcome, CoordinatorError):
