@@ -112,6 +112,7 @@ class SchedulesClient(BlockingNamespace[AsyncSchedulesClient]):
     _ASYNC = AsyncSchedulesClient
 
     create = blocking(AsyncSchedulesClient.create)
+    put = blocking(AsyncSchedulesClient.put)
     list = blocking(AsyncSchedulesClient.list)
     get = blocking(AsyncSchedulesClient.get)
     delete = blocking(AsyncSchedulesClient.delete)

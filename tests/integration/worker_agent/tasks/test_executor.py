@@ -82,7 +82,8 @@ def test_the_guides_agent_and_client_run_as_written(
     exec(guide_examples()[1], {})
     assert capsys.readouterr().out == "You said: hi\n"
     assert list(client.tasks.submit("chat", {"message": "x"}, user="ann").stream(WAIT_S)) == ["You said: x"]
-    assert [entry.value for entry in client.state.scan("ann")] == [b'["hi","You said: hi","x","You said: x"]']
+    assert [entry.key for entry in client.state.scan("ann")] == ["history"]
+    assert list(map(json.loads, client.state.tail("ann", "history", 9))) == ["hi", "You said: hi", "x", "You said: x"]
     with pytest.raises(InvalidArguments):
         client.tasks.submit("chat", {"message": 1}, user="ann")
 
@@ -304,7 +305,7 @@ def test_conversations_survive_the_death_of_the_dispatchers_worker(tmp_path: Pat
         for handle in handles:
             handle.result(WAIT_S)
         for user in users:
-            assert [json.loads(entry.value)[::2] for entry in client.state.scan(user)] == [messages]
+            assert list(map(json.loads, client.state.tail(user, "history", 99)))[::2] == messages
 
 
 @pytest.mark.full

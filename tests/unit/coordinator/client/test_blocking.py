@@ -66,9 +66,9 @@ def public(value: object) -> set[str]:
 def test_every_method_has_a_blocking_form(view: Any) -> None:
     """Each blocking class has the methods and signatures of its asyncio class."""
     [wrapped] = get_args(view.__orig_bases__[0])
-    assert public(view) == public(wrapped)
+    assert public(view) == public(wrapped) - {"on_behalf_of"}  # Only a gateway needs that.
     for name, method in inspect.getmembers(wrapped, inspect.isfunction):
-        if not name.startswith("_"):
+        if name in public(view):
             assert inspect.signature(getattr(view, name)).parameters == inspect.signature(method).parameters
 
 

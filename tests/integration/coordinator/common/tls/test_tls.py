@@ -41,7 +41,8 @@ from tests.support.waiting import WAIT_S, wait_until
 NOW = datetime.datetime.now(datetime.UTC)
 HEALTH = "/grpc.health.v1.Health/Check"
 OF_WORKERS = tuple(
-    f"/coordinator.api.v1.{name}Service/" for name in ("Launch", "Task", "Dispatch", "Quota", "State", "Replication")
+    f"/coordinator.api.v1.{name}Service/"
+    for name in ("Launch", "Task", "Dispatch", "Quota", "State", "Replication", "Schedule", "Blob", "User")
 )
 STREAMS_IN = (
     "/coordinator.api.v1.ReplicationService/Open",
