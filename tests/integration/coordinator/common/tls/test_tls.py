@@ -177,7 +177,8 @@ async def is_forbidden(channel: Any, method: str) -> bool:
     if refusal is None or refusal.code() is not grpc.StatusCode.PERMISSION_DENIED:
         assert refusal is None or refusal.code() is not grpc.StatusCode.UNAUTHENTICATED, refusal.details()
         return False
-    if "is not a member" in str(refusal.details()):  # This is checked only once the role has passed.
+    # These are checked only once the role has passed.
+    if any(reason in str(refusal.details()) for reason in ("is not a member", "only a running task")):
         return False
     assert f"may not call {method.rpartition('.')[2]}: its role is" in str(refusal.details())
     return True
