@@ -53,6 +53,13 @@ LOW = next(name for name in map(str, range(99)) if key_hash(name) < HALF)
 HIGH = next(name for name in map(str, range(99)) if key_hash(name) >= HALF)
 
 
+@pytest.fixture
+def no_polling(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a call that is slow on a busy machine from fetching the map."""
+    monkeypatch.setattr(state_calls, "WATCH_S", 3_600.0)
+
+
+@pytest.mark.usefixtures("no_polling")
 async def test_basic_operations_share_one_shard_map_fetch() -> None:
     """Put, get, batch, delete, scan and describe do what they say, and the map is fetched once for all of them."""
     async with cluster(one_shard()) as c:
@@ -108,6 +115,7 @@ async def _no_way(address: str, timeout_s: float) -> None:
     raise errors.NotPrimary("w1 does not answer for shard 1; ask w2", "w2", address, 1)
 
 
+@pytest.mark.usefixtures("no_polling")
 async def test_client_remembers_the_primary_after_a_forwarded_call() -> None:
     """A former primary forwards a call and names the new one, which the client then uses without asking a master."""
     async with cluster(*two_replicas()) as c:

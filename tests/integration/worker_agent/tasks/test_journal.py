@@ -260,6 +260,7 @@ def test_a_restored_task_continues_from_its_journal(tmp_path: Path, effects: Eff
         shutil.rmtree(cluster.directory / "data")
         assert run([*command, "restore", file, "--all", "--user-state"]) == 0
         cluster.start()
+        cluster.wait_leader()
         assert run([*command, "restore", file, "--load"]) == 0
         effects.wait_paused(2)
         effects.resume()
