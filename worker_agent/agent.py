@@ -84,6 +84,7 @@ from worker_agent.tasks.schedule_service import ScheduleService
 from worker_agent.tasks.state_access import check_access
 from worker_agent.tasks.timers.host import Timers, send_locally
 from worker_agent.telemetry.health import WorkerStatus, health_document, health_parts, heartbeat_metrics, make_registry
+from worker_agent.telemetry.histograms import HistogramReporter
 from worker_agent.telemetry.probes import WORKER_PATH, HealthProbes
 from worker_agent.telemetry.readiness import Readiness
 from worker_agent.telemetry.recorded import RecordedMetrics
@@ -408,6 +409,7 @@ class WorkerAgent:
             self._dispatchers.samples,
             lambda: self._certificate_expires_ms,
             lambda: self._upkeep.users_near_limit,
+            HistogramReporter(self._cluster_clock, [recorded.observations, self._dispatchers.metrics.observations]),
         )
         self._driver = SessionDriver(
             session=self._session,

@@ -12,6 +12,7 @@ from coordinator.common.console.formatting import local_time
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.table import WIDTH, paragraph
+from coordinator.common.console.times import period_options
 from coordinator.common.feature_list import FEATURES
 
 INDENT = "    "
@@ -36,22 +37,39 @@ def event_text(event: types_pb2.Event) -> str:
 @click.command(cls=Command)
 @click.option("--follow", "-f", is_flag=True, help="Print new events until interrupted.")
 @click.option("--kind", type=click.Choice(KINDS), metavar="KIND", help=f"Only this kind: {', '.join(KINDS)}.")
-@click.option("--latest", "-n", type=click.IntRange(min=1), help="Number of events. Defaults to 50 without --from.")
+@click.option(
+    "--latest", "-n", type=click.IntRange(min=1), help="Number of events. Defaults to 50 without --from or --since."
+)
 @click.option("--from", "from_sequence", type=click.IntRange(min=1), help="Start at this sequence number.")
+@period_options("Only events from then on.", "Only events up to this time.")
 @pass_session
-def events(session: Session, follow: bool, kind: str | None, latest: int | None, from_sequence: int | None) -> None:
-    """Show or follow the event log.
+def events(
+    session: Session,
+    follow: bool,
+    kind: str | None,
+    latest: int | None,
+    from_sequence: int | None,
+    since_ms: int,
+    until_ms: int,
+) -> None:
+    """Show or follow the event log, which keeps the latest 10,000 events.
 
     With -o json, each event is printed on one line so that scripts can stream them.
 
     \b
     Examples:
       clusterctl events
+      clusterctl events --since "2026-11-23 09:00" --until "2026-11-23 10:00"
       clusterctl events --follow --kind move
       clusterctl events -n 1000 -o json | jq -r 'select(.subject == "w1") | .message'
     """
     stream = session.client(ClusterClient).events(
-        from_sequence=from_sequence or 0, latest=latest or LATEST, follow=follow, kind=kind or ""
+        from_sequence=from_sequence or 0,
+        latest=latest or (0 if since_ms else LATEST),
+        follow=follow,
+        kind=kind or "",
+        since_ms=since_ms,
+        until_ms=until_ms,
     )
     for event in islice(stream, latest if from_sequence else None):
         session.show_item(event, event_text(event))

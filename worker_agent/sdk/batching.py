@@ -17,6 +17,7 @@ from worker_agent.sdk.logs import AttemptLog, current_logs
 class _Item:
     arguments: dict[str, Any]
     logs: tuple[AttemptLog, ...]
+    on_start: Callable[[], object]
 
 
 @dataclass
@@ -37,7 +38,9 @@ class Batcher:
         self._wait_s = wait_s
         self._open: _Batch | None = None
 
-    async def run(self, arguments: dict[str, Any], is_retry: bool = False) -> Any:
+    async def run(
+        self, arguments: dict[str, Any], is_retry: bool = False, on_start: Callable[[], object] = lambda: None
+    ) -> Any:
         """Add a task to the open batch and return its result. Cancelling all tasks of a batch cancels the call."""
         is_alone = is_retry and self._takes_context
         if is_alone or (batch := self._open) is None:
@@ -46,7 +49,7 @@ class Batcher:
             context = copy_context()
             context.run(current_logs.set, ())  # The call does not belong to the task that happens to come first.
             batch.call = asyncio.create_task(self._call(batch), context=context)
-        batch.items.append(item := _Item(arguments, current_logs.get()))
+        batch.items.append(item := _Item(arguments, current_logs.get(), on_start))
         if is_alone or len(batch.items) == self._size:
             self._close(batch)
         try:
@@ -74,6 +77,8 @@ class Batcher:
         await batch.ready.wait()
         timer.cancel()
         current_throttles.set(())  # Inherited from the first task, but a throttle may be meant for another one.
+        for item in batch.items:
+            item.on_start()
         return await self._call_or_split(batch, list(batch.items))
 
     async def _call_or_split(self, batch: _Batch, items: list[_Item]) -> dict[_Item, Any]:

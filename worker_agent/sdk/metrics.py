@@ -13,14 +13,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from coordinator.features.monitoring.registry import find_metric
+from coordinator.features.monitoring.histograms.buckets import Observations, bucket_of
+from coordinator.features.monitoring.registry import LATENCIES, find_metric
 
 current_pool: ContextVar[str] = ContextVar("current_pool", default="")
 """The pool of the running task."""
+current_class: ContextVar[str] = ContextVar("current_class", default="")
 
 _lock = threading.Lock()
 _recorded: dict[tuple[str, str], tuple[float, int]] = {}
 _gauges: Counter[tuple[str, str]] = Counter()
+_latencies = Observations()
 
 
 def record(name: str, value: float = 1) -> None:
@@ -33,6 +36,8 @@ def record(name: str, value: float = 1) -> None:
         with _lock:
             total, count = _recorded.get(key, (0.0, 0))
             _recorded[key] = total + float(value), count + 1
+            if name in LATENCIES:
+                _latencies[name, key[0], current_class.get(), bucket_of(value)] += 1
 
 
 @contextmanager
@@ -53,6 +58,14 @@ def drain() -> list[tuple[str, str, float, int]]:
     with _lock:
         rows = [(*key, *amounts) for key, amounts in _recorded.items()]
         _recorded.clear()
+    return rows
+
+
+def drain_latencies() -> list[tuple[str, str, str, int, int]]:
+    """Return (metric, pool, class, bucket, count) for the latencies recorded since the last call."""
+    with _lock:
+        rows = [(*key, count) for key, count in _latencies.items()]
+        _latencies.clear()
     return rows
 
 

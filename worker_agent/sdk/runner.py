@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from weakref import WeakValueDictionary
@@ -77,10 +77,12 @@ class Runner:
         if browsers := self._resources.find(BrowserPool):
             await browsers.forget(user_owner(user))
 
-    async def run(self, invocation: Invocation, runtime: Runtime) -> tuple[str, Changes, list[str]]:
+    async def run(
+        self, invocation: Invocation, runtime: Runtime, on_start: Callable[[], object] = lambda: None
+    ) -> tuple[str, Changes, list[str]]:
         """Run one attempt. Return its JSON result, uncommitted changes, and the names of unused recorded steps.
 
-        Large values among them are references.
+        Large values among them are references. `on_start` is called just before the handler.
 
         Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
         """
@@ -96,8 +98,9 @@ class Runner:
             arguments = handler.bind(context, await self._decoder.decode(handler, text, invocation.user))
             try:
                 if handler.batch_size:
-                    result = await self._batchers[invocation.name].run(arguments, invocation.attempt > 1)
+                    result = await self._batchers[invocation.name].run(arguments, invocation.attempt > 1, on_start)
                 else:
+                    on_start()
                     result = await invoke(handler.function, **arguments)
             except asyncio.CancelledError:
                 replay.waits.raise_if_unwound()

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from coordinator.features.monitoring.registry import METRICS, Subject
+from coordinator.features.monitoring.histograms.buckets import BUCKET_MAX, Observations
+from coordinator.features.monitoring.registry import LATENCIES, METRICS, Subject
 from coordinator.features.monitoring.samples import EventWindow, Sample
 
 THIS_NODE = Subject("node")
@@ -18,6 +19,8 @@ class RecordedMetrics:
         self._events = EventWindow[tuple[str, str]](now_s)
         self._seen: set[tuple[str, str]] = set()
         self._gauges: dict[object, list[tuple[str, str, int]]] = {}
+        self.observations = Observations()
+        """Emptied by the heartbeats."""
         self.have_gauges_changed = False
         """Since the last call of `samples`."""
         self.thinking_ms = 0.0
@@ -29,6 +32,12 @@ class RecordedMetrics:
             if name in METRICS:  # A handler process that started after an upgrade may know more metrics.
                 self._seen.add((pool, name))
                 self._events.add((pool, name), total, count)
+
+    def add_latencies(self, rows: Iterable[tuple[str, str, str, int, int]]) -> None:
+        """Add rows from `worker_agent.sdk.metrics.drain_latencies`."""
+        for name, pool, task_class, bucket, count in rows:
+            if name in LATENCIES and 0 <= bucket <= BUCKET_MAX and 0 < count < 1 << 32:
+                self.observations[name, pool, task_class, bucket] += count
 
     def set_gauges(self, process: object, gauges: list[tuple[str, str, int]]) -> None:
         """Replace a process's gauges. Pass none when it has exited."""

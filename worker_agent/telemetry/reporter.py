@@ -17,6 +17,7 @@ from coordinator.common.model import Clock
 from coordinator.common.model.options import DAY_S
 from coordinator.common.runtime.threads import in_thread
 from worker_agent.sdk.metrics import CollectionCounter
+from worker_agent.telemetry.histograms import HistogramReporter
 from worker_agent.telemetry.recorded import THIS_NODE, RecordedMetrics
 from worker_agent.telemetry.resources import ResourceSampler
 
@@ -35,9 +36,11 @@ class MetricsReporter:
         partitions: Callable[[], Iterable[PartitionSamples]],
         certificate_expires_ms: Callable[[], int],
         users_near_limit: Callable[[], int],
+        histograms: HistogramReporter,
     ) -> None:
         self._clock = clock
         self._recorded = recorded
+        self._histograms = histograms
         self._partitions = partitions
         self._certificate_expires_ms = certificate_expires_ms
         self._users_near_limit = users_near_limit
@@ -83,9 +86,11 @@ class MetricsReporter:
         if is_new_session or now_s >= self._partitions_due_s:
             self._partitions_due_s = now_s + PARTITIONS_INTERVAL_S_MIN
             heartbeat.partition_samples.extend(self._partitions())
+        self._histograms.on_heartbeat(heartbeat)
         self._sent_at_s[heartbeat.sequence] = self._clock.monotonic()
 
     def on_lease_grant(self, sequence: int) -> None:
         """Record the round trip of a heartbeat."""
+        self._histograms.on_lease_grant()
         if (sent_at_s := self._sent_at_s.pop(sequence, None)) is not None:
             self._round_trips_ms.append((self._clock.monotonic() - sent_at_s) * 1000)

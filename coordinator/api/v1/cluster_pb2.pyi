@@ -1622,6 +1622,8 @@ class StreamEventsRequest(_message.Message):
     FOLLOW_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     CONTINUES_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
     from_sequence: _builtins.int
     """First sequence number to return; 0 to start with the most recent events."""
     latest: _builtins.int
@@ -1634,6 +1636,10 @@ class StreamEventsRequest(_message.Message):
     """Set when resuming a broken stream. If `from_sequence` is no longer retained, the call fails with Overloaded instead
     of skipping events.
     """
+    since_unix_ms: _builtins.int
+    """Only events from this time on. With it, a `latest` of 0 means all of them."""
+    until_unix_ms: _builtins.int
+    """Only events up to this time; 0 for no limit. It excludes `follow`."""
     def __init__(
         self,
         *,
@@ -1642,10 +1648,12 @@ class StreamEventsRequest(_message.Message):
         follow: _builtins.bool = ...,
         kind: _builtins.str = ...,
         continues: _builtins.bool = ...,
+        since_unix_ms: _builtins.int = ...,
+        until_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["continues", b"continues", "follow", b"follow", "from_sequence", b"from_sequence", "kind", b"kind", "latest", b"latest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["continues", b"continues", "follow", b"follow", "from_sequence", b"from_sequence", "kind", b"kind", "latest", b"latest", "since_unix_ms", b"since_unix_ms", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -389,6 +389,44 @@ class AttemptPause(_message.Message):
 Global___AttemptPause: _TypeAlias = AttemptPause  # noqa: Y015
 
 @_typing.final
+class AttemptTiming(_message.Message):
+    """How an attempt has spent its time, by the cluster's clock. Each report replaces the previous one."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    STARTED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    IDLE_MS_FIELD_NUMBER: _builtins.int
+    IDLE_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    """The task."""
+    attempt: _builtins.int
+    """The attempt number."""
+    started_unix_ms: _builtins.int
+    """When the handler was called; 0 if that is not known to have happened."""
+    idle_ms: _builtins.int
+    """The length of its earlier waits for a time, a signal or a child."""
+    idle_since_unix_ms: _builtins.int
+    """When the current wait began; 0 if it has none."""
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+        attempt: _builtins.int = ...,
+        started_unix_ms: _builtins.int = ...,
+        idle_ms: _builtins.int = ...,
+        idle_since_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "idle_ms", b"idle_ms", "idle_since_unix_ms", b"idle_since_unix_ms", "started_unix_ms", b"started_unix_ms", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AttemptTiming: _TypeAlias = AttemptTiming  # noqa: Y015
+
+@_typing.final
 class AttemptNotice(_message.Message):
     """News for a running attempt."""
 
@@ -457,6 +495,7 @@ class ExecutorFrame(_message.Message):
     HELLO_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
     HEARTBEAT_S_FIELD_NUMBER: _builtins.int
+    TIMINGS_FIELD_NUMBER: _builtins.int
     EMITTED_FIELD_NUMBER: _builtins.int
     PAUSES_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
@@ -473,6 +512,10 @@ class ExecutorFrame(_message.Message):
     @_builtins.property
     def status(self) -> Global___InstanceStatus:
         """Set in the first frame and after a change."""
+
+    @_builtins.property
+    def timings(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptTiming]:
+        """Attempts whose timing has changed."""
 
     @_builtins.property
     def emitted(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptRef]:
@@ -496,6 +539,7 @@ class ExecutorFrame(_message.Message):
         hello: Global___ExecutorHello | None = ...,
         status: Global___InstanceStatus | None = ...,
         heartbeat_s: _builtins.float = ...,
+        timings: _abc.Iterable[Global___AttemptTiming] | None = ...,
         emitted: _abc.Iterable[Global___AttemptRef] | None = ...,
         pauses: _abc.Iterable[Global___AttemptPause] | None = ...,
         results: _abc.Iterable[Global___AttemptResult] | None = ...,
@@ -504,7 +548,7 @@ class ExecutorFrame(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "status", b"status", "waits", b"waits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["emitted", b"emitted", "heartbeat_s", b"heartbeat_s", "hello", b"hello", "pauses", b"pauses", "pool_pause_s", b"pool_pause_s", "results", b"results", "status", b"status", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["emitted", b"emitted", "heartbeat_s", b"heartbeat_s", "hello", b"hello", "pauses", b"pauses", "pool_pause_s", b"pool_pause_s", "results", b"results", "status", b"status", "timings", b"timings", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -224,7 +224,7 @@ class MetricSeries(_message.Message):
 
     @_builtins.property
     def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
-        """The mean of each bucket."""
+        """The mean of each bucket, or the percentile of all its events."""
 
     def __init__(
         self,
@@ -240,6 +240,369 @@ class MetricSeries(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MetricSeries: _TypeAlias = MetricSeries  # noqa: Y015
+
+@_typing.final
+class GetLatencyRequest(_message.Message):
+    """Selects latencies."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_UNIX_MS_FIELD_NUMBER: _builtins.int
+    END_UNIX_MS_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    TASK_CLASS_FIELD_NUMBER: _builtins.int
+    BY_FIELD_NUMBER: _builtins.int
+    STEP_S_FIELD_NUMBER: _builtins.int
+    start_unix_ms: _builtins.int
+    """The start; 0 for one hour before the end."""
+    end_unix_ms: _builtins.int
+    """The end, inclusive; 0 for now."""
+    pool: _builtins.str
+    """Only this pool."""
+    task_class: _builtins.str
+    """Only this class, such as "P0"."""
+    step_s: _builtins.float
+    """The period of one row, rounded up to a multiple of 10 s; 0 for the whole range."""
+    @_builtins.property
+    def by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """"pool", "class", both or neither: what gets rows of its own."""
+
+    def __init__(
+        self,
+        *,
+        start_unix_ms: _builtins.int = ...,
+        end_unix_ms: _builtins.int = ...,
+        pool: _builtins.str = ...,
+        task_class: _builtins.str = ...,
+        by: _abc.Iterable[_builtins.str] | None = ...,
+        step_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "end_unix_ms", b"end_unix_ms", "pool", b"pool", "start_unix_ms", b"start_unix_ms", "step_s", b"step_s", "task_class", b"task_class"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetLatencyRequest: _TypeAlias = GetLatencyRequest  # noqa: Y015
+
+@_typing.final
+class GetLatencyResponse(_message.Message):
+    """Latencies."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROWS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___LatencyRow]:
+        """Sorted by pool, class and time. Rows without events are omitted."""
+
+    def __init__(
+        self,
+        *,
+        rows: _abc.Iterable[Global___LatencyRow] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["rows", b"rows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetLatencyResponse: _TypeAlias = GetLatencyResponse  # noqa: Y015
+
+@_typing.final
+class LatencyRow(_message.Message):
+    """The latencies of one group in one period."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LatenciesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Percentiles: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Percentiles | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    POOL_FIELD_NUMBER: _builtins.int
+    TASK_CLASS_FIELD_NUMBER: _builtins.int
+    TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
+    LATENCIES_FIELD_NUMBER: _builtins.int
+    SLA_PERCENT_FIELD_NUMBER: _builtins.int
+    pool: _builtins.str
+    """Empty unless grouped by pool."""
+    task_class: _builtins.str
+    """Empty unless grouped by class."""
+    time_unix_ms: _builtins.int
+    """The start of the step; 0 without steps."""
+    sla_percent: _builtins.float
+    """Tasks whose handler started within the SLA, among those that started or expired; unset if there are none."""
+    @_builtins.property
+    def latencies(self) -> _containers.MessageMap[_builtins.str, Global___Percentiles]:
+        """By metric name, such as "wait_time"."""
+
+    def __init__(
+        self,
+        *,
+        pool: _builtins.str = ...,
+        task_class: _builtins.str = ...,
+        time_unix_ms: _builtins.int = ...,
+        latencies: _abc.Mapping[_builtins.str, Global___Percentiles] | None = ...,
+        sla_percent: _builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_sla_percent", b"_sla_percent", "sla_percent", b"sla_percent"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_sla_percent", b"_sla_percent", "latencies", b"latencies", "pool", b"pool", "sla_percent", b"sla_percent", "task_class", b"task_class", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__sla_percent: _TypeAlias = _typing.Literal["sla_percent"]  # noqa: Y015
+    _WhichOneofArgType__sla_percent: _TypeAlias = _typing.Literal["_sla_percent", b"_sla_percent"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__sla_percent) -> _WhichOneofReturnType__sla_percent | None: ...
+
+Global___LatencyRow: _TypeAlias = LatencyRow  # noqa: Y015
+
+@_typing.final
+class Percentiles(_message.Message):
+    """The percentiles of one latency, accurate to 2.2% or 1 ms."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COUNT_FIELD_NUMBER: _builtins.int
+    P50_MS_FIELD_NUMBER: _builtins.int
+    P95_MS_FIELD_NUMBER: _builtins.int
+    P99_MS_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    """The number of events."""
+    p50_ms: _builtins.float
+    """The median."""
+    p95_ms: _builtins.float
+    """The 95th percentile."""
+    p99_ms: _builtins.float
+    """The 99th percentile."""
+    def __init__(
+        self,
+        *,
+        count: _builtins.int = ...,
+        p50_ms: _builtins.float = ...,
+        p95_ms: _builtins.float = ...,
+        p99_ms: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "p50_ms", b"p50_ms", "p95_ms", b"p95_ms", "p99_ms", b"p99_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Percentiles: _TypeAlias = Percentiles  # noqa: Y015
+
+@_typing.final
+class GetAvailabilityRequest(_message.Message):
+    """Selects a period."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_UNIX_MS_FIELD_NUMBER: _builtins.int
+    END_UNIX_MS_FIELD_NUMBER: _builtins.int
+    start_unix_ms: _builtins.int
+    """The start; 0 for 30 days before the end."""
+    end_unix_ms: _builtins.int
+    """The end; 0 for now."""
+    def __init__(
+        self,
+        *,
+        start_unix_ms: _builtins.int = ...,
+        end_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_unix_ms", b"end_unix_ms", "start_unix_ms", b"start_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetAvailabilityRequest: _TypeAlias = GetAvailabilityRequest  # noqa: Y015
+
+@_typing.final
+class GetAvailabilityResponse(_message.Message):
+    """The availability of a period."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PERCENT_FIELD_NUMBER: _builtins.int
+    TARGET_PERCENT_FIELD_NUMBER: _builtins.int
+    START_UNIX_MS_FIELD_NUMBER: _builtins.int
+    END_UNIX_MS_FIELD_NUMBER: _builtins.int
+    DOWNTIME_S_FIELD_NUMBER: _builtins.int
+    BUDGET_S_FIELD_NUMBER: _builtins.int
+    percent: _builtins.float
+    """Unset if none of the period was measured, and then only `target_percent` is valid."""
+    target_percent: _builtins.float
+    """The objective."""
+    start_unix_ms: _builtins.int
+    """The start of the measured part. Time before the cluster first served is left out."""
+    end_unix_ms: _builtins.int
+    """The end of the measured part."""
+    downtime_s: _builtins.int
+    """Seconds with an outage, or in which nothing reported."""
+    budget_s: _builtins.float
+    """The downtime that the objective allows in the whole requested period."""
+    def __init__(
+        self,
+        *,
+        percent: _builtins.float | None = ...,
+        target_percent: _builtins.float = ...,
+        start_unix_ms: _builtins.int = ...,
+        end_unix_ms: _builtins.int = ...,
+        downtime_s: _builtins.int = ...,
+        budget_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_percent", b"_percent", "percent", b"percent"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_percent", b"_percent", "budget_s", b"budget_s", "downtime_s", b"downtime_s", "end_unix_ms", b"end_unix_ms", "percent", b"percent", "start_unix_ms", b"start_unix_ms", "target_percent", b"target_percent"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__percent: _TypeAlias = _typing.Literal["percent"]  # noqa: Y015
+    _WhichOneofArgType__percent: _TypeAlias = _typing.Literal["_percent", b"_percent"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__percent) -> _WhichOneofReturnType__percent | None: ...
+
+Global___GetAvailabilityResponse: _TypeAlias = GetAvailabilityResponse  # noqa: Y015
+
+@_typing.final
+class Histogram(_message.Message):
+    """The events of one metric, pool and class in one period."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
+    STEP_MS_FIELD_NUMBER: _builtins.int
+    METRIC_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    TASK_CLASS_FIELD_NUMBER: _builtins.int
+    BUCKETS_FIELD_NUMBER: _builtins.int
+    COUNTS_FIELD_NUMBER: _builtins.int
+    time_unix_ms: _builtins.int
+    """The start of the period."""
+    step_ms: _builtins.int
+    """Its length."""
+    metric: _builtins.str
+    """Such as "wait_time"."""
+    pool: _builtins.str
+    """The pool."""
+    task_class: _builtins.str
+    """Such as "P0"."""
+    @_builtins.property
+    def buckets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For a latency, bucket N ends at 2 ** (N / 16) ms."""
+
+    @_builtins.property
+    def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """One per bucket."""
+
+    def __init__(
+        self,
+        *,
+        time_unix_ms: _builtins.int = ...,
+        step_ms: _builtins.int = ...,
+        metric: _builtins.str = ...,
+        pool: _builtins.str = ...,
+        task_class: _builtins.str = ...,
+        buckets: _abc.Iterable[_builtins.int] | None = ...,
+        counts: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["buckets", b"buckets", "counts", b"counts", "metric", b"metric", "pool", b"pool", "step_ms", b"step_ms", "task_class", b"task_class", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Histogram: _TypeAlias = Histogram  # noqa: Y015
+
+@_typing.final
+class HistogramReport(_message.Message):
+    """The histograms of a worker that have changed. Each replaces the earlier one for its period."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROCESS_FIELD_NUMBER: _builtins.int
+    HISTOGRAMS_FIELD_NUMBER: _builtins.int
+    process: _builtins.int
+    """Random. A restarted worker counts from zero."""
+    @_builtins.property
+    def histograms(self) -> _containers.RepeatedCompositeFieldContainer[Global___Histogram]:
+        """Each covers 10 s."""
+
+    def __init__(
+        self,
+        *,
+        process: _builtins.int = ...,
+        histograms: _abc.Iterable[Global___Histogram] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["histograms", b"histograms", "process", b"process"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HistogramReport: _TypeAlias = HistogramReport  # noqa: Y015
+
+@_typing.final
+class GetHistogramChangesRequest(_message.Message):
+    """Selects stored histograms."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AFTER_VERSION_FIELD_NUMBER: _builtins.int
+    after_version: _builtins.int
+    """From the previous response; 0 for all."""
+    def __init__(
+        self,
+        *,
+        after_version: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_version", b"after_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetHistogramChangesRequest: _TypeAlias = GetHistogramChangesRequest  # noqa: Y015
+
+@_typing.final
+class GetHistogramChangesResponse(_message.Message):
+    """A page of stored histograms."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HISTOGRAMS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    """Where to continue."""
+    @_builtins.property
+    def histograms(self) -> _containers.RepeatedCompositeFieldContainer[Global___Histogram]:
+        """In the order of their last changes; empty after the last page."""
+
+    def __init__(
+        self,
+        *,
+        histograms: _abc.Iterable[Global___Histogram] | None = ...,
+        version: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["histograms", b"histograms", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetHistogramChangesResponse: _TypeAlias = GetHistogramChangesResponse  # noqa: Y015
 
 @_typing.final
 class GetCapacityRequest(_message.Message):

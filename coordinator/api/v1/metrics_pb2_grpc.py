@@ -45,6 +45,21 @@ class MetricsServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.QueryMetricsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.QueryMetricsResponse.FromString,
                 _registered_method=True)
+        self.GetLatency = channel.unary_unary(
+                '/coordinator.api.v1.MetricsService/GetLatency',
+                request_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetLatencyRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetLatencyResponse.FromString,
+                _registered_method=True)
+        self.GetAvailability = channel.unary_unary(
+                '/coordinator.api.v1.MetricsService/GetAvailability',
+                request_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetAvailabilityRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetAvailabilityResponse.FromString,
+                _registered_method=True)
+        self.GetHistogramChanges = channel.unary_unary(
+                '/coordinator.api.v1.MetricsService/GetHistogramChanges',
+                request_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetHistogramChangesRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetHistogramChangesResponse.FromString,
+                _registered_method=True)
         self.GetCapacity = channel.unary_unary(
                 '/coordinator.api.v1.MetricsService/GetCapacity',
                 request_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetCapacityRequest.SerializeToString,
@@ -85,6 +100,27 @@ class MetricsServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetLatency(self, request, context):
+        """Returns the percentiles of the latencies, and SLA attainment, over a period.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetAvailability(self, request, context):
+        """Returns the share of a period in which the cluster served.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetHistogramChanges(self, request, context):
+        """Returns a page of the stored histograms that have changed, for another master.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetCapacity(self, request, context):
         """Returns the capacity indicators with their levels.
         """
@@ -107,7 +143,7 @@ class MetricsServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetStoredFrames(self, request, context):
-        """Returns a page of downsampled history, for a master that has been away.
+        """Returns a page of stored history, for a master that has been away.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -125,6 +161,21 @@ def add_MetricsServiceServicer_to_server(servicer, server):
                     servicer.QueryMetrics,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.QueryMetricsRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.QueryMetricsResponse.SerializeToString,
+            ),
+            'GetLatency': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetLatency,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetLatencyRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetLatencyResponse.SerializeToString,
+            ),
+            'GetAvailability': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetAvailability,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetAvailabilityRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetAvailabilityResponse.SerializeToString,
+            ),
+            'GetHistogramChanges': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetHistogramChanges,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetHistogramChangesRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_metrics__pb2.GetHistogramChangesResponse.SerializeToString,
             ),
             'GetCapacity': grpc.unary_unary_rpc_method_handler(
                     servicer.GetCapacity,
@@ -202,6 +253,87 @@ class MetricsService:
             '/coordinator.api.v1.MetricsService/QueryMetrics',
             coordinator_dot_api_dot_v1_dot_metrics__pb2.QueryMetricsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_metrics__pb2.QueryMetricsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetLatency(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.MetricsService/GetLatency',
+            coordinator_dot_api_dot_v1_dot_metrics__pb2.GetLatencyRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_metrics__pb2.GetLatencyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetAvailability(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.MetricsService/GetAvailability',
+            coordinator_dot_api_dot_v1_dot_metrics__pb2.GetAvailabilityRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_metrics__pb2.GetAvailabilityResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetHistogramChanges(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.MetricsService/GetHistogramChanges',
+            coordinator_dot_api_dot_v1_dot_metrics__pb2.GetHistogramChangesRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_metrics__pb2.GetHistogramChangesResponse.FromString,
             options,
             channel_credentials,
             insecure,

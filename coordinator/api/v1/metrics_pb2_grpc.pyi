@@ -37,6 +37,12 @@ class MetricsServiceStub:
     """Returns the current values of one scope."""
     QueryMetrics: _grpc.UnaryUnaryMultiCallable[_metrics_pb2.QueryMetricsRequest, _metrics_pb2.QueryMetricsResponse]
     """Returns the history of one metric."""
+    GetLatency: _grpc.UnaryUnaryMultiCallable[_metrics_pb2.GetLatencyRequest, _metrics_pb2.GetLatencyResponse]
+    """Returns the percentiles of the latencies, and SLA attainment, over a period."""
+    GetAvailability: _grpc.UnaryUnaryMultiCallable[_metrics_pb2.GetAvailabilityRequest, _metrics_pb2.GetAvailabilityResponse]
+    """Returns the share of a period in which the cluster served."""
+    GetHistogramChanges: _grpc.UnaryUnaryMultiCallable[_metrics_pb2.GetHistogramChangesRequest, _metrics_pb2.GetHistogramChangesResponse]
+    """Returns a page of the stored histograms that have changed, for another master."""
     GetCapacity: _grpc.UnaryUnaryMultiCallable[_metrics_pb2.GetCapacityRequest, _metrics_pb2.GetCapacityResponse]
     """Returns the capacity indicators with their levels."""
     PlanCapacity: _grpc.UnaryUnaryMultiCallable[_metrics_pb2.PlanCapacityRequest, _metrics_pb2.PlanCapacityResponse]
@@ -44,7 +50,7 @@ class MetricsServiceStub:
     GetLatestFrames: _grpc.UnaryUnaryMultiCallable[_metrics_pb2.GetLatestFramesRequest, _metrics_pb2.GetLatestFramesResponse]
     """Returns the leader's latest samples, for a follower's history."""
     GetStoredFrames: _grpc.UnaryUnaryMultiCallable[_metrics_pb2.GetStoredFramesRequest, _metrics_pb2.GetStoredFramesResponse]
-    """Returns a page of downsampled history, for a master that has been away."""
+    """Returns a page of stored history, for a master that has been away."""
 
 @_typing.type_check_only
 class MetricsServiceAsyncStub(MetricsServiceStub):
@@ -55,6 +61,12 @@ class MetricsServiceAsyncStub(MetricsServiceStub):
     """Returns the current values of one scope."""
     QueryMetrics: _aio.UnaryUnaryMultiCallable[_metrics_pb2.QueryMetricsRequest, _metrics_pb2.QueryMetricsResponse]  # type: ignore[assignment]
     """Returns the history of one metric."""
+    GetLatency: _aio.UnaryUnaryMultiCallable[_metrics_pb2.GetLatencyRequest, _metrics_pb2.GetLatencyResponse]  # type: ignore[assignment]
+    """Returns the percentiles of the latencies, and SLA attainment, over a period."""
+    GetAvailability: _aio.UnaryUnaryMultiCallable[_metrics_pb2.GetAvailabilityRequest, _metrics_pb2.GetAvailabilityResponse]  # type: ignore[assignment]
+    """Returns the share of a period in which the cluster served."""
+    GetHistogramChanges: _aio.UnaryUnaryMultiCallable[_metrics_pb2.GetHistogramChangesRequest, _metrics_pb2.GetHistogramChangesResponse]  # type: ignore[assignment]
+    """Returns a page of the stored histograms that have changed, for another master."""
     GetCapacity: _aio.UnaryUnaryMultiCallable[_metrics_pb2.GetCapacityRequest, _metrics_pb2.GetCapacityResponse]  # type: ignore[assignment]
     """Returns the capacity indicators with their levels."""
     PlanCapacity: _aio.UnaryUnaryMultiCallable[_metrics_pb2.PlanCapacityRequest, _metrics_pb2.PlanCapacityResponse]  # type: ignore[assignment]
@@ -62,7 +74,7 @@ class MetricsServiceAsyncStub(MetricsServiceStub):
     GetLatestFrames: _aio.UnaryUnaryMultiCallable[_metrics_pb2.GetLatestFramesRequest, _metrics_pb2.GetLatestFramesResponse]  # type: ignore[assignment]
     """Returns the leader's latest samples, for a follower's history."""
     GetStoredFrames: _aio.UnaryUnaryMultiCallable[_metrics_pb2.GetStoredFramesRequest, _metrics_pb2.GetStoredFramesResponse]  # type: ignore[assignment]
-    """Returns a page of downsampled history, for a master that has been away."""
+    """Returns a page of stored history, for a master that has been away."""
 
 class MetricsServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by every master. Current values come from the leader, and history from the master that is called."""
@@ -82,6 +94,30 @@ class MetricsServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_metrics_pb2.QueryMetricsResponse, _abc.Awaitable[_metrics_pb2.QueryMetricsResponse]]:
         """Returns the history of one metric."""
+
+    @_abc_1.abstractmethod
+    def GetLatency(
+        self,
+        request: _metrics_pb2.GetLatencyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_metrics_pb2.GetLatencyResponse, _abc.Awaitable[_metrics_pb2.GetLatencyResponse]]:
+        """Returns the percentiles of the latencies, and SLA attainment, over a period."""
+
+    @_abc_1.abstractmethod
+    def GetAvailability(
+        self,
+        request: _metrics_pb2.GetAvailabilityRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_metrics_pb2.GetAvailabilityResponse, _abc.Awaitable[_metrics_pb2.GetAvailabilityResponse]]:
+        """Returns the share of a period in which the cluster served."""
+
+    @_abc_1.abstractmethod
+    def GetHistogramChanges(
+        self,
+        request: _metrics_pb2.GetHistogramChangesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_metrics_pb2.GetHistogramChangesResponse, _abc.Awaitable[_metrics_pb2.GetHistogramChangesResponse]]:
+        """Returns a page of the stored histograms that have changed, for another master."""
 
     @_abc_1.abstractmethod
     def GetCapacity(
@@ -113,6 +149,6 @@ class MetricsServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _metrics_pb2.GetStoredFramesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_metrics_pb2.GetStoredFramesResponse, _abc.Awaitable[_metrics_pb2.GetStoredFramesResponse]]:
-        """Returns a page of downsampled history, for a master that has been away."""
+        """Returns a page of stored history, for a master that has been away."""
 
 def add_MetricsServiceServicer_to_server(servicer: MetricsServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

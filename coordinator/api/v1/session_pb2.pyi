@@ -364,6 +364,7 @@ class Heartbeat(_message.Message):
     LAUNCH_SLOTS_FREE_FIELD_NUMBER: _builtins.int
     SAMPLES_FIELD_NUMBER: _builtins.int
     PARTITION_SAMPLES_FIELD_NUMBER: _builtins.int
+    HISTOGRAMS_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """Number of this heartbeat in this session, from 1."""
     applied_generation: _builtins.int
@@ -388,6 +389,10 @@ class Heartbeat(_message.Message):
     def partition_samples(self) -> _containers.RepeatedCompositeFieldContainer[_metrics_pb2.PartitionSamples]:
         """Metrics of the dispatchers that it hosts."""
 
+    @_builtins.property
+    def histograms(self) -> _metrics_pb2.HistogramReport:
+        """The latencies of its dispatchers and handlers."""
+
     def __init__(
         self,
         *,
@@ -398,10 +403,11 @@ class Heartbeat(_message.Message):
         launch_slots_free: _builtins.int | None = ...,
         samples: _abc.Iterable[_metrics_pb2.MetricSample] | None = ...,
         partition_samples: _abc.Iterable[_metrics_pb2.PartitionSamples] | None = ...,
+        histograms: _metrics_pb2.HistogramReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_launch_slots_free", b"_launch_slots_free", "launch_slots_free", b"launch_slots_free", "metrics", b"metrics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_launch_slots_free", b"_launch_slots_free", "histograms", b"histograms", "launch_slots_free", b"launch_slots_free", "metrics", b"metrics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_launch_slots_free", b"_launch_slots_free", "applied_generation", b"applied_generation", "launch_slots_free", b"launch_slots_free", "launches", b"launches", "metrics", b"metrics", "partition_samples", b"partition_samples", "samples", b"samples", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_launch_slots_free", b"_launch_slots_free", "applied_generation", b"applied_generation", "histograms", b"histograms", "launch_slots_free", b"launch_slots_free", "launches", b"launches", "metrics", b"metrics", "partition_samples", b"partition_samples", "samples", b"samples", "sequence", b"sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__launch_slots_free: _TypeAlias = _typing.Literal["launch_slots_free"]  # noqa: Y015
     _WhichOneofArgType__launch_slots_free: _TypeAlias = _typing.Literal["_launch_slots_free", b"_launch_slots_free"]  # noqa: Y015

@@ -622,6 +622,9 @@ class Task(_message.Message):
     INTERRUPTIONS_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
+    STARTED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    LATENCY_ORIGIN_UNIX_MS_FIELD_NUMBER: _builtins.int
+    HAS_OUTPUT_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Opaque and safe in URLs."""
@@ -697,6 +700,12 @@ class Task(_message.Message):
     """Those of them after which it kept its place, to take the newer message."""
     schedule: _builtins.str
     """See TaskSubmission."""
+    started_unix_ms: _builtins.int
+    """When its handler was first called in this run; 0 until that is known."""
+    latency_origin_unix_ms: _builtins.int
+    """When it was first due, plus the waits that it has asked for since. Set by its first claim."""
+    has_output: _builtins.bool
+    """An earlier attempt of this run has given output."""
     generation: _builtins.int
     """Its writes are refused once its user has a higher generation; see user.proto."""
     @_builtins.property
@@ -779,11 +788,14 @@ class Task(_message.Message):
         interruptions: _builtins.int = ...,
         restarts: _builtins.int = ...,
         schedule: _builtins.str = ...,
+        started_unix_ms: _builtins.int = ...,
+        latency_origin_unix_ms: _builtins.int = ...,
+        has_output: _builtins.bool = ...,
         generation: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation", "interruption", b"interruption", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "generation", b"generation", "has_deadline", b"has_deadline", "has_left_line", b"has_left_line", "has_waited", b"has_waited", "id", b"id", "interruption", b"interruption", "interruptions", b"interruptions", "is_keyed", b"is_keyed", "is_surplus", b"is_surplus", "name", b"name", "next_task_id", b"next_task_id", "output_offset", b"output_offset", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signal_ids", b"signal_ids", "signals", b"signals", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "generation", b"generation", "has_deadline", b"has_deadline", "has_left_line", b"has_left_line", "has_output", b"has_output", "has_waited", b"has_waited", "id", b"id", "interruption", b"interruption", "interruptions", b"interruptions", "is_keyed", b"is_keyed", "is_surplus", b"is_surplus", "latency_origin_unix_ms", b"latency_origin_unix_ms", "name", b"name", "next_task_id", b"next_task_id", "output_offset", b"output_offset", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signal_ids", b"signal_ids", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015
@@ -1412,6 +1424,8 @@ class ListTasksRequest(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     STATES_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
     CREDENTIAL_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
@@ -1424,6 +1438,10 @@ class ListTasksRequest(_message.Message):
     """Only this user."""
     limit: _builtins.int
     """Up to 10,000; 0 means 100."""
+    since_unix_ms: _builtins.int
+    """Only tasks that were submitted at or after this time."""
+    until_unix_ms: _builtins.int
+    """Only tasks that were submitted at or before this time; 0 for no limit."""
     partition: _builtins.str
     """See TaskService."""
     @_builtins.property
@@ -1443,12 +1461,14 @@ class ListTasksRequest(_message.Message):
         user: _builtins.str = ...,
         states: _abc.Iterable[Global___TaskState.ValueType] | None = ...,
         limit: _builtins.int = ...,
+        since_unix_ms: _builtins.int = ...,
+        until_unix_ms: _builtins.int = ...,
         partition: _builtins.str = ...,
         credential: Global___TaskCredential | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "limit", b"limit", "name", b"name", "partition", b"partition", "pool", b"pool", "queue", b"queue", "states", b"states", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "limit", b"limit", "name", b"name", "partition", b"partition", "pool", b"pool", "queue", b"queue", "since_unix_ms", b"since_unix_ms", "states", b"states", "until_unix_ms", b"until_unix_ms", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1727,15 +1747,15 @@ class ClassStats(_message.Message):
     submitted_total: _builtins.int
     """Accepted tasks."""
     started_total: _builtins.int
-    """First attempts."""
+    """Tasks whose handler has started."""
     started_in_sla_total: _builtins.int
-    """First attempts claimed within the SLA."""
+    """Those that started within the SLA."""
     succeeded_total: _builtins.int
     """Successful attempts."""
     failed_total: _builtins.int
     """Failed attempts."""
     wait_s_total: _builtins.float
-    """Sum of the time from due to first claim."""
+    """Sum of the time from due to the handler's start."""
     service_s_total: _builtins.float
     """Sum of the durations of successful and failed attempts."""
     def __init__(

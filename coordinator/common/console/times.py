@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import re
+from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -50,3 +52,19 @@ class Moment(MomentType):
 
 
 MOMENT = Moment()
+
+
+def period_options(since_help: str, until_help: str = "The end.  [default: now]") -> Callable[[Any], Any]:
+    """Declare --since and --until. They give `since_ms` and `until_ms` in Unix milliseconds, or 0 if absent."""
+
+    def check(context: click.Context, parameter: click.Parameter, value: int | None) -> int:
+        # The masters read 0 as absent.
+        at_ms = 0 if value is None else max(1, value)
+        period = {**context.params, parameter.name: at_ms}
+        if period.get("since_ms", 0) > (period.get("until_ms") or math.inf):
+            raise click.UsageError("--since is later than --until; give an earlier time")
+        return at_ms
+
+    since = click.option("--since", "since_ms", type=MOMENT, callback=check, help=f"A time or an age. {since_help}")
+    until = click.option("--until", "until_ms", type=MOMENT, callback=check, help=until_help)
+    return lambda command: since(until(command))

@@ -10,6 +10,8 @@ import sys
 import time
 from typing import NewType, Protocol
 
+from coordinator.common.model.errors import InvalidRequest
+
 Monotonic = NewType("Monotonic", float)
 """Seconds on a monotonic clock. Readings are comparable only within one process."""
 
@@ -83,3 +85,9 @@ class ManualClock:
     def step_wall(self, seconds: float) -> None:
         """Step only the wall clock, in either direction."""
         self._wall_ms += round(seconds * 1_000)
+
+
+def check_period(since_ms: int, until_ms: int) -> None:
+    """Raise InvalidRequest unless these are the bounds of a period in Unix milliseconds, each 0 if it is open."""
+    if not 0 <= since_ms <= (until_ms or since_ms) < 1 << 62:
+        raise InvalidRequest(f"invalid period from {since_ms} to {until_ms} (Unix ms); the start must come first")

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Iterable
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.common.model.clock import check_period
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused, TimedOut
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
@@ -303,16 +304,32 @@ class AsyncAdminClient(Namespace):
         return await self._masters.call(lambda link: link.cluster.ChangeSettings, request)
 
     async def events(
-        self, *, from_sequence: int = 0, latest: int = 0, follow: bool = False, kind: str = ""
+        self,
+        *,
+        from_sequence: int = 0,
+        latest: int = 0,
+        follow: bool = False,
+        kind: str = "",
+        since_ms: int = 0,
+        until_ms: int = 0,
     ) -> AsyncGenerator[types_pb2.Event, None]:
         """Yield the `latest` events (0 means 100), or all events starting at `from_sequence`.
 
+        `since_ms` and `until_ms` limit them to a period, in Unix ms. With `since_ms`, a `latest` of 0 means all.
         With `follow`, wait for new events indefinitely and resume on another master after a failure.
 
         Raises:
             Overloaded: Unread events have already been dropped from the event log.
         """
-        request = cluster_pb2.StreamEventsRequest(from_sequence=from_sequence, latest=latest, follow=follow, kind=kind)
+        check_period(since_ms, until_ms)
+        request = cluster_pb2.StreamEventsRequest(
+            from_sequence=from_sequence,
+            latest=latest,
+            follow=follow,
+            kind=kind,
+            since_unix_ms=since_ms,
+            until_unix_ms=until_ms,
+        )
         failing_since_s: float | None = None
         """When the stream started failing, or None while it is healthy."""
         loop = asyncio.get_running_loop()

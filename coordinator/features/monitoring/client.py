@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from coordinator.api.v1 import metrics_pb2
 from coordinator.api.v1.metrics_pb2_grpc import MetricsServiceStub
 from coordinator.common.rpc.blocking import blocking
@@ -27,12 +29,41 @@ class AsyncMetricsClient(Namespace):
         end_ms: int = 0,
         step_s: float = 0,
     ) -> dict[str, list[tuple[int, float]]]:
-        """Return (Unix ms, mean) points by subject name: by default, the last hour of every subject in the scope."""
+        """Return (Unix ms, value) points by subject name: by default, the last hour of every subject in the scope."""
         request = metrics_pb2.QueryMetricsRequest(
             metric=metric, scope=scope, name=name, start_unix_ms=start_ms, end_unix_ms=end_ms, step_s=step_s
         )
         response = await self._masters.call(lambda link: link.stub(MetricsServiceStub).QueryMetrics, request)
         return {each.name: list(zip(each.times_unix_ms, each.values, strict=True)) for each in response.series}
+
+    async def latency(
+        self,
+        *,
+        by: Sequence[str] = (),
+        pool: str = "",
+        task_class: str = "",
+        start_ms: int = 0,
+        end_ms: int = 0,
+        step_s: float = 0,
+    ) -> list[metrics_pb2.LatencyRow]:
+        """Return percentiles and SLA attainment: by default, one row for all tasks of the last hour.
+
+        `by` may contain "pool" and "class". With `step_s`, each group has a row for each step with events.
+        """
+        request = metrics_pb2.GetLatencyRequest(
+            by=[by] if isinstance(by, str) else by,
+            pool=pool,
+            task_class=task_class,
+            start_unix_ms=start_ms,
+            end_unix_ms=end_ms,
+            step_s=step_s,
+        )
+        return list((await self._masters.call(lambda link: link.stub(MetricsServiceStub).GetLatency, request)).rows)
+
+    async def availability(self, *, start_ms: int = 0, end_ms: int = 0) -> metrics_pb2.GetAvailabilityResponse:
+        """Return the share of a period in which the cluster served: by default, of the last 30 days."""
+        request = metrics_pb2.GetAvailabilityRequest(start_unix_ms=start_ms, end_unix_ms=end_ms)
+        return await self._masters.call(lambda link: link.stub(MetricsServiceStub).GetAvailability, request)
 
     async def capacity(self, pool: str = "") -> metrics_pb2.GetCapacityResponse:
         """Return the capacity indicators and levels of a pool, or of the cluster."""
@@ -52,5 +83,7 @@ class MetricsClient(BlockingNamespace[AsyncMetricsClient]):
 
     current = blocking(AsyncMetricsClient.current)
     query = blocking(AsyncMetricsClient.query)
+    latency = blocking(AsyncMetricsClient.latency)
+    availability = blocking(AsyncMetricsClient.availability)
     capacity = blocking(AsyncMetricsClient.capacity)
     plan = blocking(AsyncMetricsClient.plan)

@@ -235,6 +235,8 @@ class _Compiler:
         window_s = round(self._convert(duration, {"s"})) if has_unit else 0
         if not 1 <= window_s <= WINDOW_S_MAX:
             raise self._error(duration.col_offset, f"expected a window from 1s to {WINDOW_S_MAX // 60}m")
+        if function == "avg" and METRICS[name].aggregation == "percentile":
+            raise self._error(node.col_offset, f"percentiles cannot be averaged; use min or max({name}, DURATION)")
         reduce = _FUNCTIONS[function]
 
         def evaluate(values: Values, window: Window | None) -> float | None:

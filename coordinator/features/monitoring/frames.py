@@ -14,7 +14,7 @@ from itertools import repeat
 
 from coordinator.api.v1.metrics_pb2 import MetricFrame
 from coordinator.features.monitoring.expression import WINDOW_S_MAX
-from coordinator.features.monitoring.registry import NAMES_BY_SCOPE, Scope
+from coordinator.features.monitoring.registry import NAMES_BY_SCOPE, PERCENTILES, Scope
 
 
 def pack(scope: Scope, time_ms: int, subjects: Mapping[str, Mapping[str, float]]) -> MetricFrame:
@@ -26,14 +26,24 @@ def pack(scope: Scope, time_ms: int, subjects: Mapping[str, Mapping[str, float]]
 
 
 def average(scope: Scope, time_ms: int, frames: Iterable[MetricFrame]) -> MetricFrame:
-    """Return the mean of each cell over the frames that have data for it."""
+    """Return the mean of each cell over the frames that have data for it, or the last of a percentile."""
     rows: dict[str, array[float]] = {}
     for frame in frames:
         for name, row in _rows(scope, frame):
             rows.setdefault(name, array("f")).extend(row)
     width = len(NAMES_BY_SCOPE[scope])
-    columns = (_present(cells[index::width]) for cells in rows.values() for index in range(width))
+    parts = [slice(-1 if name in PERCENTILES else 0, None) for name in NAMES_BY_SCOPE[scope]]
+    columns = (_present(cells[index::width])[parts[index]] for cells in rows.values() for index in range(width))
     return _frame(scope, time_ms, rows, array("f", (sum(each) / len(each) if each else math.nan for each in columns)))
+
+
+def select(frame: MetricFrame, metrics: Sequence[str]) -> MetricFrame:
+    """Return a frame with only some of the metrics."""
+    columns, cells = frame.metrics.split(), array("f", frame.values)
+    kept = [index for index, name in enumerate(columns) if name in metrics]
+    values = array("f", (cells[start + index] for start in range(0, len(cells), len(columns)) for index in kept))
+    names = " ".join(columns[index] for index in kept)
+    return MetricFrame(time_unix_ms=frame.time_unix_ms, metrics=names, names=frame.names, values=bytes(values))
 
 
 def column(frame: MetricFrame, metric: str) -> Iterable[tuple[str, float]]:

@@ -6,18 +6,20 @@ stored frames, so a restart loses no partial bucket. History is expendable: a co
 
 from __future__ import annotations
 
+import heapq
 import logging
 import math
 import sqlite3
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from itertools import pairwise
+from itertools import groupby, islice, pairwise
+from operator import attrgetter
 from pathlib import Path
 
 from coordinator.api.v1.metrics_pb2 import MetricFrame
 from coordinator.common.model.errors import BackendUnavailable, InvalidRequest
-from coordinator.features.monitoring.frames import average, column
+from coordinator.features.monitoring.frames import average, column, select
 from coordinator.features.monitoring.registry import SCOPES, Scope
 
 Points = list[tuple[int, float]]
@@ -29,6 +31,16 @@ RETENTION_MS: dict[Scope, dict[int, int]] = {
     **{scope: {RAW: 2 * DAY_MS, MINUTE_MS: 30 * DAY_MS, HOUR_MS: 366 * DAY_MS} for scope in SCOPES},
     "node": {RAW: HOUR_MS, MINUTE_MS: 6 * HOUR_MS, HOUR_MS: 30 * DAY_MS},  # 1,440 frames: 230 MB for 1,000 workers.
 }
+_EVERY_MINUTE = ("gpt_tokens_per_min", "gpt_response_time", "gpt_thinking_time", "active_users", "tasks_completed")
+_EVERY_SAMPLE = (
+    *("cpu_percent", "memory_percent", "disk_read_rate", "disk_write_rate", "network_receive_rate"),
+    *("network_send_rate", "request_rate", "response_time", "error_rate", "queue_depth"),
+)
+ARCHIVES = {RAW: (90 * DAY_MS, _EVERY_SAMPLE), MINUTE_MS: (366 * DAY_MS, _EVERY_SAMPLE + _EVERY_MINUTE)}
+"""By step: how long an expired frame of the cluster or the pools is still kept, and with which of its metrics.
+
+The ten metrics of each sample take 31 MB per pool over 90 days.
+"""
 PRUNED_PER_FRAME_MAX = 10
 """Each new frame deletes at most this many old ones, so a clock that is briefly far ahead cannot erase the history."""
 RAW_WEIGHT_MS = 10_000
@@ -36,6 +48,8 @@ RAW_WEIGHT_MS = 10_000
 POINTS_MAX = 200_000
 PAGE_BYTES = 1 << 20
 _END_OF_TIME_MS = 1 << 62
+_ARCHIVE = "/archive"
+"""Added to the scope of archived frames."""
 
 _SCHEMA = """
 PRAGMA journal_mode = WAL;
@@ -45,6 +59,11 @@ CREATE TABLE IF NOT EXISTS frames (
     scope TEXT, step_ms INTEGER, time_ms INTEGER, layout INTEGER, names TEXT, cells BLOB,
     PRIMARY KEY (scope, step_ms, time_ms)
 );
+CREATE TABLE IF NOT EXISTS histograms (
+    version INTEGER PRIMARY KEY, step_ms INTEGER, time_ms INTEGER, metric TEXT, pool TEXT, class TEXT, counts BLOB,
+    UNIQUE (step_ms, time_ms, metric, pool, class)
+);
+CREATE TABLE IF NOT EXISTS copied (master TEXT PRIMARY KEY, version INTEGER);
 """
 _RANGE = "scope = ? AND step_ms = ? AND time_ms >= ? AND time_ms < ?"
 
@@ -66,7 +85,7 @@ class History:
 
     def append(self, frames: Iterable[MetricFrame]) -> None:
         """Store samples in time order, downsample the buckets that they complete, and delete expired frames."""
-        with self._transaction() as database:
+        with self.transaction() as database:
             for frame in frames:
                 for scope in SCOPES:
                     if frame.scope == scope:
@@ -74,16 +93,16 @@ class History:
                         _store(database, scope, RAW, frame)
 
     def restore(self, scope: Scope, step_ms: int, frames: Iterable[MetricFrame]) -> None:
-        """Store downsampled frames from another master."""
-        with self._transaction() as database:
+        """Store frames from another master."""
+        with self.transaction() as database:
             for frame in frames:
                 _store(database, scope, step_ms, frame)
 
     def page(self, scope: Scope, step_ms: int, after_ms: int) -> list[MetricFrame]:
         """Return about `PAGE_BYTES` of stored frames, oldest first."""
         frames, size = [], 0
-        with self._transaction() as database:
-            for frame in _read(database, scope, step_ms, min(after_ms + 1, _END_OF_TIME_MS), _END_OF_TIME_MS):
+        with self.transaction() as database:
+            for frame in _read_all(database, scope, step_ms, min(after_ms + 1, _END_OF_TIME_MS), _END_OF_TIME_MS):
                 frames.append(frame)
                 if (size := size + frame.ByteSize()) >= PAGE_BYTES:
                     break
@@ -91,7 +110,7 @@ class History:
 
     def last_sample_ms(self) -> int:
         """Return the time of the newest sample, or 0."""
-        with self._transaction() as database:
+        with self.transaction() as database:
             return _newest(database, "cluster", RAW, 0, _END_OF_TIME_MS) or 0
 
     def query(
@@ -99,8 +118,8 @@ class History:
     ) -> dict[str, Points]:
         """Return the points of one subject, or of all if `name` is empty. Raises InvalidRequest for too many."""
         sums: defaultdict[tuple[str, int], list[float]] = defaultdict(lambda: [0.0, 0.0])
-        with self._transaction() as database:
-            for frame, weight in _cover(database, scope, start_ms - start_ms % step_ms, end_ms + 1, step_ms):
+        with self.transaction() as database:
+            for frame, weight in _cover(database, metric, scope, start_ms - start_ms % step_ms, end_ms + 1, step_ms):
                 bucket_ms = frame.time_unix_ms - frame.time_unix_ms % step_ms
                 for subject, value in column(frame, metric):
                     if name in ("", subject) and math.isfinite(value):
@@ -116,7 +135,8 @@ class History:
         return {subject: sorted(series[subject]) for subject in sorted(series)}
 
     @contextmanager
-    def _transaction(self) -> Iterator[sqlite3.Connection]:
+    def transaction(self) -> Iterator[sqlite3.Connection]:
+        """Yield the database, and commit unless the block raises."""
         try:
             if self._connection is None:
                 self._path.touch(0o600)  # SQLite gives its journal files the same mode.
@@ -140,15 +160,29 @@ class History:
 
 
 def _store(database: sqlite3.Connection, scope: Scope, step_ms: int, frame: MetricFrame) -> None:
+    _insert(database, scope, step_ms, frame)
+    expired_ms = frame.time_unix_ms - RETENTION_MS[scope][step_ms]
+    if scope in ("cluster", "pool") and step_ms in ARCHIVES:
+        retention_ms, metrics = ARCHIVES[step_ms]
+        for old in list(islice(_read(database, scope, step_ms, 0, expired_ms), PRUNED_PER_FRAME_MAX)):
+            _insert(database, scope + _ARCHIVE, step_ms, select(old, metrics))
+        _prune(database, scope + _ARCHIVE, step_ms, frame.time_unix_ms - retention_ms)
+    _prune(database, scope, step_ms, expired_ms)
+
+
+def _insert(database: sqlite3.Connection, scope: str, step_ms: int, frame: MetricFrame) -> None:
     if frame.values:
         database.execute("INSERT OR IGNORE INTO layouts (metrics) VALUES (?)", (frame.metrics,))
         database.execute(
             "INSERT OR REPLACE INTO frames VALUES (?, ?, ?, (SELECT id FROM layouts WHERE metrics = ?), ?, ?)",
             (scope, step_ms, frame.time_unix_ms, frame.metrics, frame.names, frame.values),
         )
+
+
+def _prune(database: sqlite3.Connection, scope: str, step_ms: int, before_ms: int) -> None:
     database.execute(
         f"DELETE FROM frames WHERE rowid IN (SELECT rowid FROM frames WHERE {_RANGE} ORDER BY time_ms LIMIT ?)",
-        (scope, step_ms, 0, frame.time_unix_ms - RETENTION_MS[scope][step_ms], PRUNED_PER_FRAME_MAX),
+        (scope, step_ms, 0, before_ms, PRUNED_PER_FRAME_MAX),
     )
 
 
@@ -163,7 +197,7 @@ def _downsample(database: sqlite3.Connection, scope: Scope, now_ms: int) -> None
 
 
 def _cover(
-    database: sqlite3.Connection, scope: Scope, start_ms: int, end_ms: int, step_ms: int
+    database: sqlite3.Connection, metric: str, scope: Scope, start_ms: int, end_ms: int, step_ms: int
 ) -> Iterator[tuple[MetricFrame, int]]:
     """Yield frames with their weights, at the coarsest resolution that fits the step.
 
@@ -173,7 +207,8 @@ def _cover(
     from_ms = start_ms
     for stored_ms in [*(each for each in reversed(STEPS_MS) if each <= step_ms), *covered]:
         first_ms = start_ms if stored_ms in covered else from_ms
-        for frame in _read(database, scope, stored_ms, first_ms, end_ms):
+        read = _read_all if stored_ms in ARCHIVES and metric in ARCHIVES[stored_ms][1] else _read
+        for frame in read(database, scope, stored_ms, first_ms, end_ms):
             time_ms = frame.time_unix_ms
             if stored_ms not in covered or time_ms // stored_ms not in covered[stored_ms]:
                 yield frame, stored_ms or RAW_WEIGHT_MS
@@ -182,9 +217,16 @@ def _cover(
                 buckets.add(time_ms // coarse_ms)
 
 
-def _read(
-    database: sqlite3.Connection, scope: Scope, step_ms: int, start_ms: int, end_ms: int
+def _read_all(
+    database: sqlite3.Connection, scope: str, step_ms: int, start_ms: int, end_ms: int
 ) -> Iterator[MetricFrame]:
+    """Yield archived and complete frames in time order. Of two for the same time, the complete one."""
+    both = (_read(database, each, step_ms, start_ms, end_ms) for each in (scope, scope + _ARCHIVE))
+    get_time = attrgetter("time_unix_ms")
+    return (next(same) for _, same in groupby(heapq.merge(*both, key=get_time), get_time))
+
+
+def _read(database: sqlite3.Connection, scope: str, step_ms: int, start_ms: int, end_ms: int) -> Iterator[MetricFrame]:
     query = f"SELECT time_ms, metrics, names, cells FROM frames JOIN layouts ON id = layout WHERE {_RANGE} ORDER BY 1"
     for time_ms, metrics, names, cells in database.execute(query, (scope, step_ms, start_ms, end_ms)):
         yield MetricFrame(scope=scope, time_unix_ms=time_ms, metrics=metrics, names=names, values=cells)

@@ -5,7 +5,7 @@
                   followers <--poll-- latest frames <--------------+--> recent frames, history file
 
 Every master keeps the recent frames and the history, so windows and forecasts survive a failover. A master that was
-away copies the downsampled history that it missed. Disk access has its own thread, and a slow disk only drops samples.
+away copies the history that it missed. Disk access has its own thread, and a slow disk only drops samples.
 """
 
 from __future__ import annotations
@@ -33,10 +33,12 @@ from coordinator.core.serving import Master
 from coordinator.features.monitoring import frames
 from coordinator.features.monitoring.aggregator import Aggregator, Snapshot
 from coordinator.features.monitoring.expression import Expression
-from coordinator.features.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, History, Points
+from coordinator.features.monitoring.history import DAY_MS, MINUTE_MS, STEPS_MS, History, Points
 from coordinator.features.monitoring.registry import SCOPES, Scope, Subject, find_metric, parse_scope
 
 T = TypeVar("T")
+Gap = dict[tuple[Scope, int], int]
+"""The time after which frames are still to be copied, by scope and step."""
 
 HISTORY_FILE = "metrics.sqlite"
 REFRESH_S = 1.0
@@ -191,7 +193,7 @@ class Monitor:
     async def write_history(self) -> None:
         """Store samples as they are recorded, until the master stops."""
         problem = ""
-        gaps_ms: dict[str, int] = {}  # Where to start copying, for each master that has not responded since a gap.
+        gaps: dict[str, Gap] = {}  # By master, until all of it has been copied.
         try:
             while True:
                 await self._has_unwritten.wait()
@@ -202,9 +204,13 @@ class Monitor:
                     last_ms = await self.use_history(History.last_sample_ms)
                     if batch[0].time_unix_ms - last_ms > MINUTE_MS:
                         others = {each.id for each in self._master.config.masters} - {self._master.self_id}
-                        gaps_ms = dict.fromkeys(others, last_ms) | gaps_ms
+                        for peer in others:
+                            gaps[peer] = {
+                                (scope, step_ms): gaps.get(peer, {}).get((scope, step_ms), last_ms - step_ms)
+                                for step_ms, scope in product(reversed(STEPS_MS), SCOPES)
+                            }
                     await self.use_history(History.append, batch)
-                    gaps_ms = {peer: at_ms for peer, at_ms in gaps_ms.items() if not await self._copy(peer, at_ms)}
+                    gaps = {peer: gap for peer, gap in gaps.items() if not await self._copy(peer, gap)}
                     problem = ""
                 except CoordinatorError as error:
                     if problem != str(error):
@@ -215,14 +221,17 @@ class Monitor:
             await asyncio.wait([asyncio.wrap_future(self._thread.submit(self._history.close))], timeout=CLOSE_TIMEOUT_S)
             self._thread.shutdown(wait=False)
 
-    async def _copy(self, master_id: str, from_ms: int) -> bool:
-        """Copy another master's downsampled history. Return False if it does not respond."""
-        for scope, step_ms in product(SCOPES, (MINUTE_MS, HOUR_MS)):
-            request = metrics_pb2.GetStoredFramesRequest(scope=scope, step_ms=step_ms, after_unix_ms=from_ms - step_ms)
+    async def _copy(self, master_id: str, gap: Gap) -> bool:
+        """Copy another master's history until new samples wait to be stored. Return whether all of it is copied."""
+        for (scope, step_ms), after_ms in list(gap.items()):
+            request = metrics_pb2.GetStoredFramesRequest(scope=scope, step_ms=step_ms, after_unix_ms=after_ms)
             try:
                 while page := (await self._call(master_id, "GetStoredFrames", request)).frames:
                     await self.use_history(History.restore, scope, step_ms, page)
-                    request.after_unix_ms = page[-1].time_unix_ms
+                    gap[scope, step_ms] = request.after_unix_ms = page[-1].time_unix_ms
+                    if self._unwritten:  # Months of samples take longer than the buffer lasts.
+                        return False
+                del gap[scope, step_ms]
             except CoordinatorError as error:
                 _log.debug("cannot copy the metric history of %s: %s", master_id, error)
                 return False

@@ -6,13 +6,23 @@ import difflib
 from typing import Literal, NamedTuple, get_args
 
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.monitoring.histograms.buckets import PERCENTS
 
 Scope = Literal["cluster", "pool", "node", "class", "stage"]
 SCOPES: tuple[Scope, ...] = get_args(Scope)
-Aggregation = Literal["mean", "sum", "max", "min"]
+Aggregation = Literal["mean", "sum", "max", "min", "percentile"]
 Source = Literal["system", "handler", "dispatcher", "leader"]
 
 RATE_PERIODS_S = {"/s": 1, "/min": 60}
+LATENCIES = {
+    "wait_time": "Waiting",
+    "first_output_time": "First output",
+    "response_time": "Completion",
+    "gpt_first_token_time": "Model's first token",
+    "gpt_response_time": "Model call",
+}
+"""The titles of the metrics that are also histograms."""
+PERCENTILES = {f"{name}_p{percent}": (name, percent) for name in LATENCIES for percent in PERCENTS}
 
 
 class Subject(NamedTuple):
@@ -101,11 +111,11 @@ METRICS: dict[str, Metric] = {
         ("request_rate", "/s", "sum", "Accepted tasks."),
         ("tasks_completed", "/min", "sum", "Successful tasks."),
         ("error_rate", "%", "mean", "Attempts that failed, timed out or were lost, and tasks that expired waiting."),
-        ("wait_time", "ms", "mean", "Time from when a task was due to its first start."),
+        ("wait_time", "ms", "mean", "Time from when a task was due to the start of its handler."),
         ("service_time", "ms", "mean", "Duration of an attempt."),
-        ("first_output_time", "ms", "mean", "Time from when an attempt was due to its first output."),
-        ("response_time", "ms", "mean", "Time from when an attempt was due to its success."),
-        ("sla_percent", "%", "mean", "Tasks that started within the SLA of their class."),
+        ("first_output_time", "ms", "mean", "Time from when a task was due to its first output, without its waits."),
+        ("response_time", "ms", "mean", "Time from when a task was due to its success, without its waits."),
+        ("sla_percent", "%", "mean", "Tasks whose handler started within the SLA of their class."),
         ("oldest_wait_time", "ms", "max", "How long the next ready task has been due."),
     ),
     **_define("dispatcher", ("pool", "node", "class", "stage"), ("busy_slots", "", "sum", "Running tasks.")),
@@ -137,6 +147,12 @@ METRICS: dict[str, Metric] = {
         ("cron_missed", "", "sum", "Cron launches that were missed in the last ten minutes."),
         ("cron_stalled", "", "sum", "Unpaused cron jobs that no worker can run."),
     ),
+    **_define(
+        "leader",
+        ("pool", "class"),
+        *((name, "ms", "percentile", f"{each}th percentile of {of}.") for name, (of, each) in PERCENTILES.items()),
+    ),
+    **_define("leader", (), ("availability_percent", "%", "min", "Time in which the cluster served, over 30 days.")),
 }
 
 NAMES_BY_SCOPE = {scope: tuple(name for name, each in METRICS.items() if scope in each.scopes) for scope in SCOPES}

@@ -7,6 +7,9 @@ _METRICS = "/coordinator.api.v1.MetricsService/"
 ROLES = {
     _METRICS + "GetMetrics": READERS,
     _METRICS + "QueryMetrics": READERS,
+    _METRICS + "GetLatency": READERS,
+    _METRICS + "GetAvailability": READERS,
+    _METRICS + "GetHistogramChanges": READERS,
     _METRICS + "GetCapacity": READERS,
     _METRICS + "PlanCapacity": READERS,
     _METRICS + "GetLatestFrames": OPERATORS,

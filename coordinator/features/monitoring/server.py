@@ -12,12 +12,15 @@ from coordinator.api.v1 import metrics_pb2, metrics_pb2_grpc
 from coordinator.common.model.errors import InvalidRequest, NoLeader, RefusalReason, Refused
 from coordinator.core.serving import Call, Master, ServerPart, Service
 from coordinator.features.monitoring import capacity
+from coordinator.features.monitoring.histograms import availability, queries, store
+from coordinator.features.monitoring.histograms.keeper import Histograms
 from coordinator.features.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, History
 from coordinator.features.monitoring.monitor import Monitor
 from coordinator.features.monitoring.registry import (
     CLUSTER,
     METRICS,
     NAMES_BY_SCOPE,
+    PERCENTILES,
     Scope,
     Subject,
     find_metric,
@@ -37,6 +40,7 @@ class MetricsService(metrics_pb2_grpc.MetricsServiceServicer):
     def __init__(self, master: Master) -> None:
         self._master = master
         self._monitor = master.shared(Monitor)
+        self._histograms = master.shared(Histograms)
 
     async def GetMetrics(self, request: metrics_pb2.GetMetricsRequest, context: Call) -> metrics_pb2.GetMetricsResponse:
         if request.is_local and not self._monitor.snapshot:
@@ -54,23 +58,42 @@ class MetricsService(metrics_pb2_grpc.MetricsServiceServicer):
     ) -> metrics_pb2.QueryMetricsResponse:
         scope, now_ms = parse_scope(request.scope or "cluster"), self._master.clock.wall_ms()
         metric = find_metric(request.metric, scope)
-        end_ms = request.end_unix_ms or now_ms
-        start_ms = request.start_unix_ms or end_ms - HOUR_MS
-        if not 0 <= start_ms <= end_ms:
-            raise InvalidRequest(f"invalid range from {start_ms} to {end_ms} (Unix ms); the start must come first")
-        if not 0 <= request.step_s <= STEP_S_MAX:
-            raise InvalidRequest(f"invalid step of {request.step_s:g} s; use a positive step of at most a year")
-        step_ms = math.ceil(request.step_s * 1000) or self._default_step_ms(end_ms - start_ms)
-        end_ms = min(end_ms, now_ms + DAY_MS)
+        start_ms, end_ms = _period(request.start_unix_ms, request.end_unix_ms or now_ms, HOUR_MS)
+        step_ms = _step_ms(request.step_s) or self._default_step_ms(end_ms - start_ms)
+        if metric.name in PERCENTILES:
+            step_ms = queries.whole_slices_ms(step_ms)
+        selection = metric.name, scope, request.name, start_ms, min(end_ms, now_ms + DAY_MS), step_ms
 
         def query(history: History) -> metrics_pb2.QueryMetricsResponse:
             response = metrics_pb2.QueryMetricsResponse(unit=metric.unit, step_s=step_ms / 1000)
-            for name, points in history.query(metric.name, scope, request.name, start_ms, end_ms, step_ms).items():
+            if metric.name in PERCENTILES:
+                series = queries.percentile_series(history, *selection, now_ms)
+            else:
+                series = history.query(*selection)
+            for name, points in series.items():
                 times, values = zip(*points, strict=True)
                 response.series.add(name=name, times_unix_ms=times, values=values)
             return response
 
-        return await self._monitor.use_history(query)
+        return await self._histograms.use(query)
+
+    async def GetLatency(self, request: metrics_pb2.GetLatencyRequest, context: Call) -> metrics_pb2.GetLatencyResponse:
+        now_ms, step_ms = self._master.clock.wall_ms(), queries.whole_slices_ms(_step_ms(request.step_s))
+        start_ms, end_ms = _period(request.start_unix_ms, request.end_unix_ms or now_ms, HOUR_MS)
+        end_ms = min(end_ms, now_ms + DAY_MS)
+        return await self._histograms.use(queries.latency, request, start_ms, end_ms, step_ms, now_ms)
+
+    async def GetAvailability(
+        self, request: metrics_pb2.GetAvailabilityRequest, context: Call
+    ) -> metrics_pb2.GetAvailabilityResponse:
+        now_ms = self._master.clock.wall_ms()
+        period = _period(request.start_unix_ms, request.end_unix_ms or now_ms, availability.PERIOD_MS)
+        return await self._histograms.use(availability.measure, *period, now_ms)
+
+    async def GetHistogramChanges(
+        self, request: metrics_pb2.GetHistogramChangesRequest, context: Call
+    ) -> metrics_pb2.GetHistogramChangesResponse:
+        return await self._histograms.use(store.changes, request.after_version)
 
     async def GetCapacity(
         self, request: metrics_pb2.GetCapacityRequest, context: Call
@@ -114,6 +137,19 @@ class MetricsService(metrics_pb2_grpc.MetricsServiceServicer):
         return unit_ms * max(1, math.ceil(round(wanted_ms / unit_ms, 1)))
 
 
+def _period(start_ms: int, end_ms: int, default_ms: int) -> tuple[int, int]:
+    start_ms = start_ms or max(0, end_ms - default_ms)
+    if not 0 <= start_ms <= end_ms:
+        raise InvalidRequest(f"invalid range from {start_ms} to {end_ms} (Unix ms); the start must come first")
+    return start_ms, end_ms
+
+
+def _step_ms(step_s: float) -> int:
+    if not 0 <= step_s <= STEP_S_MAX:
+        raise InvalidRequest(f"invalid step of {step_s:g} s; use a positive step of at most a year")
+    return math.ceil(step_s * 1000)
+
+
 def _read_usage(
     history: History, scope: Scope, metrics: Iterable[str], now_ms: int
 ) -> defaultdict[str, dict[str, dict[int, float]]]:
@@ -149,8 +185,21 @@ PART = ServerPart(
             "coordinator.api.v1.MetricsService", MetricsService, metrics_pb2_grpc.add_MetricsServiceServicer_to_server
         )
     ],
-    tasks=[lambda master: master.shared(Monitor).follow(), lambda master: master.shared(Monitor).write_history()],
-    leader_tasks=[lambda master: master.shared(Monitor).lead()],
-    heartbeat_observers=[lambda master: master.shared(Monitor).on_heartbeat],
+    tasks=[
+        lambda master: master.shared(Monitor).follow(),
+        lambda master: master.shared(Monitor).write_history(),
+        lambda master: master.shared(Histograms).watch(),
+        lambda master: master.shared(Histograms).write(),
+        lambda master: master.shared(Histograms).copy(),
+    ],
+    leader_tasks=[
+        lambda master: master.shared(Monitor).lead(),
+        lambda master: master.shared(Histograms).lead(),
+        lambda master: master.shared(Histograms).publish_availability(),
+    ],
+    heartbeat_observers=[
+        lambda master: master.shared(Monitor).on_heartbeat,
+        lambda master: master.shared(Histograms).on_heartbeat,
+    ],
     expositions=[render_exposition],
 )

@@ -6,13 +6,21 @@ import asyncio
 import builtins
 import json
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from copy import copy
 from typing import Any, Required, TypedDict, Unpack
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceStub
-from coordinator.common.model.errors import CoordinatorError, InvalidArguments, InvalidRequest, TimedOut
+from coordinator.common.model.clock import check_period
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    Forbidden,
+    InvalidArguments,
+    InvalidRequest,
+    TaskNotFound,
+    TimedOut,
+)
 from coordinator.common.rpc.blocking import Blocking, blocking, blocking_handle, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
 from coordinator.common.rpc.loop_thread import LoopThread
@@ -249,12 +257,19 @@ class AsyncTasksClient(Namespace):
         name: str = "",
         user: str = "",
         states: Sequence[str] = (),
+        since_ms: int = 0,
+        until_ms: int = 0,
         limit: int = model.LIST_TASKS_DEFAULT,
     ) -> task_pb2.ListTasksResponse:
-        """List the newest matching tasks, without payloads and errors. A state is a name such as "waiting"."""
+        """List the newest matching tasks, without payloads and errors. A state is a name such as "waiting".
+
+        `since_ms` and `until_ms` limit the time of submission, in Unix milliseconds.
+        """
+        check_period(since_ms, until_ms)
         if not 1 <= limit <= model.LIST_TASKS_MAX:
             raise InvalidRequest(f"invalid limit {limit}; use 1 to {model.LIST_TASKS_MAX}")
         request = task_pb2.ListTasksRequest(pool=pool, queue=queue, name=name, user=user, limit=limit)
+        request.since_unix_ms, request.until_unix_ms = since_ms, until_ms
         request.states.extend(map(model.parse_state, _as_list(states)))
         return await self._router.list_tasks(request)
 
@@ -316,10 +331,24 @@ class AsyncQueuesClient(Namespace):
         return summarize_queues(await self._router.stats(pool, check_brokers))
 
     async def dead(
-        self, *, pool: str = "", queue: str = "", limit: int = model.LIST_TASKS_DEFAULT
+        self,
+        *,
+        pool: str = "",
+        queue: str = "",
+        since_ms: int = 0,
+        until_ms: int = 0,
+        limit: int = model.LIST_TASKS_DEFAULT,
     ) -> task_pb2.ListTasksResponse:
-        """List the newest dead letters. Use `tasks.handle(id).get()` for their errors."""
-        return await AsyncTasksClient(self._connection).list(pool=pool, queue=queue, states=["failed"], limit=limit)
+        """List the newest dead letters. They have their errors, unless the caller's role may not read tasks."""
+        page = await AsyncTasksClient(self._connection).list(
+            pool=pool, queue=queue, states=["failed"], since_ms=since_ms, until_ms=until_ms, limit=limit
+        )
+
+        with suppress(Forbidden):
+            for task in page.tasks:
+                with suppress(TaskNotFound):  # It may have been dropped since.
+                    task.error = (await self._router.get(task.id)).error
+        return page
 
     async def replay(
         self, ids: Sequence[str] = (), *, all: bool = False, pool: str = "", queue: str = "", expired: bool = False

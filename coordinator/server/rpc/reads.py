@@ -330,7 +330,13 @@ class ClusterReads:
     ) -> AsyncIterator[cluster_pb2.StreamEventsResponse]:
         await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
         batches = self._parts.event_log.read(
-            request.from_sequence, request.latest, request.follow, request.kind, continues=request.continues
+            request.from_sequence,
+            request.latest,
+            request.follow,
+            request.kind,
+            continues=request.continues,
+            since_ms=request.since_unix_ms,
+            until_ms=request.until_unix_ms,
         )
         async for records in batches:
             yield cluster_pb2.StreamEventsResponse(events=[event_to_proto(record) for record in records])

@@ -7,10 +7,12 @@ behind the retention limit gets an error instead of a gap.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 
 from coordinator.common.model import LogRecord
-from coordinator.common.model.errors import Overloaded
+from coordinator.common.model.clock import check_period
+from coordinator.common.model.errors import InvalidRequest, Overloaded
+from coordinator.core.machine.draft import EVENTS_KEPT
 from coordinator.core.machine.state import Transition
 from coordinator.core.raft.node import RaftNode
 
@@ -37,7 +39,15 @@ class EventLog:
         self._more = asyncio.Event()
 
     async def read(
-        self, from_sequence: int, latest: int, follow: bool, kind: str, *, continues: bool = False
+        self,
+        from_sequence: int,
+        latest: int,
+        follow: bool,
+        kind: str,
+        *,
+        continues: bool = False,
+        since_ms: int = 0,
+        until_ms: int = 0,
     ) -> AsyncIterator[list[LogRecord]]:
         """Yield batches of events in order. The first is yielded immediately, even if empty, to confirm the stream.
 
@@ -45,9 +55,19 @@ class EventLog:
         reader has seen everything before `from_sequence`.
 
         Raises:
+            InvalidRequest: The period is invalid.
             Overloaded: The next event is no longer retained. A new stream starts at the oldest event instead.
         """
-        next_sequence = from_sequence or self._first_of_latest(latest or LATEST_DEFAULT, kind)
+        check_period(since_ms, until_ms)
+        if follow and until_ms:
+            raise InvalidRequest("cannot follow events up to an end time; leave out one of the two")
+
+        def is_wanted(record: LogRecord) -> bool:
+            return kind in ("", record.kind) and since_ms <= record.at_ms <= (until_ms or record.at_ms)
+
+        next_sequence = from_sequence or self._first_of_latest(
+            latest or (EVENTS_KEPT if since_ms else LATEST_DEFAULT), is_wanted
+        )
         is_first = True
         while True:
             # Capture the event before reading the state, to avoid a lost wakeup.
@@ -64,7 +84,7 @@ class EventLog:
             end = min(state.next_event_sequence, next_sequence + RECORDS_PER_MESSAGE_MAX)
             batch = [state.events[sequence] for sequence in range(next_sequence, end)]
             next_sequence = max(next_sequence, end)
-            wanted = [record for record in batch if not kind or record.kind == kind]
+            wanted = list(filter(is_wanted, batch))
             if wanted or is_first:
                 is_first = False
                 yield wanted
@@ -74,12 +94,12 @@ class EventLog:
                 return
             await more.wait()
 
-    def _first_of_latest(self, latest: int, kind: str) -> int:
-        """Return the sequence number at which the last `latest` events of `kind` begin."""
+    def _first_of_latest(self, latest: int, is_wanted: Callable[[LogRecord], bool]) -> int:
+        """Return the sequence number at which the last `latest` wanted events begin."""
         state = self._raft.state
         found = 0
         sequence = state.next_event_sequence
         while sequence - 1 in state.events and found < latest:
             sequence -= 1
-            found += not kind or state.events[sequence].kind == kind
+            found += is_wanted(state.events[sequence])
         return max(1, sequence)

@@ -24,6 +24,7 @@ from worker_agent.state.core import StateCore
 from worker_agent.state.operations import Operations, Outcome, request_deadline_s
 from worker_agent.state.routing import Router, ShardHint
 from worker_agent.storage.commit_loop import CommitLoop
+from worker_agent.telemetry.histograms import HistogramReporter
 from worker_agent.telemetry.recorded import RecordedMetrics
 from worker_agent.telemetry.reporter import MetricsReporter
 
@@ -97,7 +98,9 @@ class Agent:
             clock=ClusterClock(worker),
             assignment_path=assignment_path,
             metrics=self._metrics,
-            reporter=MetricsReporter(worker, RecordedMetrics(worker.monotonic()), tuple, lambda: 0, lambda: 0),
+            reporter=MetricsReporter(
+                worker, RecordedMetrics(worker.monotonic()), tuple, lambda: 0, lambda: 0, HistogramReporter(worker, [])
+            ),
             digests=LeaderDigests(),
             credentials=None,
         )

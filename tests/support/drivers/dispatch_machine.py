@@ -91,6 +91,12 @@ class MachineDriver:
     def holder(self, task_id: str) -> str:
         return self.stored[task_id].attempts[-1].instance_id
 
+    def start(self, **timing: int) -> None:
+        """Report that the handlers of all assignments start now, unless they have."""
+        for each in self.assigned:
+            fields = {"task_id": each.task_id, "attempt": each.attempt, "started_unix_ms": self.clock.wall_ms()}
+            self.send(self.holder(each.task_id), ExecutorFrame(timings=[fields | timing]))
+
     def finish(self, outcome: str = "SUCCEEDED", **fields: Any) -> str:
         """End the oldest assignment and return its task id."""
         assignment = self.assigned.pop(0)

@@ -219,8 +219,8 @@ def _suspend(task: Task, wait: task_pb2.WakeCondition, now_ms: int) -> None:
 def replay(task: Task, now_ms: int) -> None:
     """Requeue a dead letter or an expired task with a new attempt budget and time to live."""
     _move(task, WAITING)
-    task.failures = task.finished_unix_ms = 0
-    task.has_deadline = task.cancel_requested = task.has_waited = False
+    task.failures = task.finished_unix_ms = task.started_unix_ms = task.latency_origin_unix_ms = 0
+    task.has_deadline = task.cancel_requested = task.has_waited = task.has_output = False
     task.error = task.taker_id = ""
     task.run_unix_ms = max(now_ms, task.run_unix_ms + 1)
     task.due_unix_ms, task.expires_unix_ms = now_ms, now_ms + round(CLASSES[task.priority].ttl_s * 1000)

@@ -17,6 +17,7 @@ import math
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
+from copy import copy
 from dataclasses import dataclass, field
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
@@ -35,7 +36,7 @@ from coordinator.common.model.errors import (
 from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
 from coordinator.features.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Priority
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.tasks.dispatcher import lifecycle, messages, waits
+from worker_agent.tasks.dispatcher import latency, lifecycle, messages, waits
 from worker_agent.tasks.dispatcher.generations import Generations
 from worker_agent.tasks.dispatcher.queues import WAITING_PHASES, Entry, Lane, Phase
 from worker_agent.tasks.dispatcher.table import TaskTable
@@ -57,7 +58,7 @@ SHARED_S = 600.0
 """A pool counts as shared for this long after another user's submission."""
 _ERROR_OUTCOMES = {*lifecycle.RETRIED_OUTCOMES, task_pb2.ATTEMPT_OUTCOME_REJECTED}
 
-Report = dispatch_pb2.AttemptRef | dispatch_pb2.AttemptPause | dispatch_pb2.AttemptResult
+Report = dispatch_pb2.AttemptRef | dispatch_pb2.AttemptPause | dispatch_pb2.AttemptResult | dispatch_pb2.AttemptTiming
 
 
 @dataclass(slots=True)
@@ -132,6 +133,7 @@ class DispatchMachine:
             return
         entry = self.table.recover(task)
         if task.state == lifecycle.RUNNING:
+            entry.has_output = True  # The record does not tell, and a later output would look like a late first one.
             holder = task.attempts[-1].instance_id
             self.instances.setdefault(holder, Instance(holder)).running[entry.id] = entry
 
@@ -346,6 +348,11 @@ class DispatchMachine:
             instance.waits = {(each.id, each.attempt): each for each in frame.waits.attempts}
         if frame.heartbeat_s:
             turn.frames[instance_id].heartbeat_s = frame.heartbeat_s
+        for timing in frame.timings:
+            if entry := self._check_attempt(instance, timing):
+                entry.timing = copy(timing)  # The original would keep its whole frame in memory.
+                if timing.started_unix_ms:
+                    self._note_start(entry, timing.started_unix_ms)
         for ref in frame.emitted:
             if entry := self._check_attempt(instance, ref):
                 self._note_output(entry)
@@ -407,10 +414,21 @@ class DispatchMachine:
         attempt = task.attempts[-1]
         self.table.turn.frames[attempt.instance_id].cancels.add(task_id=task.id, attempt=attempt.number)
 
+    def _note_start(self, entry: Entry, started_ms: int) -> None:
+        if (waited_ms := latency.on_start(entry, started_ms, self._now_ms)) is None:
+            return
+        self.table.turn.changed[entry.id] = entry.task  # So that the next dispatcher does not count it again.
+        totals, is_in_sla = self._totals[entry.priority], waited_ms <= CLASSES[entry.priority].sla_s * 1000
+        totals.started_total += 1
+        totals.started_in_sla_total += is_in_sla
+        totals.wait_s_total += waited_ms / 1000
+        self._observe("wait_time", entry, waited_ms)
+        self._observe("sla_percent", entry, 100 * is_in_sla)
+
     def _note_output(self, entry: Entry) -> None:
         if not entry.has_output:
             entry.has_output = True
-            self._observe_latency("first_output_time", entry)
+            self._observe("first_output_time", entry, latency.elapsed_ms(entry, self._now_ms))
         self.table.turn.emitted.add(entry.id)
         self.table.turn.emitted.update(each.id for each in self.table.taken_by(entry.id))
 
@@ -431,11 +449,12 @@ class DispatchMachine:
             if succeeded:
                 totals.succeeded_total += 1
                 self._observe("tasks_completed", entry, 1)
-                self._observe_latency("response_time", entry)
+                self._observe("response_time", entry, latency.elapsed_ms(entry, self._now_ms))
             else:
                 totals.failed_total += 1
             if instance.is_connected:
                 self._balancer.record(instance.id, duration_ms, succeeded, self._now_s, entry.user)
+        latency.on_end(entry, result, self._now_ms)
         lifecycle.end_attempt(entry.task, result, self._now_ms, self._settings, self._rng)
         if result.steps_aside and entry.task.state == lifecycle.WAITING:
             self.table.step_aside(entry, self._now_ms)
@@ -472,11 +491,6 @@ class DispatchMachine:
 
     def _observe(self, metric: str, entry: Entry, value: float) -> None:
         self.table.turn.observations.append((metric, entry, value))
-
-    def _observe_latency(self, metric: str, entry: Entry) -> int:
-        elapsed_ms = max(0, self._now_ms - entry.due_ms)
-        self._observe(metric, entry, elapsed_ms)
-        return elapsed_ms
 
     # Time and claims
 
@@ -518,7 +532,7 @@ class DispatchMachine:
         if self.table.postpone_expiry(entry, self._now_ms):
             return
         self._observe("error_rate", entry, 100)
-        if not entry.task.attempts:
+        if not entry.task.started_unix_ms:
             self._observe("sla_percent", entry, 0)
         limit = "deadline" if entry.task.has_deadline else "time to live"
         reason = self.waiting_reason(entry, self._now_s, self._now_ms)
@@ -628,7 +642,8 @@ class DispatchMachine:
             self._pool_gate.admitted += 1
         if not instance.running:
             instance.heard_at_s = self._now_s
-        instance.running[entry.id], entry.has_output = entry, False
+        instance.running[entry.id] = entry
+        latency.on_claim(entry)
         assignment = lifecycle.start_attempt(entry.task, instance.id, instance.incarnation, self._now_ms)
         self.table.update(entry, self._now_ms)
         self.table.turn.frames[instance.id].assignments.append(assignment)
@@ -636,13 +651,6 @@ class DispatchMachine:
         if entry.priority == BACKGROUND:
             earliest_s = self._now_s - BACKGROUND_BURST_S
             self._background_at_s = max(self._background_at_s, earliest_s) + self._background_interval_s
-        if assignment.attempt == 1:
-            totals, waited_s = self._totals[entry.priority], self._observe_latency("wait_time", entry) / 1000
-            totals.started_total += 1
-            is_in_sla = waited_s <= CLASSES[entry.priority].sla_s
-            totals.started_in_sla_total += is_in_sla
-            self._observe("sla_percent", entry, 100 * is_in_sla)
-            totals.wait_s_total += waited_s
 
     # Inspection
 

@@ -1,4 +1,4 @@
-"""Prometheus metrics of the dispatchers on this worker, by pool and class."""
+"""Prometheus metrics and latency histograms of the dispatchers on this worker, by pool and class."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from coordinator.api.v1.task_pb2 import PartitionStats
+from coordinator.features.monitoring.histograms.buckets import Observations, bucket_of
+from coordinator.features.monitoring.histograms.slices import SLA
 from coordinator.features.tasks.model import CLASSES, FINAL_STATES, state_name
 from worker_agent.tasks.dispatcher.table import Turn
 from worker_agent.telemetry.health import PREFIX
@@ -24,8 +26,8 @@ _CLASS_METRICS = (
     ("tasks_dead", "dead", "Dead letters."),
     ("task_oldest_ready_seconds", "oldest_ready_s", "How long the next ready task has been due."),
     ("tasks_submitted_total", "submitted_total", "Accepted tasks."),
-    ("tasks_started_total", "started_total", "First attempts."),
-    ("tasks_started_in_sla_total", "started_in_sla_total", "First attempts claimed within the SLA."),
+    ("tasks_started_total", "started_total", "Tasks whose handler has started."),
+    ("tasks_started_in_sla_total", "started_in_sla_total", "Tasks whose handler started within the SLA."),
     ("task_attempts_failed_total", "failed_total", "Attempts that failed, timed out or were lost."),
     ("task_service_seconds_total", "service_s_total", "Time spent in attempts."),
 )
@@ -36,9 +38,11 @@ class TaskMetrics(Collector):
 
     def __init__(self, stats: Callable[[], Iterable[PartitionStats]]) -> None:
         self._stats = stats
+        self.observations = Observations()
+        """Emptied by the heartbeats."""
         self._latency = Histogram(
             PREFIX + "task_latency_seconds",
-            "Time from when an attempt was due to its start, first output or completion.",
+            "Time from when a task was due to its handler's start, first output or completion, without its waits.",
             ("pool", "class", "milestone"),
             buckets=BUCKETS_S,
             registry=None,
@@ -52,9 +56,12 @@ class TaskMetrics(Collector):
 
     def observe(self, pool: str, turn: Turn) -> None:
         """Record a committed turn."""
-        for metric, entry, elapsed_ms in turn.observations:
+        for metric, entry, value in turn.observations:
             if milestone := _MILESTONES.get(metric):
-                self._latency_child(pool, CLASSES[entry.priority].name, milestone).observe(elapsed_ms / 1000)
+                self._latency_child(pool, CLASSES[entry.priority].name, milestone).observe(value / 1000)
+                self.observations[metric, pool, CLASSES[entry.priority].name, bucket_of(value)] += 1
+            elif metric == SLA:
+                self.observations[metric, pool, CLASSES[entry.priority].name, int(value > 0)] += 1
         for task in turn.changed.values():
             if task.state in FINAL_STATES:
                 self._finished_child(pool, CLASSES[task.priority].name, task.state).inc()

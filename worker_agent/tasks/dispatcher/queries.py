@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.task_pb2 import ListTasksRequest, Task, TaskOutput
+from coordinator.common.model.clock import check_period
 from coordinator.common.model.errors import Forbidden, InvalidRequest
 from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.grpc_errors import encode_error
@@ -188,16 +189,21 @@ def _check_queue(queue: str) -> None:
 async def list_tasks(
     dispatcher: Dispatcher, request: ListTasksRequest, scope: Scope = UNLIMITED
 ) -> task_pb2.ListTasksResponse:
-    """Return summaries of the newest matching tasks. Only the latest `LIST_TASKS_MAX` finished ones are searched."""
+    """Return summaries of the newest matching tasks.
+
+    Of the finished ones, only `LIST_TASKS_MAX` on either side of the period's end are searched.
+    """
     limit = request.limit or model.LIST_TASKS_DEFAULT
     if limit > model.LIST_TASKS_MAX:
         raise InvalidRequest(f"limit {limit} is too large; use at most {model.LIST_TASKS_MAX}")
     states = set(request.states) or set(task_pb2.TaskState.values()) - {lifecycle.FORWARDED}
     queue, user, name = request.queue, request.user, request.name
+    check_period(since_ms := request.since_unix_ms, until_ms := request.until_unix_ms)
 
     def matches(entry: Entry) -> bool:
         return (
             (entry.record.state if entry.record else lifecycle.WAITING) in states
+            and since_ms <= entry.submitted_ms <= (until_ms or entry.submitted_ms)
             and queue in ("", entry.queue)
             and user in ("", entry.user)
             and _covers(scope, entry)
@@ -212,7 +218,7 @@ async def list_tasks(
     sources = [
         [task.id for task in _newest_first(uncommitted.values())],
         list(islice((entry.id for entry in entries if matches(entry) and entry.id not in uncommitted), limit + 1)),
-        dead[::-1] if lifecycle.FAILED in states else [],
+        [each for each in reversed(dead) if table.dead[each].finished_ms >= since_ms and lifecycle.FAILED in states],
     ]
     for index, indexed_states in (
         (FINISHED_INDEX, {lifecycle.SUCCEEDED, lifecycle.CANCELLED}),
@@ -220,7 +226,12 @@ async def list_tasks(
         (FORWARDED_INDEX, {lifecycle.FORWARDED}),
     ):
         if states & indexed_states:
-            sources.append(await dispatcher.read(dispatcher.records.newest_ids(index, model.LIST_TASKS_MAX)))
+            sources.append(
+                await dispatcher.read(dispatcher.records.newest_ids(index, model.LIST_TASKS_MAX, since_ms, until_ms))
+            )
+            if until_ms:  # Tasks that were still unfinished at the end of the period.
+                later = await dispatcher.read(dispatcher.records.oldest_ids(index, model.LIST_TASKS_MAX, until_ms + 1))
+                sources.append(later[::-1])
     found: dict[str, Task] = {}
     for ids in sources:
         enough = len(found) + limit

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
+from coordinator.api.v1.dispatch_pb2 import AttemptTiming
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import CLASSES, Priority
 
@@ -66,6 +67,8 @@ class Entry:
         "record",
         "sequence",
         "stage",
+        "submitted_ms",
+        "timing",
         "user",
     )  # fmt: skip
 
@@ -76,6 +79,7 @@ class Entry:
         self.priority = task.priority
         self.queue = CLASSES[task.priority].queue
         self.sequence = task.sequence
+        self.submitted_ms = task.submitted_unix_ms
         self.due_ms = task.due_unix_ms
         self.expires_ms = task.expires_unix_ms
         self.is_serial = task.serial
@@ -84,6 +88,8 @@ class Entry:
         if task.HasField("pipeline"):
             self.stage = sys.intern(f"{task.pipeline.definition.name}/{task.pipeline.stage}")
         self.has_output = False
+        self.timing: AttemptTiming | None = None
+        """The last report of its running attempt."""
         self.phase: Phase | None = None
         self.record: Task | None = task
         """None only while the task is waiting and its stored record is current."""

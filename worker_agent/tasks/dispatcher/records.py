@@ -225,16 +225,30 @@ class Records:
                     letters[key.removeprefix(DEAD)] = DeadLetter(finished_ms, Priority(priority))
         return letters
 
-    async def newest_ids(self, index: str, limit: int) -> list[str]:
-        """Return up to `limit` task ids from an index, most recently finished first."""
+    async def newest_ids(self, index: str, limit: int, since_ms: int = 0, until_ms: int = 0) -> list[str]:
+        """Return up to `limit` ids from an index of tasks that finished in a period, most recently finished first."""
+        first, last = (f"{index}{max(0, 10**14 - at_ms):015d}" for at_ms in (until_ms or 10**14, since_ms - 1))
         found: list[tuple[str, str]] = []
         for store in self.stores:
-            enough, after = len(found) + limit, ""
-            while len(found) < enough and (page := await store.scan(index, after, PAGE_ROWS)):
-                found += [(key, task_id) for key, value in page for task_id in reversed(value.decode().split())]
+            enough, after = len(found) + limit, first
+            while len(found) < enough and after < last and (page := await store.scan(index, after, PAGE_ROWS)):
+                found += [(key, each) for key, value in page if key < last for each in reversed(value.decode().split())]
                 after = page[-1][0]
                 await asyncio.sleep(0)
         return [task_id for _, task_id in sorted(found, key=lambda item: item[0])[:limit]]
+
+    async def oldest_ids(self, index: str, limit: int, since_ms: int) -> list[str]:
+        """Return up to `limit` ids from an index of tasks that finished from `since_ms` on, earliest first."""
+        found: list[tuple[int, str]] = []
+        for store, prefix in product(self.stores, (AGE + index, AGE + SURPLUS + index)):
+            enough, after = len(found) + limit, f"{prefix}{min(since_ms, 10**14):015d}"
+            while len(found) < enough and (page := await store.scan(prefix, after, PAGE_ROWS)):
+                found += [
+                    (group.time_ms, each) for group in (_Group.parse(index, *row) for row in page) for each in group.ids
+                ]
+                after = page[-1][0]
+                await asyncio.sleep(0)
+        return [task_id for _, task_id in sorted(found)[:limit]]
 
     async def trim(self, before_ms: int) -> bool:
         """Delete one batch of finished tasks, oldest first, and return whether more may be due.

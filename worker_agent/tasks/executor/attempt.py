@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar, assert_never, cast
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
-from coordinator.api.v1.dispatch_pb2 import AttemptPause, AttemptRef, AttemptResult, TaskAssignment
+from coordinator.api.v1.dispatch_pb2 import AttemptPause, AttemptRef, AttemptResult, AttemptTiming, TaskAssignment
 from coordinator.api.v1.state_pb2 import Item, Mutation, ReadRequest, ScanRequest, WriteRequest
 from coordinator.common.model.errors import (
     CoordinatorError,
@@ -83,7 +84,7 @@ from worker_agent.tasks.timers.layout import DEFINITION
 Outcome: TypeAlias = task_pb2.AttemptOutcome.ValueType
 Q = TypeVar("Q")
 A = TypeVar("A")
-Report = AttemptRef | AttemptPause | AttemptResult
+Report = AttemptRef | AttemptPause | AttemptResult | AttemptTiming
 
 RELEASE_DELAY_S = 1.0
 """Delay before a task is tried again after this instance could not start it."""
@@ -152,6 +153,7 @@ class Attempt:
         self._limit = TimeLimit(assignment, self._journals.clock, self._time_out)
         self.pause = Pause(assignment, self._journals.clock, self._on_pause)
         self._calls: set[asyncio.Task[Any]] = set()
+        self._timing = AttemptTiming(task_id=assignment.task_id, attempt=assignment.attempt)
         self.key = (assignment.task_id, assignment.attempt)
         self.quotas = AttemptQuotas(services.quotas, assignment, lambda: self.grant)
         self.awaited_children = 0
@@ -193,10 +195,18 @@ class Attempt:
 
     def unconfirmed(self) -> Iterator[Report]:
         """Yield what must be sent again on a new stream."""
+        yield self._timing
         if self._result is not None:
             yield self._result
         elif pause := self.pause.report():
             yield pause
+
+    def note_start(self, started_s: float, *, is_running: bool) -> None:
+        """Take the host's monotonic time at which the handler was called."""
+        if 0 <= (ago_s := time.monotonic() - started_s) < 1e9:
+            self._timing.started_unix_ms = self._journals.clock.wall_ms() - round(1000 * ago_s)
+            if is_running:  # Otherwise it goes with the result.
+                self._stream.send(self, self._timing)
 
     def write_log(self, unix_ms: int, text: str) -> None:
         """Add a line to the task's log."""
@@ -223,6 +233,7 @@ class Attempt:
             result.wait.steps = self._journal.head.steps
         result.tokens, result.generation = self.quotas.tokens_charged, self._assignment.generation
         self._result = result
+        self._stream.send(self, self._timing)
         self._stream.send(self, result)
 
     async def _result_of_run(self) -> AttemptResult:
@@ -263,7 +274,7 @@ class Attempt:
         finally:
             self._limit.close()
         self._is_interruptible = False
-        result = AttemptResult(**vars(handled))
+        result = AttemptResult(**{name: value for name, value in vars(handled).items() if name != "started_s"})
         if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
             self._cancel_calls()
             self._lines.close()
@@ -308,6 +319,7 @@ class Attempt:
             trace_context,
             self._journal.may_have_steps,
             assignment.restarts,
+            model.CLASSES[assignment.priority].name,
         )
 
     def _on_pause(self) -> None:
@@ -315,6 +327,11 @@ class Attempt:
         if is_idle != (self in idle_attempts):
             (idle_attempts.add if is_idle else idle_attempts.remove)(self)
             self._limit.update(is_idle)
+            timing, now_ms = self._timing, self._journals.clock.wall_ms()
+            timing.idle_ms += now_ms - (timing.idle_since_unix_ms or now_ms)
+            timing.idle_since_unix_ms = now_ms if is_idle else 0
+            if self._result is None:
+                self._stream.send(self, timing)
             self._stream.send_status()
         if self._result is None and (report := self.pause.report()):
             self._stream.send(self, report)

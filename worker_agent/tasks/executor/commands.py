@@ -21,6 +21,8 @@ class HandlerResult:
     throttle: dispatch_pb2.ThrottleScope.ValueType = dispatch_pb2.THROTTLE_SCOPE_UNSPECIFIED
     unused_steps: tuple[str, ...] = ()
     """Names of recorded steps that the attempt did not ask for."""
+    started_s: float = 0
+    """Not part of the result: the host's monotonic time at which the handler was called, or 0."""
 
 
 RunResult: TypeAlias = tuple[HandlerResult, Changes]
@@ -77,6 +79,11 @@ class CollectMetrics(Request[tuple[list[tuple[str, str, float, int]], list[tuple
 
 
 @dataclass(frozen=True)
+class CollectLatencies(Request[tuple[list[tuple[str, str, str, int, int]], list[tuple[int, float]]]]):
+    """Return the latencies since the last call, and the number and `started_s` of each attempt that started since."""
+
+
+@dataclass(frozen=True)
 class Ping(Request[None]):
     """Show that the event loop is running."""
 
@@ -94,5 +101,15 @@ class Close(Request[None]):
 
 
 Command: TypeAlias = (
-    Load | Start | Run | Cancel | AnnounceMessage | ForgetUser | CollectMetrics | Ping | CheckDependencies | Close
+    Load
+    | Start
+    | Run
+    | Cancel
+    | AnnounceMessage
+    | ForgetUser
+    | CollectMetrics
+    | CollectLatencies
+    | Ping
+    | CheckDependencies
+    | Close
 )

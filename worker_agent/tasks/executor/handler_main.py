@@ -12,7 +12,9 @@ import faulthandler
 import gc
 import os
 import sys
+import time
 import traceback
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple, assert_never
 
@@ -34,6 +36,7 @@ from worker_agent.tasks.executor.commands import (
     Cancel,
     CheckDependencies,
     Close,
+    CollectLatencies,
     CollectMetrics,
     Command,
     ForgetUser,
@@ -75,6 +78,8 @@ class _Service:
         self._logs = logs
         self._collections = metrics.CollectionCounter()
         self._running: dict[int, tuple[asyncio.Task[Any], AttemptLog]] = {}
+        self._starts: dict[int, float] = {}
+        """When the running handlers were called, until that is collected. It needs no message of its own."""
 
     async def _dispatch(self, method: str, arguments: list[object]) -> Response:
         command = _COMMANDS.decode(method, arguments)
@@ -98,6 +103,9 @@ class _Service:
             case CollectMetrics():
                 metrics.record("gc_frequency", self._collections.take())
                 return command.respond((metrics.drain(), metrics.gauges()))
+            case CollectLatencies():
+                starts, self._starts = self._starts, {}
+                return command.respond((metrics.drain_latencies(), list(starts.items())))
             case Ping():
                 return command.respond(None)
             case CheckDependencies(timeout_s):
@@ -134,7 +142,8 @@ class _Service:
         self._running[number] = task, log
         current_logs.set((log,))
         try:
-            return await self._run(number, invocation, log), log.is_used
+            result, changes = await self._run(number, invocation, log)
+            return (replace(result, started_s=self._starts.pop(number, 0)), changes), log.is_used
         finally:
             del self._running[number]
             if log.is_used:
@@ -143,8 +152,13 @@ class _Service:
 
     async def _run(self, number: int, invocation: Invocation, log: AttemptLog) -> RunResult:
         metrics.current_pool.set(self._pools.get(invocation.name, ""))
+        metrics.current_class.set(invocation.task_class)
+
+        def on_start() -> None:
+            self._starts[number] = time.monotonic()
+
         try:
-            result, changes, unused = await self._runner.run(invocation, _RemoteRuntime(self.channel, number))
+            result, changes, unused = await self._runner.run(invocation, _RemoteRuntime(self.channel, number), on_start)
         except StateChanged as error:
             return HandlerResult(task_pb2.ATTEMPT_OUTCOME_RELEASED, error=_valid_unicode(str(error))), Changes()
         except Suspended:

@@ -33,7 +33,17 @@ from worker_agent.quotas.process_limits import limit_process
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runtime import Invocation, R, Request, Response, RuntimeRequest
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed, RequestDecoder
-from worker_agent.tasks.executor.commands import Cancel, Close, CollectMetrics, Load, Ping, Run, RunResult, Start
+from worker_agent.tasks.executor.commands import (
+    Cancel,
+    Close,
+    CollectLatencies,
+    CollectMetrics,
+    Load,
+    Ping,
+    Run,
+    RunResult,
+    Start,
+)
 from worker_agent.tasks.executor.log_pipe import LogReader
 from worker_agent.telemetry.recorded import RecordedMetrics
 
@@ -78,6 +88,9 @@ class RunningAttempt(Protocol):
 
     def leave(self) -> None:
         """Suspend at the next opportunity instead of waiting in memory."""
+
+    def note_start(self, started_s: float, *, is_running: bool) -> None:
+        """Take the host's monotonic time at which the handler was called."""
 
     def write_log(self, unix_ms: int, text: str) -> None:
         """Take one line of the handler's log: valid Unicode of limited length, without the newline."""
@@ -179,6 +192,8 @@ class HandlerProcess:
             await self._finish_log(number, reply, output_start)
             raise
         finally:
+            if reply.done() and not reply.exception() and (started_s := reply.result()[0][0].started_s):
+                attempt.note_start(started_s, is_running=False)
             del self.attempts[number], self._log_ends[number]
             if not self.attempts and self.retired.is_set():
                 self._ending.set()
@@ -331,7 +346,13 @@ class HandlerProcess:
             self._recorded.set_gauges(self, [])
 
     async def _collect_metrics(self) -> None:
-        events, gauges = await self.call(CollectMetrics())
+        (events, gauges), (latencies, starts) = await asyncio.gather(
+            self.call(CollectMetrics()), self.call(CollectLatencies())
+        )
+        self._recorded.add_latencies(latencies)
+        for number, started_s in starts:
+            if attempt := self.attempts.get(number):
+                attempt.note_start(started_s, is_running=True)
         self._recorded.add(events)
         self._recorded.set_gauges(self, gauges)
 

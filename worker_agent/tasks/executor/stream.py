@@ -27,6 +27,7 @@ SILENCE_S_MIN = 1.0
 """Reconnect when the dispatcher has been silent for two heartbeats, but not sooner than this."""
 RECONNECT_S_MAX = 5.0
 _FIELDS = {
+    dispatch_pb2.AttemptTiming: "timings",
     dispatch_pb2.AttemptRef: "emitted",
     dispatch_pb2.AttemptPause: "pauses",
     dispatch_pb2.AttemptResult: "results",

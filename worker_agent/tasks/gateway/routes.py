@@ -18,6 +18,7 @@ from pydantic import ValidationError
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
+from coordinator.common.model.clock import check_period
 from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
@@ -130,7 +131,10 @@ class TaskRoutes:
             with _audited(request, "ListTasks", token):
                 token.scope.check(query.user)
         states = [task_pb2.TaskState.Value(f"TASK_STATE_{query.state.upper()}")] if query.state else []
-        filters = task_pb2.ListTasksRequest(states=states, **query.model_dump(exclude={"state"}))
+        filters = task_pb2.ListTasksRequest(states=states, **query.model_dump(exclude={"state", "since", "until"}))
+        period = [max(1, round(each.timestamp() * 1000)) if each else 0 for each in (query.since, query.until)]
+        check_period(*period)
+        filters.since_unix_ms, filters.until_unix_ms = period
         page = await router.list_tasks(filters)
         return json_response(schema.TaskList([schema.Task.from_proto(task) for task in page.tasks], page.is_truncated))
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import AwareDatetime, BaseModel, ConfigDict, Field
 
 from coordinator.api.v1 import task_pb2
 from coordinator.features.auth.tokens.user_tokens import DEFAULT_USER_TTL_S, USER_TTL_S_MAX
@@ -77,6 +77,8 @@ class ListQuery(Query):
     user: str = ""
     pool: str = ""
     state: State | None = None
+    since: AwareDatetime | None = Field(None, description="Only tasks submitted from then on: 2026-11-23T09:00:00Z.")
+    until: AwareDatetime | None = Field(None, description="Only tasks submitted up to this time.")
     limit: int = Field(model.LIST_TASKS_DEFAULT, ge=1, le=1_000)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from coordinator.common.console.formatting import duration, size
 
 NO_DATA = "no data"
@@ -17,3 +19,8 @@ def format_value(value: float | None, unit: str = "") -> str:
         return duration(value / 1000)
     number = f"{value:.0f}" if abs(value) >= 100 else f"{round(value, 3):.3g}"
     return f"{number} {unit}" if unit == "days" else number + unit
+
+
+def format_share(percent: float, decimals: int = 1) -> str:
+    """Format a percentage that is compared with a target. It is rounded down, so that a miss never reads as 100%."""
+    return f"{math.floor(round(percent * 10**decimals, 6)) / 10**decimals:g}%"

@@ -14,6 +14,7 @@ from coordinator.common.console.table import Column, table
 from coordinator.common.console.times import MOMENT, parse_duration_s
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.features.monitoring.cli.formatting import format_value
+from coordinator.features.monitoring.cli.service_levels import availability, latency
 from coordinator.features.monitoring.client import MetricsClient
 from coordinator.features.monitoring.registry import (
     CLUSTER,
@@ -52,6 +53,10 @@ def metrics() -> None:
     """Show current metrics and their history."""
 
 
+metrics.add_command(latency)
+metrics.add_command(availability)
+
+
 @metrics.command("list")
 @pass_session
 def list_metrics(session: Session) -> None:
@@ -81,7 +86,7 @@ def show(session: Session, /, names: tuple[str, ...], **selection: str | None) -
     Examples:
       clusterctl metrics show --pool gpt
       clusterctl metrics show cpu_percent memory_percent --by node
-      clusterctl metrics show sla_percent wait_time --by class
+      clusterctl metrics show sla_percent wait_time_p95 --by class
     """
     scope, wanted = _select(selection)
     chosen = [find_metric(name, scope) for name in names or NAMES_BY_SCOPE[scope]]
@@ -109,7 +114,7 @@ def show(session: Session, /, names: tuple[str, ...], **selection: str | None) -
 @click.option(
     "--step",
     metavar="DURATION",
-    help="The time to average over.  [default: about 360 rows; at most 1m for one series as CSV]",
+    help="The period of one row.  [default: about 360 rows; at most 1m for one series as CSV]",
 )
 @click.option("--csv", "as_csv", is_flag=True, help="Print CSV with Unix timestamps in seconds.")
 @pass_session
@@ -128,6 +133,7 @@ def query(
     \b
     Examples:
       clusterctl metrics query queue_depth --by pool --since 10m
+      clusterctl metrics query response_time_p99 --class P2 --since 1d --step 1h
       clusterctl metrics query demand --pool gpt --since 7d --step 1m --csv
     """
     scope, name = _select(selection)

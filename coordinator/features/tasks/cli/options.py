@@ -9,12 +9,13 @@ from typing import Any
 
 import click
 
-from coordinator.common.console.times import parse_duration_s
+from coordinator.common.console.times import parse_duration_s, period_options
 from coordinator.common.model.options import parse_json_object
 from coordinator.features.tasks.model import LIST_TASKS_DEFAULT, LIST_TASKS_MAX, QUEUES
 
 pool_option = click.option("--pool", default="", help="Only this pool.")
 queue_option = click.option("--queue", type=click.Choice(QUEUES), help="Only this queue.")
+submitted_options = period_options("Only tasks submitted from then on.", "Only tasks submitted up to this time.")
 limit_option = click.option(
     "--limit",
     type=click.IntRange(1, LIST_TASKS_MAX),

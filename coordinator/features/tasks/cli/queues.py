@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import asdict
 
 import click
@@ -10,10 +9,9 @@ import click
 from coordinator.common.console.errors import EXIT_FAILED
 from coordinator.common.console.output import echo
 from coordinator.common.console.session import Group, Session, pass_session
-from coordinator.common.model.errors import Forbidden, TaskNotFound
 from coordinator.features.tasks.cli.formatting import dead_letters_table, queues_table
-from coordinator.features.tasks.cli.options import limit_option, pool_option, queue_option
-from coordinator.features.tasks.client import QueuesClient, TasksClient
+from coordinator.features.tasks.cli.options import limit_option, pool_option, queue_option, submitted_options
+from coordinator.features.tasks.client import QueuesClient
 
 _all_option = click.option("--all", is_flag=True, help="Select every dead letter that matches --pool and --queue.")
 
@@ -43,9 +41,10 @@ def list_queues(session: Session, pool: str) -> None:
 @queues.command()
 @pool_option
 @queue_option
+@submitted_options
 @limit_option
 @pass_session
-def dead(session: Session, pool: str, queue: str | None, limit: int) -> None:
+def dead(session: Session, pool: str, queue: str | None, since_ms: int, until_ms: int, limit: int) -> None:
     """List dead letters: tasks that have failed permanently.
 
     Errors may contain user data, so read-only roles do not see them. `tasks show` has the logs.
@@ -54,11 +53,9 @@ def dead(session: Session, pool: str, queue: str | None, limit: int) -> None:
     Example:
       clusterctl queues dead --pool gpt
     """
-    response = session.client(QueuesClient).dead(pool=pool, queue=queue or "", limit=limit)
-    with suppress(Forbidden):
-        for task in response.tasks:
-            with suppress(TaskNotFound):
-                task.error = session.client(TasksClient).handle(task.id).get().error
+    response = session.client(QueuesClient).dead(
+        pool=pool, queue=queue or "", since_ms=since_ms, until_ms=until_ms, limit=limit
+    )
     session.show(response, lambda: dead_letters_table(response))
 
 

@@ -21,6 +21,7 @@ from coordinator.features.tasks.cli.options import (
     limit_option,
     pool_option,
     queue_option,
+    submitted_options,
 )
 from coordinator.features.tasks.client import TaskHandle, TaskOptions, TasksClient
 from coordinator.features.tasks.history import Overview, Retraction
@@ -157,14 +158,16 @@ def _explain_wait(handle: TaskHandle) -> None:
 @click.option("--name", default="", help="Only this task or pipeline.")
 @click.option("--user", default="", help="Only this user.")
 @click.option("--state", "states", type=click.Choice(tuple(STATES)), multiple=True, help="May be repeated.")
+@submitted_options
 @limit_option
 @pass_session
 def list_tasks(session: Session, /, queue: str | None, **filters: Any) -> None:
     """List tasks, newest first.
 
     \b
-    Example:
+    Examples:
       clusterctl tasks list --user ann --state waiting --state running
+      clusterctl tasks list --since 2h --until 1h
     """
     response = session.client(TasksClient).list(queue=queue or "", **filters)
     session.show(response, lambda: formatting.tasks_table(response))

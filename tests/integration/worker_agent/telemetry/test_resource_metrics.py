@@ -15,6 +15,7 @@ from coordinator.common.model.clock import ManualClock
 from coordinator.features.monitoring.registry import METRICS, Subject
 from worker_agent.sdk import metrics
 from worker_agent.telemetry.cgroups import read_limits
+from worker_agent.telemetry.histograms import HistogramReporter
 from worker_agent.telemetry.recorded import THIS_NODE, RecordedMetrics
 from worker_agent.telemetry.reporter import MetricsReporter
 from worker_agent.telemetry.resources import ResourceSampler
@@ -89,7 +90,9 @@ def test_recorded_rates_fall_to_zero_and_means_to_no_data() -> None:
 
 
 def test_samples_are_repeated_only_for_a_new_session() -> None:
-    reporter = MetricsReporter(ManualClock(), RecordedMetrics(0), list, lambda: 0, lambda: 0)
+    reporter = MetricsReporter(
+        ManualClock(), RecordedMetrics(0), list, lambda: 0, lambda: 0, HistogramReporter(ManualClock(), [])
+    )
     for sequence in (1, 2, 1):
         reporter.on_heartbeat(heartbeat := Heartbeat(sequence=sequence))
         assert bool(heartbeat.samples) == (sequence == 1)

@@ -50,6 +50,7 @@ def test_class_defaults(pool: MachineDriver, name: str, queue: str, sla_s: float
         pool.submit(priority=name)
         pool.wait(sla_s * 0.6)
     pool.attach(slots=2)
+    pool.start()
     row = pool.machine.stats(0, 0).classes[priority - 1]
     assert (row.started_total, row.started_in_sla_total) == (2, 1)
 
