@@ -14,15 +14,16 @@ from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.table import facts, paragraph
 from coordinator.common.model.errors import CoordinatorError, Expired, IndefiniteError, NoLeader, NotLeader, Overloaded
-from coordinator.features.tasks.cli.formatting import pool_problems
 from coordinator.features.tasks.summary import PoolSummary
 
 STALE = cluster_pb2.CONSISTENCY_STALE
 
 
 def status_text(response: cluster_pb2.GetStatusResponse, pools: Sequence[PoolSummary] = ()) -> str:
-    """Format the status, with warnings first."""
-    warnings = [paragraph(problem, "warning: ") for problem in response.problems]
+    """Format the status, with the problems first."""
+    critical = response.critical_problems
+    warnings = [paragraph(problem, "critical: ") for problem in response.problems[:critical]]
+    warnings += [paragraph(problem, "warning: ") for problem in response.problems[critical:]]
     warnings += [paragraph(line, "in progress: ") for line in response.progress]
     states = ", ".join(f"{count} {state}" for state, count in sorted(response.nodes_by_state.items()) if count)
     shards = f"{response.shards}, {response.settings.replicas} replicas each"
@@ -41,7 +42,12 @@ def status_text(response: cluster_pb2.GetStatusResponse, pools: Sequence[PoolSum
             "cluster",
             f"{response.cluster_name} ({response.cluster_id})" if response.cluster_id else response.cluster_name,
         ),
-        ("health", f"{len(response.problems)} problem(s), see above" if response.problems else "good, no problems"),
+        (
+            "health",
+            f"{len(response.problems)} problem(s), {critical} critical, see above"
+            if response.problems
+            else "good, no problems",
+        ),
         ("leader", f"{response.leader_id or 'none'}, term {response.term}, index {response.index}"),
         ("version", f"cluster version {response.cluster_version}"),
         ("workers", states or "none"),
@@ -67,6 +73,7 @@ def _tasks_text(pools: Sequence[PoolSummary]) -> str:
 def status(session: Session) -> int:
     """Show the cluster's health and a summary of its resources.
 
+    Lists the problems first, including the alerts: critical ones before warnings, and causes before symptoms.
     If there is no leader, shows one master's view with a warning and exits with status 1.
 
     \b
@@ -80,12 +87,12 @@ def status(session: Session) -> int:
     except (NoLeader, NotLeader, Expired, Overloaded, IndefiniteError) as error:
         response, exit_status = client.status(consistency=STALE), 1
         response.problems.insert(0, f"{error}; showing one master's view, which may be stale")
+        response.critical_problems += 1
     pools: list[PoolSummary] = []
     if response.pools:  # Only the dispatchers know the state of the queues.
         try:
             pools = client.pools.list()
         except CoordinatorError as error:
             response.problems.append(f"cannot read the task pools: {error}")
-    response.problems.extend(pool_problems(pools))
     session.show(response, lambda: status_text(response, pools))
     return exit_status

@@ -5,10 +5,11 @@ This module is outside `server/` because features sit below the daemon and must 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from grpc import aio
 from prometheus_client import CollectorRegistry
@@ -22,6 +23,14 @@ from coordinator.core.machine.state import State, Transition
 
 T = TypeVar("T")
 Call = aio.ServicerContext[Any, Any]
+
+
+class Problem(NamedTuple):
+    """One line of `clusterctl status`: what is wrong, and what to do."""
+
+    text: str
+    is_critical: bool
+    """Work or data is at risk now."""
 
 
 class Master(Protocol):
@@ -48,6 +57,16 @@ class Master(Protocol):
     @property
     def leader_id(self) -> str:
         """The leader's id; empty if it is unknown or disconnected."""
+        ...
+
+    @property
+    def is_learner(self) -> bool:
+        """Whether this master waits to be given a vote."""
+        ...
+
+    @property
+    def stopping(self) -> asyncio.Event:
+        """Set when shutdown begins."""
         ...
 
     @property
@@ -132,11 +151,14 @@ class ServerPart:
     register_metrics: Callable[[MetricsContext], None] = lambda context: None
     problems: Callable[[State, WallMs], Iterable[str]] = lambda state, now_ms: ()
     """Returns warnings for `clusterctl status`."""
+    diagnose: Callable[[Master, State], Iterable[Problem]] = lambda master, state: ()
+    """Returns problems that have a severity or depend on metrics, causes before their symptoms."""
     drain_problems: Callable[[State, str], Iterable[str]] = lambda state, node_id: ()
     """Returns the reasons why a worker cannot be drained safely."""
     http_posts: Mapping[str, Callable[[Master, bytes], Coroutine[Any, Any, bytes]]] = field(default_factory=dict)
     """POST handlers by path. The HTTP port is neither encrypted nor authenticated."""
     fill_status: Callable[[cluster_pb2.GetStatusResponse, State], None] = lambda response, state: None
+    fill_masters: Callable[[Sequence[cluster_pb2.Master], Master], None] = lambda views, master: None
     fill_nodes: Callable[[Sequence[cluster_pb2.NodeView], State], None] = lambda views, state: None
     health: Callable[[State], Mapping[str, Any]] = lambda state: {}
     """Returns extra keys for the `/health` document."""

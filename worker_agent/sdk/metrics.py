@@ -8,9 +8,6 @@ from __future__ import annotations
 import gc
 import math
 import threading
-from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
 from contextvars import ContextVar
 
 from coordinator.features.monitoring.registry import find_metric
@@ -20,7 +17,7 @@ current_pool: ContextVar[str] = ContextVar("current_pool", default="")
 
 _lock = threading.Lock()
 _recorded: dict[tuple[str, str], tuple[float, int]] = {}
-_gauges: Counter[tuple[str, str]] = Counter()
+_notes: dict[tuple[str, str], str] = {}
 
 
 def record(name: str, value: float = 1) -> None:
@@ -35,17 +32,10 @@ def record(name: str, value: float = 1) -> None:
             _recorded[key] = total + float(value), count + 1
 
 
-@contextmanager
-def in_progress(name: str) -> Iterator[None]:
-    """Raise a gauge by one within the block."""
-    key = current_pool.get(), find_metric(name, "node").name
+def note(name: str, cause: str) -> None:
+    """Explain a metric's value in alerts and in the status. Readers see it, so it must not quote a payload."""
     with _lock:
-        _gauges[key] += 1
-    try:
-        yield
-    finally:
-        with _lock:
-            _gauges[key] -= 1
+        _notes[current_pool.get(), name] = cause
 
 
 def drain() -> list[tuple[str, str, float, int]]:
@@ -56,10 +46,12 @@ def drain() -> list[tuple[str, str, float, int]]:
     return rows
 
 
-def gauges() -> list[tuple[str, str, int]]:
-    """Return (pool, metric, value) for every gauge that has been used."""
+def notes() -> list[tuple[str, str, str]]:
+    """Return (pool, metric, cause) for every note since the last call."""
     with _lock:
-        return [(*key, value) for key, value in _gauges.items()]
+        rows = [(*key, cause) for key, cause in _notes.items()]
+        _notes.clear()
+    return rows
 
 
 class CollectionCounter:

@@ -18,10 +18,9 @@ class RecordedMetrics:
         self._events = EventWindow[tuple[str, str]](now_s)
         self._seen: set[tuple[str, str]] = set()
         self._gauges: dict[object, list[tuple[str, str, int]]] = {}
-        self.have_gauges_changed = False
-        """Since the last call of `samples`."""
+        self._notes: dict[tuple[str, str], str] = {}
         self.thinking_ms = 0.0
-        """The mean thinking time at that call, for the load balancer."""
+        """The mean thinking time at the last call of `samples`, for the load balancer."""
 
     def add(self, events: Iterable[tuple[str, str, float, int]]) -> None:
         """Add rows from `worker_agent.sdk.metrics.drain`."""
@@ -32,13 +31,16 @@ class RecordedMetrics:
 
     def set_gauges(self, process: object, gauges: list[tuple[str, str, int]]) -> None:
         """Replace a process's gauges. Pass none when it has exited."""
-        self.have_gauges_changed |= self._gauges.pop(process, []) != gauges
+        self._gauges.pop(process, None)
         if gauges:
             self._gauges[process] = gauges
 
+    def add_notes(self, notes: Iterable[tuple[str, str, str]]) -> None:
+        """Add rows from `worker_agent.sdk.metrics.notes`."""
+        self._notes.update(((pool, name), cause) for pool, name, cause in notes if name in METRICS)
+
     def samples(self, now_s: float) -> defaultdict[Subject, Sample]:
         """Return the samples of this worker and its pools. A rate that was once recorded falls to zero."""
-        self.have_gauges_changed = False
         samples: defaultdict[Subject, Sample] = defaultdict(Sample)
         for (pool, name), total, count, elapsed_s in [
             *((key, 0, 0, 1) for key in self._seen),
@@ -50,6 +52,13 @@ class RecordedMetrics:
             for pool, name, value in gauges:
                 for subject in _subjects(pool):
                     samples[subject].add(name, value)
+        for sample in samples.values():
+            if "gpt_replies_per_min" in sample.values:
+                sample.add("gpt_calls_unanswered", 0)
+        for (pool, name), cause in self._notes.items():
+            for sample in map(samples.__getitem__, _subjects(pool)):
+                if sample.values.get(name):
+                    sample.notes[name] = cause
         self.thinking_ms = samples[THIS_NODE].values.get("gpt_thinking_time", 0)
         return samples
 

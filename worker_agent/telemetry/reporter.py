@@ -75,7 +75,7 @@ class MetricsReporter:
         now_s, is_new_session = self._clock.monotonic(), heartbeat.sequence == 1
         if is_new_session or len(self._sent_at_s) >= UNANSWERED_MAX:
             self._sent_at_s.clear()
-        if is_new_session or self._has_news or self._recorded.have_gauges_changed:
+        if is_new_session or self._has_news:
             self._has_news = False
             samples = self._recorded.samples(now_s)
             samples[THIS_NODE].values.update(self.resources)

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$coordinator/api/v1/alert_types.proto\x12\x12\x63oordinator.api.v1\"\xac\x01\n\tAlertRule\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tcondition\x18\x02 \x01(\t\x12\x12\n\nduration_s\x18\x03 \x01(\r\x12\x10\n\x08severity\x18\x04 \x01(\t\x12\x10\n\x08\x63hannels\x18\x05 \x03(\t\x12\r\n\x05scope\x18\x06 \x01(\t\x12\x0f\n\x07summary\x18\x07 \x01(\t\x12\x14\n\x0cinhibited_by\x18\x08 \x03(\t\x12\x10\n\x08\x64isabled\x18\t \x01(\x08\"\x96\x01\n\x05\x41lert\x12\x0c\n\x04rule\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x11\n\tcondition\x18\x03 \x01(\t\x12\x15\n\rsince_unix_ms\x18\x04 \x01(\x03\x12\x15\n\rfired_unix_ms\x18\x05 \x01(\x03\x12\x1d\n\x15no_data_since_unix_ms\x18\x06 \x01(\x03\x12\x0e\n\x06values\x18\x07 \x01(\t\"^\n\x07Silence\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04rule\x18\x02 \x01(\t\x12\x0f\n\x07subject\x18\x03 \x01(\t\x12\x0f\n\x07\x63omment\x18\x04 \x01(\t\x12\x17\n\x0f\x65xpires_unix_ms\x18\x05 \x01(\x03\"k\n\x0cNotification\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\x0c\n\x04rule\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x10\n\x08severity\x18\x04 \x01(\t\x12\r\n\x05title\x18\x05 \x01(\t\x12\x0c\n\x04\x62ody\x18\x06 \x01(\t\"\x96\x01\n\nAlertGroup\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\x0c\n\x04rule\x18\x02 \x01(\t\x12\x10\n\x08subjects\x18\x03 \x03(\t\x12\x16\n\x0equeued_unix_ms\x18\x04 \x01(\x03\x12\x30\n\x06outbox\x18\x05 \x03(\x0b\x32 .coordinator.api.v1.Notification\x12\r\n\x05\x65rror\x18\x06 \x01(\t\"Q\n\x10\x43hangeAlertRules\x12,\n\x05rules\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.AlertRule\x12\x0f\n\x07\x64\x65leted\x18\x02 \x03(\t\"\xb1\x01\n\x0cUpdateAlerts\x12\x0c\n\x04rule\x18\x01 \x01(\t\x12)\n\x06\x61lerts\x18\x02 \x03(\x0b\x32\x19.coordinator.api.v1.Alert\x12:\n\x05\x65nded\x18\x03 \x03(\x0b\x32+.coordinator.api.v1.UpdateAlerts.EndedEntry\x1a,\n\nEndedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"q\n\x11QueueNotification\x12\x36\n\x0cnotification\x18\x01 \x01(\x0b\x32 .coordinator.api.v1.Notification\x12\x10\n\x08subjects\x18\x02 \x03(\t\x12\x12\n\nat_unix_ms\x18\x03 \x01(\x03\"[\n\x0eRecordDelivery\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\x0c\n\x04rule\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\x04\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x0c\n\x04\x64rop\x18\x05 \x01(\x08\"e\n\rCreateSilence\x12,\n\x07silence\x18\x01 \x01(\x0b\x32\x1b.coordinator.api.v1.Silence\x12\x12\n\nduration_s\x18\x02 \x01(\x01\x12\x12\n\nat_unix_ms\x18\x03 \x01(\x03\"\x1b\n\rDeleteSilence\x12\n\n\x02id\x18\x01 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n$coordinator/api/v1/alert_types.proto\x12\x12\x63oordinator.api.v1\"\xac\x01\n\tAlertRule\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tcondition\x18\x02 \x01(\t\x12\x12\n\nduration_s\x18\x03 \x01(\r\x12\x10\n\x08severity\x18\x04 \x01(\t\x12\x10\n\x08\x63hannels\x18\x05 \x03(\t\x12\r\n\x05scope\x18\x06 \x01(\t\x12\x0f\n\x07summary\x18\x07 \x01(\t\x12\x14\n\x0cinhibited_by\x18\x08 \x03(\t\x12\x10\n\x08\x64isabled\x18\t \x01(\x08\"\xa6\x01\n\x05\x41lert\x12\x0c\n\x04rule\x18\x01 \x01(\t\x12\x0f\n\x07subject\x18\x02 \x01(\t\x12\x11\n\tcondition\x18\x03 \x01(\t\x12\x15\n\rsince_unix_ms\x18\x04 \x01(\x03\x12\x15\n\rfired_unix_ms\x18\x05 \x01(\x03\x12\x1d\n\x15no_data_since_unix_ms\x18\x06 \x01(\x03\x12\x0e\n\x06values\x18\x07 \x01(\t\x12\x0e\n\x05\x63\x61use\x18\xa0\x06 \x01(\t\"^\n\x07Silence\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04rule\x18\x02 \x01(\t\x12\x0f\n\x07subject\x18\x03 \x01(\t\x12\x0f\n\x07\x63omment\x18\x04 \x01(\t\x12\x17\n\x0f\x65xpires_unix_ms\x18\x05 \x01(\x03\"k\n\x0cNotification\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\x0c\n\x04rule\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x10\n\x08severity\x18\x04 \x01(\t\x12\r\n\x05title\x18\x05 \x01(\t\x12\x0c\n\x04\x62ody\x18\x06 \x01(\t\"\x96\x01\n\nAlertGroup\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\x0c\n\x04rule\x18\x02 \x01(\t\x12\x10\n\x08subjects\x18\x03 \x03(\t\x12\x16\n\x0equeued_unix_ms\x18\x04 \x01(\x03\x12\x30\n\x06outbox\x18\x05 \x03(\x0b\x32 .coordinator.api.v1.Notification\x12\r\n\x05\x65rror\x18\x06 \x01(\t\"Q\n\x10\x43hangeAlertRules\x12,\n\x05rules\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.AlertRule\x12\x0f\n\x07\x64\x65leted\x18\x02 \x03(\t\"\xb1\x01\n\x0cUpdateAlerts\x12\x0c\n\x04rule\x18\x01 \x01(\t\x12)\n\x06\x61lerts\x18\x02 \x03(\x0b\x32\x19.coordinator.api.v1.Alert\x12:\n\x05\x65nded\x18\x03 \x03(\x0b\x32+.coordinator.api.v1.UpdateAlerts.EndedEntry\x1a,\n\nEndedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"q\n\x11QueueNotification\x12\x36\n\x0cnotification\x18\x01 \x01(\x0b\x32 .coordinator.api.v1.Notification\x12\x10\n\x08subjects\x18\x02 \x03(\t\x12\x12\n\nat_unix_ms\x18\x03 \x01(\x03\"[\n\x0eRecordDelivery\x12\x0f\n\x07\x63hannel\x18\x01 \x01(\t\x12\x0c\n\x04rule\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\x04\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x0c\n\x04\x64rop\x18\x05 \x01(\x08\"e\n\rCreateSilence\x12,\n\x07silence\x18\x01 \x01(\x0b\x32\x1b.coordinator.api.v1.Silence\x12\x12\n\nduration_s\x18\x02 \x01(\x01\x12\x12\n\nat_unix_ms\x18\x03 \x01(\x03\"\x1b\n\rDeleteSilence\x12\n\n\x02id\x18\x01 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,25 +36,25 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ALERTRULE']._serialized_start=61
   _globals['_ALERTRULE']._serialized_end=233
   _globals['_ALERT']._serialized_start=236
-  _globals['_ALERT']._serialized_end=386
-  _globals['_SILENCE']._serialized_start=388
-  _globals['_SILENCE']._serialized_end=482
-  _globals['_NOTIFICATION']._serialized_start=484
-  _globals['_NOTIFICATION']._serialized_end=591
-  _globals['_ALERTGROUP']._serialized_start=594
-  _globals['_ALERTGROUP']._serialized_end=744
-  _globals['_CHANGEALERTRULES']._serialized_start=746
-  _globals['_CHANGEALERTRULES']._serialized_end=827
-  _globals['_UPDATEALERTS']._serialized_start=830
-  _globals['_UPDATEALERTS']._serialized_end=1007
-  _globals['_UPDATEALERTS_ENDEDENTRY']._serialized_start=963
-  _globals['_UPDATEALERTS_ENDEDENTRY']._serialized_end=1007
-  _globals['_QUEUENOTIFICATION']._serialized_start=1009
-  _globals['_QUEUENOTIFICATION']._serialized_end=1122
-  _globals['_RECORDDELIVERY']._serialized_start=1124
-  _globals['_RECORDDELIVERY']._serialized_end=1215
-  _globals['_CREATESILENCE']._serialized_start=1217
-  _globals['_CREATESILENCE']._serialized_end=1318
-  _globals['_DELETESILENCE']._serialized_start=1320
-  _globals['_DELETESILENCE']._serialized_end=1347
+  _globals['_ALERT']._serialized_end=402
+  _globals['_SILENCE']._serialized_start=404
+  _globals['_SILENCE']._serialized_end=498
+  _globals['_NOTIFICATION']._serialized_start=500
+  _globals['_NOTIFICATION']._serialized_end=607
+  _globals['_ALERTGROUP']._serialized_start=610
+  _globals['_ALERTGROUP']._serialized_end=760
+  _globals['_CHANGEALERTRULES']._serialized_start=762
+  _globals['_CHANGEALERTRULES']._serialized_end=843
+  _globals['_UPDATEALERTS']._serialized_start=846
+  _globals['_UPDATEALERTS']._serialized_end=1023
+  _globals['_UPDATEALERTS_ENDEDENTRY']._serialized_start=979
+  _globals['_UPDATEALERTS_ENDEDENTRY']._serialized_end=1023
+  _globals['_QUEUENOTIFICATION']._serialized_start=1025
+  _globals['_QUEUENOTIFICATION']._serialized_end=1138
+  _globals['_RECORDDELIVERY']._serialized_start=1140
+  _globals['_RECORDDELIVERY']._serialized_end=1231
+  _globals['_CREATESILENCE']._serialized_start=1233
+  _globals['_CREATESILENCE']._serialized_end=1334
+  _globals['_DELETESILENCE']._serialized_start=1336
+  _globals['_DELETESILENCE']._serialized_end=1363
 # @@protoc_insertion_point(module_scope)

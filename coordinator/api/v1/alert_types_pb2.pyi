@@ -91,6 +91,7 @@ class Alert(_message.Message):
     FIRED_UNIX_MS_FIELD_NUMBER: _builtins.int
     NO_DATA_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     VALUES_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     rule: _builtins.str
     """The rule's name."""
     subject: _builtins.str
@@ -105,6 +106,8 @@ class Alert(_message.Message):
     """Since when the condition cannot be evaluated; 0 while it can."""
     values: _builtins.str
     """The condition's inputs at the last state change, as text."""
+    cause: _builtins.str
+    """What the sources of the metrics said about them at the last state change; may be empty."""
     def __init__(
         self,
         *,
@@ -115,10 +118,11 @@ class Alert(_message.Message):
         fired_unix_ms: _builtins.int = ...,
         no_data_since_unix_ms: _builtins.int = ...,
         values: _builtins.str = ...,
+        cause: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "fired_unix_ms", b"fired_unix_ms", "no_data_since_unix_ms", b"no_data_since_unix_ms", "rule", b"rule", "since_unix_ms", b"since_unix_ms", "subject", b"subject", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "condition", b"condition", "fired_unix_ms", b"fired_unix_ms", "no_data_since_unix_ms", b"no_data_since_unix_ms", "rule", b"rule", "since_unix_ms", b"since_unix_ms", "subject", b"subject", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -91,6 +91,7 @@ class Bottleneck(_message.Message):
     INDICATORS_FIELD_NUMBER: _builtins.int
     ADVICE_FIELD_NUMBER: _builtins.int
     WITHHELD_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
     signature: _builtins.str
     """The signature's name, such as "cpu_saturation"."""
     scope: _builtins.str
@@ -105,6 +106,8 @@ class Bottleneck(_message.Message):
     """When it became active; 0 while pending."""
     advice: _builtins.str
     """What an operator should do."""
+    cause: _builtins.str
+    """What the sources of the metrics say about them, such as the provider that fails; may be empty."""
     @_builtins.property
     def indicators(self) -> _containers.RepeatedCompositeFieldContainer[Global___BottleneckIndicator]:
         """The evidence."""
@@ -125,10 +128,11 @@ class Bottleneck(_message.Message):
         indicators: _abc.Iterable[Global___BottleneckIndicator] | None = ...,
         advice: _builtins.str = ...,
         withheld: _abc.Iterable[_builtins.str] | None = ...,
+        cause: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "indicators", b"indicators", "scope", b"scope", "severity", b"severity", "signature", b"signature", "since_unix_ms", b"since_unix_ms", "state", b"state", "subject", b"subject", "withheld", b"withheld"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "cause", b"cause", "indicators", b"indicators", "scope", b"scope", "severity", b"severity", "signature", b"signature", "since_unix_ms", b"since_unix_ms", "state", b"state", "subject", b"subject", "withheld", b"withheld"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -888,12 +888,15 @@ class ExpireNode(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     LOSS_FIELD_NUMBER: _builtins.int
+    IS_CLEAN_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The worker."""
     incarnation: _builtins.str
     """The expected incarnation."""
     reason: _builtins.str
     """Human-readable reason."""
+    is_clean: _builtins.bool
+    """The worker said goodbye."""
     @_builtins.property
     def loss(self) -> Global___LossRules:
         """Failover rules for its replicas."""
@@ -905,10 +908,11 @@ class ExpireNode(_message.Message):
         incarnation: _builtins.str = ...,
         reason: _builtins.str = ...,
         loss: Global___LossRules | None = ...,
+        is_clean: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["loss", b"loss"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "loss", b"loss", "node_id", b"node_id", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "is_clean", b"is_clean", "loss", b"loss", "node_id", b"node_id", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -471,22 +471,34 @@ class GetLatestFramesRequest(_message.Message):
     AFTER_UNIX_MS_FIELD_NUMBER: _builtins.int
     MASTER_ID_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_UNIX_MS_FIELD_NUMBER: _builtins.int
+    IS_LEARNER_FIELD_NUMBER: _builtins.int
+    DISK_PERCENT_FIELD_NUMBER: _builtins.int
+    IS_STOPPING_FIELD_NUMBER: _builtins.int
     after_unix_ms: _builtins.int
     """The time of the last frame that it has."""
     master_id: _builtins.str
     """The follower."""
     certificate_expires_unix_ms: _builtins.int
     """When its certificate expires; 0 without TLS."""
+    is_learner: _builtins.bool
+    """It does not vote."""
+    disk_percent: _builtins.float
+    """Space used on the file system of its data directory; 0 if unknown."""
+    is_stopping: _builtins.bool
+    """It is stopping cleanly. This is sent to every master."""
     def __init__(
         self,
         *,
         after_unix_ms: _builtins.int = ...,
         master_id: _builtins.str = ...,
         certificate_expires_unix_ms: _builtins.int = ...,
+        is_learner: _builtins.bool = ...,
+        disk_percent: _builtins.float = ...,
+        is_stopping: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_unix_ms", b"after_unix_ms", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "master_id", b"master_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_unix_ms", b"after_unix_ms", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "disk_percent", b"disk_percent", "is_learner", b"is_learner", "is_stopping", b"is_stopping", "master_id", b"master_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -634,11 +646,32 @@ class MetricSample(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class NotesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SCOPE_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     METRICS_FIELD_NUMBER: _builtins.int
     VALUES_FIELD_NUMBER: _builtins.int
     COUNTS_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     scope: _builtins.str
     """The subject's scope."""
     name: _builtins.str
@@ -653,6 +686,10 @@ class MetricSample(_message.Message):
     def counts(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The number of events behind each mean of events."""
 
+    @_builtins.property
+    def notes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The cause behind a value, by metric, such as the provider that fails. Readers may see it."""
+
     def __init__(
         self,
         *,
@@ -661,10 +698,11 @@ class MetricSample(_message.Message):
         metrics: _builtins.str = ...,
         values: _abc.Iterable[_builtins.float] | None = ...,
         counts: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        notes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "metrics", b"metrics", "name", b"name", "scope", b"scope", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "metrics", b"metrics", "name", b"name", "notes", b"notes", "scope", b"scope", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -680,8 +718,11 @@ class PartitionSamples(_message.Message):
     SAMPLES_FIELD_NUMBER: _builtins.int
     USER_HASHES_FIELD_NUMBER: _builtins.int
     BROKER_LOSS_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
     partition: _builtins.str
     """"POOL.INDEX"."""
+    problem: _builtins.str
+    """Why a queue is unavailable. There are no samples if some of its tasks are unreadable."""
     @_builtins.property
     def samples(self) -> _containers.RepeatedCompositeFieldContainer[Global___MetricSample]:
         """For its pool, classes and stages."""
@@ -701,10 +742,11 @@ class PartitionSamples(_message.Message):
         samples: _abc.Iterable[Global___MetricSample] | None = ...,
         user_hashes: _abc.Iterable[_builtins.int] | None = ...,
         broker_loss: Global___BrokerLoss | None = ...,
+        problem: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["broker_loss", b"broker_loss"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["broker_loss", b"broker_loss", "partition", b"partition", "samples", b"samples", "user_hashes", b"user_hashes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["broker_loss", b"broker_loss", "partition", b"partition", "problem", b"problem", "samples", b"samples", "user_hashes", b"user_hashes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

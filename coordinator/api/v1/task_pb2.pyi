@@ -351,6 +351,8 @@ class TaskAttempt(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
+    IS_RATE_LIMITED_FIELD_NUMBER: _builtins.int
+    IS_OVER_QUOTA_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Starts at 1, and continues after a replay."""
     instance_id: _builtins.str
@@ -367,6 +369,10 @@ class TaskAttempt(_message.Message):
     """One line, such as "ValueError: no such city"."""
     tokens: _builtins.float
     """Model tokens charged to it. Set when the worker reports its end."""
+    is_rate_limited: _builtins.bool
+    """It ended to wait for a provider's rate limit."""
+    is_over_quota: _builtins.bool
+    """It ended to wait for a quota, or for a limit that concerns only its user."""
     def __init__(
         self,
         *,
@@ -378,10 +384,12 @@ class TaskAttempt(_message.Message):
         outcome: Global___AttemptOutcome.ValueType = ...,
         error: _builtins.str = ...,
         tokens: _builtins.float = ...,
+        is_rate_limited: _builtins.bool = ...,
+        is_over_quota: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "number", b"number", "outcome", b"outcome", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "is_over_quota", b"is_over_quota", "is_rate_limited", b"is_rate_limited", "number", b"number", "outcome", b"outcome", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

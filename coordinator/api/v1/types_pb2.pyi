@@ -355,6 +355,7 @@ class Node(_message.Message):
     CONFIGURED_WEIGHT_FIELD_NUMBER: _builtins.int
     MIN_IN_SYNC_FIELD_NUMBER: _builtins.int
     IS_STATELESS_FIELD_NUMBER: _builtins.int
+    STOPPED_UNIX_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique name of the worker, for example "w1"."""
     zone: _builtins.str
@@ -385,6 +386,8 @@ class Node(_message.Message):
     """The worker's `state.min_in_sync`: it acknowledges no write of a shard with fewer in-sync replicas."""
     is_stateless: _builtins.bool
     """It only runs tasks, and receives no shards or cron jobs."""
+    stopped_unix_ms: _builtins.int
+    """When it last stopped cleanly; 0 if it never did, or has failed since."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """User-defined labels for placement constraints."""
@@ -408,10 +411,11 @@ class Node(_message.Message):
         configured_weight: _builtins.float = ...,
         min_in_sync: _builtins.int = ...,
         is_stateless: _builtins.bool = ...,
+        stopped_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_weight", b"configured_weight", "drain_requested", b"drain_requested", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "incarnation", b"incarnation", "is_stateless", b"is_stateless", "labels", b"labels", "min_in_sync", b"min_in_sync", "registered_unix_ms", b"registered_unix_ms", "state", b"state", "state_since_unix_ms", b"state_since_unix_ms", "suspect_since_unix_ms", b"suspect_since_unix_ms", "version", b"version", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_weight", b"configured_weight", "drain_requested", b"drain_requested", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "incarnation", b"incarnation", "is_stateless", b"is_stateless", "labels", b"labels", "min_in_sync", b"min_in_sync", "registered_unix_ms", b"registered_unix_ms", "state", b"state", "state_since_unix_ms", b"state_since_unix_ms", "stopped_unix_ms", b"stopped_unix_ms", "suspect_since_unix_ms", b"suspect_since_unix_ms", "version", b"version", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

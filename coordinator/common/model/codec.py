@@ -49,6 +49,7 @@ def node_to_proto(node: Node) -> types_pb2.Node:
         configured_weight=node.configured_weight,
         min_in_sync=node.min_in_sync,
         is_stateless=node.is_stateless,
+        stopped_unix_ms=node.stopped_ms,
     )
 
 
@@ -71,6 +72,7 @@ def node_from_proto(message: types_pb2.Node) -> Node:
         configured_weight=message.configured_weight,
         min_in_sync=message.min_in_sync,
         is_stateless=message.is_stateless,
+        stopped_ms=WallMs(message.stopped_unix_ms),
     )
 
 

@@ -42,6 +42,8 @@ class Node:
     """The worker acknowledges no write of a shard with fewer in-sync replicas; 0 if unknown."""
     is_stateless: bool = False
     """The worker only runs tasks."""
+    stopped_ms: WallMs = NEVER_MS
+    """When it last stopped cleanly, unless it has failed since."""
 
     @property
     def is_suspect(self) -> bool:

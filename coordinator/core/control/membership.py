@@ -374,7 +374,9 @@ class Membership:
         if record.state is NodeState.DRAINING and self._index.holds_nothing(record.id):
             leave = command_pb2.LeaveNode(node_id=record.id, incarnation=record.incarnation)
             return command_pb2.Command(leave_node=leave)
-        return _expire(record, f"stopped: {reason}")
+        command = _expire(record, f"stopped: {reason}")
+        command.expire_node.is_clean = True
+        return command
 
     def _may_activate(self, now: Monotonic, record: Node, liveness: LivenessRecord) -> bool:
         if not liveness.welcomed or liveness.heartbeat_at is None:

@@ -64,6 +64,7 @@ def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
             drain_requested=False,
             suspect_since_ms=NEVER_MS,
             registered_ms=draft.time_ms,
+            stopped_ms=NEVER_MS,
             configured_weight=reported.weight,
         )
         draft.put_node(node)
@@ -81,6 +82,7 @@ def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
     draft.put_node(
         replace(
             reported,
+            stopped_ms=before.stopped_ms if before.state is NodeState.DOWN or not restarted else NEVER_MS,
             weight=before.weight if reported.weight == before.configured_weight else reported.weight,
             configured_weight=reported.weight,
             state=before.state if keeps_state else NodeState.JOINING,
@@ -132,7 +134,8 @@ def expire_node(draft: Draft, command: command_pb2.ExpireNode) -> None:
     node = _require_incarnation(draft, command.node_id, command.incarnation)
     if node.state in (NodeState.DOWN, NodeState.LEFT):
         return
-    draft.put_node(replace(node, state=NodeState.DOWN, suspect_since_ms=NEVER_MS))
+    stopped_ms = draft.time_ms if command.is_clean else NEVER_MS
+    draft.put_node(replace(node, state=NodeState.DOWN, suspect_since_ms=NEVER_MS, stopped_ms=stopped_ms))
     draft.record("node", node.id, f"is down: {command.reason or 'session lease expired'}")
     lose_replicas(draft, Loss(node.id, "down", command.loss, is_process_gone=True, is_counted=node.is_suspect))
 

@@ -17,6 +17,7 @@ from coordinator.api.v1.metrics_pb2 import MetricSample
 from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import NodeState
+from coordinator.common.model.formatting import format_names
 from coordinator.core.machine.shard_summary import unserved_primaries
 from coordinator.core.machine.state import State
 from coordinator.features.monitoring.registry import (
@@ -29,7 +30,7 @@ from coordinator.features.monitoring.registry import (
     find_metric,
     parse_scope,
 )
-from coordinator.features.monitoring.samples import Sample, combine, count_users
+from coordinator.features.monitoring.samples import Sample, clean_note, combine, count_users
 from coordinator.features.tasks import catalog
 from coordinator.features.tasks.model import pool_partitions
 
@@ -48,6 +49,7 @@ def _names(source: Source) -> list[str]:
 
 
 _SYSTEM, _HANDLER, _DISPATCHER = _names("system"), _names("handler"), _names("dispatcher")
+_POOL_TOTALS = ("queue_depth_gpt", "partitions_offline", "partitions_silent")
 _THIS_NODE = Subject("node")
 
 
@@ -65,6 +67,7 @@ class _Partition(NamedTuple):
     heard_at_s: float
     samples: dict[Subject, Sample]
     user_hashes: Sequence[int]
+    problem: str
 
 
 class _Instance(NamedTuple):
@@ -100,7 +103,8 @@ class Aggregator:
             worker.by_pool = {subject.name: each for subject, each in samples.items() if subject.scope == "pool"}
         if partitions := heartbeat.partition_samples:
             for each in partitions:
-                self._partitions[each.partition] = _Partition(now_s, _decode(each.samples), each.user_hashes[:])
+                report = _Partition(now_s, _decode(each.samples), each.user_hashes[:], clean_note(each.problem))
+                self._partitions[each.partition] = report
 
     def publish(self, subject: Subject, values: Mapping[str, float | None]) -> None:
         """Set gauges that the leader computes. None removes one. Raises InvalidRequest for an unknown metric."""
@@ -109,6 +113,26 @@ class Aggregator:
         merged = {**self._published.pop(subject, {}), **values}
         if kept := {name: value for name, value in merged.items() if value is not None and math.isfinite(value)}:
             self._published[subject] = kept
+
+    def note(self, subject: Subject, metric: str) -> str:
+        """Return the cause behind a value, as told by the source that contributes most to it, or ""."""
+
+        def covers(*pools: str) -> bool:
+            return subject == CLUSTER or (subject.scope == "pool" and subject.name in pools)
+
+        reports = [each for name, each in self._partitions.items() if covers(name.rpartition(".")[0])]
+        if metric == "partitions_offline":
+            return max((each.problem for each in reports), default="")
+        if metric == "healthy_instances":
+            names = sorted(each.id for each in self._instances if covers(*each.pools) and each.status == "unhealthy")
+            return f"no heartbeat from {format_names(names)}" if names else ""
+        samples = [each for report in reports for each in report.samples.values()]
+        if subject.scope == "node":
+            samples = [self._workers[subject.name].own] if subject.name in self._workers else []
+        elif METRICS[metric].source == "handler":
+            samples = [each for one in self._workers.values() for pool, each in one.by_pool.items() if covers(pool)]
+        noted = [(each.values.get(metric, 0), each.notes[metric]) for each in samples if metric in each.notes]
+        return max(noted, default=(0, ""))[1]
 
     def snapshot(self, state: State, now_s: float) -> Snapshot:
         """Compute the current values."""
@@ -131,6 +155,10 @@ class Aggregator:
                 snapshot[subject.scope].setdefault(subject.name, {}).update(values)
         for name, values in snapshot["pool"].items():
             _derive_load(values)
+            reports = [self._partitions.get(each) for each in partitions.get(name, ())]
+            values["partitions_silent"] = reports.count(None)
+            if (offline := sum(bool(each and each.problem) for each in reports)) or None not in reports:
+                values["partitions_offline"] = offline
             values.setdefault("desired_instances", values.get("total_instances", 0))
             values.setdefault("pending_instances", 0)
             if "queue_depth" in values and (name == MODEL_POOL or "gpt_requests_per_min" in values):
@@ -201,7 +229,8 @@ class Aggregator:
         }
 
     def _combine_dispatchers(self, partitions: Mapping[str, list[str]]) -> dict[Subject, dict[str, float]]:
-        complete = {pool: names for pool, names in partitions.items() if self._partitions.keys() >= set(names)}
+        readable = {name for name, report in self._partitions.items() if report.samples}
+        complete = {pool: names for pool, names in partitions.items() if readable >= set(names)}
         has_all_pools = len(complete) == len(partitions)
         samples: defaultdict[Subject, list[Sample]] = defaultdict(list)
         users: defaultdict[Subject, list[Sequence[int]]] = defaultdict(list)
@@ -226,7 +255,7 @@ class Aggregator:
         cluster["desired_instances"] = max(0, cluster["total_instances"] + missing)
         cluster["pending_instances"] = sum(pool["pending_instances"] for pool in pools)
         published = {name for values in self._published.values() for name in values}
-        cluster |= combine([Sample(pool) for pool in pools], {"queue_depth_gpt", *published} - cluster.keys())
+        cluster |= combine([Sample(pool) for pool in pools], {*_POOL_TOTALS, *published} - cluster.keys())
         cluster["shards_unavailable"] = sum(unserved_primaries(state).values())
 
 

@@ -21,6 +21,12 @@ INDICATORS = {
     "gpt_response_time": ("Model latency", (2_000, 5_000, 10_000)),
 }
 """Each metric's title, and the values above which its level is warning, critical and emergency."""
+ALTERNATIVES = {
+    "cpu_percent": ("host_cpu_percent", "Host CPU usage"),
+    "memory_percent": ("host_memory_percent", "Host memory usage"),
+    "queue_depth": ("tasks_throttled", "Queue depth (rate limited)"),
+}
+"""The metric and title that replace an indicator while their value is higher."""
 
 USERS_PER_INSTANCE = 5
 PEAK_FACTOR = 1.5
@@ -47,6 +53,8 @@ def assess(values: Mapping[str, float]) -> GetCapacityResponse:
     """Compare a subject's current values with the thresholds."""
     indicators = []
     for metric, (title, thresholds) in INDICATORS.items():
+        if metric in ALTERNATIVES and values.get(ALTERNATIVES[metric][0], 0) > values.get(metric, 0):
+            metric, title = ALTERNATIVES[metric]
         results = [parse(f"{metric} > {threshold}").evaluate(values) for threshold in thresholds]
         level = LEVELS[0 if None in results else 1 + results.count(True)]
         unit, value = METRICS[metric].unit, values.get(metric)

@@ -21,6 +21,8 @@ from itertools import product
 from pathlib import Path
 from typing import Any, TypeVar
 
+import psutil
+
 from coordinator.api.v1 import metrics_pb2
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
 from coordinator.api.v1.metrics_pb2 import MetricFrame
@@ -28,13 +30,15 @@ from coordinator.api.v1.metrics_pb2_grpc import MetricsServiceStub
 from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.common.model.errors import CoordinatorError, NoLeader, Overloaded
 from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.core.machine.restarts import count_under_replicated, restart_explains_missing_replicas
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
 from coordinator.features.monitoring import frames
-from coordinator.features.monitoring.aggregator import Aggregator, Snapshot
+from coordinator.features.monitoring.aggregator import STALE_REPORTS, Aggregator, Snapshot
 from coordinator.features.monitoring.expression import Expression
 from coordinator.features.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, History, Points
-from coordinator.features.monitoring.registry import SCOPES, Scope, Subject, find_metric, parse_scope
+from coordinator.features.monitoring.masters import MasterReports
+from coordinator.features.monitoring.registry import CLUSTER, SCOPES, Scope, Subject, find_metric, parse_scope
 
 T = TypeVar("T")
 
@@ -65,8 +69,12 @@ class Monitor:
         self._unwritten: deque[MetricFrame] = deque(maxlen=BUFFERED_FRAMES)
         self._has_unwritten = asyncio.Event()
         self._recent = {scope: frames.RecentFrames(scope) for scope in SCOPES}
-        self._certificates_ms: dict[str, int] = {}
-        self._history = History(Path(master.config.data_directory) / master.self_id / HISTORY_FILE)
+        silence_s = STALE_REPORTS * master.config.monitoring.interval_s + CALL_TIMEOUT_S
+        self.masters = MasterReports({master.self_id, *(each.id for each in master.config.masters)}, silence_s)
+        self._master_notes: dict[str, str] = {}
+        self._disk_percent = 0.0
+        self._directory = Path(master.config.data_directory) / master.self_id
+        self._history = History(self._directory / HISTORY_FILE)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="metrics")
         self._is_closed = False
 
@@ -87,6 +95,12 @@ class Monitor:
     def inputs(self, expression: Expression, subject: Subject) -> dict[str, float | None]:
         """Return the values on which `evaluate` bases its result."""
         return expression.inputs(self.values(subject), partial(self.window, subject))
+
+    def cause(self, expression: Expression, subject: Subject) -> str:
+        """Return what the sources of a condition's metrics say about them, such as the provider that fails, or ""."""
+        of_masters = self._master_notes if subject == CLUSTER else {}
+        notes = (of_masters.get(name) or self._aggregator.note(subject, name) for name in expression.metrics)
+        return next(filter(None, notes), "")
 
     def window(self, subject: Subject, metric: str, seconds: float) -> Sequence[float]:
         """Return one sample for each complete interval that ended in the last `seconds`."""
@@ -129,9 +143,8 @@ class Monitor:
         self._aggregator.on_heartbeat(node_id, heartbeat, self._master.clock.monotonic())
 
     def on_poll(self, request: metrics_pb2.GetLatestFramesRequest) -> list[MetricFrame]:
-        """Note a follower's certificate, and return the frames that it lacks."""
-        if any(master.id == request.master_id for master in self._master.config.masters):
-            self._certificates_ms[request.master_id] = request.certificate_expires_unix_ms
+        """Note a follower's report, and return the frames that it lacks."""
+        self.masters.on_report(request, self._master.clock.monotonic(), self._master.clock.wall_ms())
         # A position in the future means that a clock was set back.
         after_ms = request.after_unix_ms if request.after_unix_ms <= self._master.clock.wall_ms() else 0
         return [frame for frame in self._latest if frame.time_unix_ms > after_ms]
@@ -144,7 +157,8 @@ class Monitor:
                 await asyncio.sleep(min(REFRESH_S, self._interval_ms / 1000))
         finally:
             self._aggregator = Aggregator(self._master.config)
-            self.snapshot, self._bucket, self._certificates_ms = {}, [], {}
+            self.snapshot, self._bucket = {}, []
+            self.masters.end_term()
 
     def refresh(self, state: State) -> None:
         """Recompute the current values, and record the previous interval if it has ended."""
@@ -156,10 +170,23 @@ class Monitor:
         self._bucket_ms = bucket_ms
         self.snapshot = self._aggregator.snapshot(state, self._master.clock.monotonic())
         cluster = self.snapshot["cluster"][""]
-        for expires_ms in filter(None, (self._master.certificate_expires_ms, *self._certificates_ms.values())):
+        if not (short := count_under_replicated(state)) or not restart_explains_missing_replicas(state, now_ms):
+            cluster["shards_under_replicated"] = short
+        self.masters.on_report(self._report(), self._master.clock.monotonic(), now_ms)
+        for name, (value, note) in self.masters.measure(self._master.clock.monotonic()).items():
+            cluster[name], self._master_notes[name] = value, note
+        for expires_ms in self.masters.certificates_ms:
             days = (expires_ms - now_ms) / DAY_MS
             cluster["certificate_days_left"] = min(days, cluster.get("certificate_days_left", days))
         self._bucket += [frames.pack(scope, now_ms, self.snapshot[scope]) for scope in SCOPES if scope != "node"]
+
+    def _report(self) -> metrics_pb2.GetLatestFramesRequest:
+        return metrics_pb2.GetLatestFramesRequest(
+            after_unix_ms=self._latest[-1].time_unix_ms if self._latest else 0,
+            master_id=self._master.self_id,
+            certificate_expires_unix_ms=self._master.certificate_expires_ms,
+            disk_percent=self._disk_percent,
+        )
 
     def _interval_frame(self, scope: Scope) -> MetricFrame:
         if scope == "node":  # Workers have already averaged over the interval.
@@ -177,16 +204,22 @@ class Monitor:
     # History
 
     async def follow(self) -> None:
-        """Fetch the leader's samples whenever another master leads."""
-        while True:
-            await asyncio.sleep(self._interval_ms / 1000)
-            request = metrics_pb2.GetLatestFramesRequest(
-                after_unix_ms=self._latest[-1].time_unix_ms if self._latest else 0,
-                master_id=self._master.self_id,
-                certificate_expires_unix_ms=self._master.certificate_expires_ms,
-            )
-            with suppress(NoLeader):
-                self._record((await self._call_leader("GetLatestFrames", request)).frames)
+        """Fetch the leader's samples whenever another master leads. At the end, tell all masters of the clean stop."""
+        try:
+            while True:
+                await asyncio.sleep(self._interval_ms / 1000)
+                request = self._report()
+                request.is_learner = self._master.is_learner
+                with suppress(NoLeader):
+                    self._record((await self._call_leader("GetLatestFrames", request)).frames)
+        finally:
+            if self._master.stopping.is_set():
+                request = self._report()
+                request.is_stopping, request.after_unix_ms = True, self._master.clock.wall_ms()
+                others = {each.id for each in self._master.config.masters} - {self._master.self_id}
+                calls = (self._call(each, "GetLatestFrames", request) for each in others)
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(asyncio.gather(*calls, return_exceptions=True), CLOSE_TIMEOUT_S)
 
     async def write_history(self) -> None:
         """Store samples as they are recorded, until the master stops."""
@@ -198,6 +231,9 @@ class Monitor:
                 self._has_unwritten.clear()
                 batch = list(self._unwritten)
                 self._unwritten.clear()
+                with suppress(OSError):
+                    usage = await asyncio.wrap_future(self._thread.submit(psutil.disk_usage, str(self._directory)))
+                    self._disk_percent = usage.percent
                 try:
                     last_ms = await self.use_history(History.last_sample_ms)
                     if batch[0].time_unix_ms - last_ms > MINUTE_MS:

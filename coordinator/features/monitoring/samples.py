@@ -22,6 +22,7 @@ Key = TypeVar("Key", bound=Hashable)
 EVENT_WINDOW_S = 60.0
 WINDOW_BUCKETS = 12
 ACTIVE_MINUTES = 5
+NOTE_CHARS_MAX = 300
 USER_HASHES_MAX = 1_024
 """Above this many users, the count has a standard error of 1 / sqrt(1024), or 3%."""
 _HASH_SPACE = 1 << 32
@@ -34,6 +35,8 @@ class Sample:
     values: dict[str, float] = field(default_factory=dict)
     counts: dict[str, int] = field(default_factory=dict)
     """The weights of means; 1 if absent."""
+    notes: dict[str, str] = field(default_factory=dict)
+    """The causes behind values, by metric."""
 
     def add(self, name: str, amount: float) -> None:
         """Add to a sum."""
@@ -56,17 +59,24 @@ class Sample:
             metrics=" ".join(self.values),
             values=self.values.values(),
             counts=self.counts,
+            notes=self.notes,
         )
 
     @classmethod
     def from_proto(cls, message: MetricSample, scope: Scope) -> Sample:
         """Decode a sample, dropping unknown metrics and non-finite values."""
         pairs = zip(_known_names(message.metrics, scope), message.values[:], strict=False)
-        counts = message.counts
+        counts, notes = message.counts, message.notes
         return cls(
             {name: value for name, value in pairs if name and math.isfinite(value)},
             {sys.intern(name): counts[name] or 1 for name in counts},
+            notes={name: clean_note(text) for name, text in notes.items() if name in METRICS} if notes else {},
         )
+
+
+def clean_note(text: str) -> str:
+    """Make a worker's text short and printable."""
+    return "".join(each if each.isprintable() else " " for each in text[:NOTE_CHARS_MAX])
 
 
 @lru_cache(maxsize=256)
@@ -99,8 +109,8 @@ def combine(samples: Sequence[Sample], names: Iterable[str]) -> dict[str, float]
 class EventWindow(Generic[Key]):
     """Totals of recent events by key. Time advances only in `read`, which keeps `add` cheap."""
 
-    def __init__(self, now_s: float, span_s: float = EVENT_WINDOW_S) -> None:
-        self._span_s = span_s
+    def __init__(self, now_s: float, span_s: float | None = None) -> None:
+        self._span_s = span_s or EVENT_WINDOW_S
         self._current: dict[Key, tuple[float, int]] = {}
         self._buckets = deque([(now_s, self._current)])
 

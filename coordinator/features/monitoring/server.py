@@ -8,7 +8,7 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable
 
-from coordinator.api.v1 import metrics_pb2, metrics_pb2_grpc
+from coordinator.api.v1 import cluster_pb2, metrics_pb2, metrics_pb2_grpc
 from coordinator.common.model.errors import InvalidRequest, NoLeader, RefusalReason, Refused
 from coordinator.core.serving import Call, Master, ServerPart, Service
 from coordinator.features.monitoring import capacity
@@ -143,6 +143,12 @@ async def render_exposition(master: Master) -> str:
     return "".join(families)
 
 
+def _fill_masters(views: Iterable[cluster_pb2.Master], master: Master) -> None:
+    for view in views:
+        if view.role == "unreachable":
+            view.stopped_unix_ms = master.shared(Monitor).masters.stopped_ms.get(view.id, 0)
+
+
 PART = ServerPart(
     services=[
         Service(
@@ -153,4 +159,5 @@ PART = ServerPart(
     leader_tasks=[lambda master: master.shared(Monitor).lead()],
     heartbeat_observers=[lambda master: master.shared(Monitor).on_heartbeat],
     expositions=[render_exposition],
+    fill_masters=_fill_masters,
 )

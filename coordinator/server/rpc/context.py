@@ -95,6 +95,11 @@ class MasterContext:
         return self.credentials.expires_ms if self.credentials else NEVER_MS
 
     @property
+    def is_learner(self) -> bool:
+        """Whether this master waits to be given a vote."""
+        return str(self.raft.status().role) == "learner"
+
+    @property
     def me(self) -> MasterSettings:
         """This master's configuration."""
         return self.master(self.self_id)

@@ -82,8 +82,11 @@ class ClusterReads:
             term=raft.term,
             settings=settings_to_proto(state.settings),
         )
+        masters = await self._masters()
+        for part in server_parts():
+            part.fill_masters(masters, self._master)
         inputs = StatusInputs(
-            masters=await self._masters(),
+            masters=masters,
             now_ms=self._master.clock.wall_ms(),
             replicas_in_file=self._master.config.placement.replicas,
             uses_discovery=discovery.backend == "consul",
@@ -95,6 +98,7 @@ class ClusterReads:
             shard_health=shard_health,
             corrupt_copies=corrupt_copies,
             metrics=metrics,
+            diagnosed=[problem for part in server_parts() for problem in part.diagnose(self._master, state)],
         )
         await self._master.budget.wait()
         fill_status(response, state, inputs)

@@ -37,6 +37,11 @@ def group_by_cause(messages: Iterable[str], worker_ids: Container[str]) -> list[
     return merged
 
 
+def is_blocked_repair(message: str) -> bool:
+    """Return whether a message of the planner says that a replica cannot be restored yet."""
+    return bool(_BLOCKED_REPAIR.search(message))
+
+
 def merge_replica_loss(messages: Sequence[str], down_ids: Container[str]) -> list[str]:
     """Report down workers, the missing replicas and the blocked repairs as one problem.
 

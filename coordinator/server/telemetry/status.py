@@ -16,12 +16,22 @@ from coordinator.common.model.clock import format_offset
 from coordinator.common.model.formatting import NAMES_SHOWN, format_duration, format_names
 from coordinator.common.tls.certificates import RENEWAL_WINDOW
 from coordinator.core.control.shards.stats import CorruptCopy
+from coordinator.core.machine.restarts import (
+    count_under_replicated,
+    is_restarting,
+    restart_explains_missing_replicas,
+    restarting_workers,
+)
 from coordinator.core.machine.shard_summary import shards_with_problems, summarize_shards
 from coordinator.core.machine.state import State
 from coordinator.core.placement.plan import Plan
 from coordinator.core.raft.protocol.clocks import ADVICE
-from coordinator.core.serving import server_parts
-from coordinator.server.telemetry.grouping import group_by_cause, merge_replica_loss
+from coordinator.core.serving import Problem, server_parts
+from coordinator.server.telemetry.grouping import group_by_cause, is_blocked_repair, merge_replica_loss
+
+ADMISSION_MS = 15_000
+"""A worker that has been joining for less than this is no problem."""
+DISK_FULL_PERCENT = 95
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +60,8 @@ class StatusInputs:
     """Corrupt last replicas that are still serving their intact data."""
     metrics: Mapping[str, session_pb2.NodeMetrics] = field(default_factory=dict)
     """The latest metrics by worker id."""
+    diagnosed: Sequence[Problem] = field(default_factory=tuple)
+    """What the features have found, including the alerts."""
 
 
 def is_under_replicated(shard: Shard, state: State) -> bool:
@@ -85,7 +97,10 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, inputs: S
     response.cluster_version = state.cluster_version
     for part in server_parts():
         part.fill_status(response, state)
-    response.problems.extend(problems(state, inputs))
+    critical, warnings = _problems_by_severity(state, inputs)
+    response.problems.extend([*critical, *warnings])
+    response.critical_problems = len(critical)
+    response.progress.extend(_restarts(state, inputs))
     response.progress.extend(_progress(state, inputs.plan))
 
 
@@ -96,31 +111,70 @@ def _progress(state: State, plan: Plan) -> list[str]:
     return [f"rebalancing; {'; '.join(parts)}"] if parts else []
 
 
+def _restarts(state: State, inputs: StatusInputs) -> list[str]:
+    """Describe the routine absences that are left out of the problems."""
+    away = sorted(name for name in restarting_workers(state, inputs.now_ms) if not state.nodes[name].is_serving)
+    away = [*(master.id for master in _restarting_masters(inputs)), *away]
+    found = [f"waiting for {format_names(away)} to return from a clean stop"] if away else []
+    if joining := sorted(node.id for node in state.nodes.values() if _is_being_admitted(node, inputs)):
+        found.append(f"admitting {format_names(joining)}")
+    if (short := count_under_replicated(state)) and restart_explains_missing_replicas(state, inputs.now_ms):
+        found.append(f"restoring the replicas of {short} shard{'' if short == 1 else 's'} after a restart")
+    return found
+
+
+def _restarting_masters(inputs: StatusInputs) -> list[cluster_pb2.Master]:
+    """Return the master that is restarting, if it is the only one missing and the rest have a quorum."""
+    missing = [master for master in inputs.masters if master.role in ("unreachable", "learner")]
+    is_routine = len(missing) == 1 and len(inputs.masters) > 2
+    return missing if is_routine and is_restarting(missing[0].stopped_unix_ms, inputs.now_ms) else []
+
+
+def _is_being_admitted(node: Node, inputs: StatusInputs) -> bool:
+    return node.state is NodeState.JOINING and inputs.now_ms - node.state_since_ms < ADMISSION_MS
+
+
 def problems(state: State, inputs: StatusInputs) -> list[str]:
     """Return all problems, most severe first."""
+    critical, warnings = _problems_by_severity(state, inputs)
+    return [*critical, *warnings]
+
+
+def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str], list[str]]:
+    """Return the critical problems and the warnings. In each, a cause comes before what it may cause."""
     if not state.cluster_id:
         found = _master_problems(inputs.masters, is_bootstrapped=False)
-        return [*found, "the cluster is not initialized yet; the first leader will bootstrap it"]
+        return [*found, "the cluster is not initialized yet; the first leader will bootstrap it"], []
     blocked = [refusal for refusal in inputs.plan.refusals if refusal not in inputs.plan.deferred]
-    found = [
-        *_master_problems(inputs.masters, is_bootstrapped=True),
-        *_config_problems(inputs.masters),
+    refusals, replication = [*inputs.refusals, *blocked], _replication_problems(state)
+    if restart_explains_missing_replicas(state, inputs.now_ms):
+        refusals, replication = [each for each in refusals if not is_blocked_repair(each)], []
+    critical = [
+        *([] if _restarting_masters(inputs) else _master_problems(inputs.masters, is_bootstrapped=True)),
+        *group_by_cause(_disk_problems(state, inputs), state.nodes),
         *_overload_problems(state, inputs),
         *_copy_problems(inputs.shard_health),
         *_corruption_problems(inputs.corrupt_copies),
         *_restore_problems(state),
         *_shard_problems(state),
+        *(problem.text for problem in inputs.diagnosed if problem.is_critical),
+    ]
+    found = [
         *group_by_cause(_node_problems(state, inputs), state.nodes),
+        *replication,
+        *(problem.text for problem in inputs.diagnosed if not problem.is_critical),
+        *_config_problems(inputs.masters),
         *(problem for part in server_parts() for problem in part.problems(state, inputs.now_ms)),
         *_version_problems(state, inputs.masters),
         *_discovery_problems(inputs),
         *_certificate_problems(state, inputs),
         *_worker_clock_problems(state, inputs),
-        *group_by_cause([*inputs.refusals, *blocked], state.nodes),
+        *group_by_cause(refusals, state.nodes),
         *_replica_problems(state, inputs),
         *_pauses(state),
     ]
-    return merge_replica_loss(found, {node.id for node in state.nodes.values() if node.state is NodeState.DOWN})
+    down = {node.id for node in state.nodes.values() if node.state is NodeState.DOWN}
+    return critical, merge_replica_loss(found, down)
 
 
 def _master_problems(masters: Sequence[cluster_pb2.Master], *, is_bootstrapped: bool) -> list[str]:
@@ -314,7 +368,6 @@ def _shard_problems(state: State) -> list[str]:
         shard for shard in shards if shard.in_sync and not shard.is_initialized and not is_unavailable(shard, state)
     ]
     unavailable = [shard for shard in shards if shard.in_sync and not shard.quarantine and is_unavailable(shard, state)]
-    short = [shard for shard in shards if shard.in_sync and is_under_replicated(shard, state)]
     found = []
     if never_assigned:
         found.append(
@@ -342,7 +395,12 @@ def _shard_problems(state: State) -> list[str]:
             f"{_count(unavailable, 'shard')} unavailable: {_ids(unavailable)}; restart {format_names(primaries)}, "
             "or see `clusterctl shards recover --help` if the data is gone"
         )
-    if short:
+    return found
+
+
+def _replication_problems(state: State) -> list[str]:
+    found = []
+    if short := [shard for shard in shards_with_problems(state) if shard.in_sync and is_under_replicated(shard, state)]:
         wanted = state.settings.replicas
         active = sum(node.may_receive for node in state.nodes.values())
         why = f"; {wanted} active workers are required, found {active}" if active < wanted else ""
@@ -351,9 +409,25 @@ def _shard_problems(state: State) -> list[str]:
     return found
 
 
-def _node_problems(state: State, inputs: StatusInputs) -> list[str]:
+def _disk_problems(state: State, inputs: StatusInputs) -> list[str]:
     found = []
+    for name, metrics in sorted(inputs.metrics.items()):
+        if (count := metrics.unwritable_shards) and name in state.nodes and state.nodes[name].is_serving:
+            advice = "check its log and whether its disk is full or hung"
+            if metrics.disk_percent >= DISK_FULL_PERCENT:
+                advice = f"its disk is full ({metrics.disk_percent:.0f}%); add space"
+            found.append(
+                f"worker {name} cannot write to {count} shard{'' if count == 1 else 's'}: {advice}; "
+                "its primaries fail over to writable replicas"
+            )
+    return found
+
+
+def _node_problems(state: State, inputs: StatusInputs) -> list[str]:
+    found, restarting = [], restarting_workers(state, inputs.now_ms)
     for node in sorted(state.nodes.values(), key=lambda node: node.id):
+        if (node.id in restarting and node.state is NodeState.DOWN) or _is_being_admitted(node, inputs):
+            continue
         has_shards = not node.is_serving and node.id in summarize_shards(state).holders
         message = _node_problem(node, inputs, has_shards=has_shards)
         if message:
@@ -370,12 +444,6 @@ def _node_problem(node: Node, inputs: StatusInputs, *, has_shards: bool) -> str:
     if node.is_suspect:
         silent_s = max(0, inputs.now_ms - node.suspect_since_ms) / 1_000
         return f"worker {node.id} is suspect: no heartbeat for {format_duration(silent_s)}"
-    metrics = inputs.metrics.get(node.id)
-    if node.is_serving and metrics is not None and (count := metrics.unwritable_shards):
-        return (
-            f"worker {node.id} cannot write to {count} shard{'' if count == 1 else 's'}: check its log and "
-            "whether its disk is full or hung; its primaries fail over to writable replicas"
-        )
     match node.state:
         case NodeState.DOWN if has_shards:
             return (

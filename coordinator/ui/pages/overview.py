@@ -8,8 +8,7 @@ from itertools import chain
 
 from coordinator.api.v1.types_pb2 import Event
 from coordinator.client import STALE
-from coordinator.features.monitoring.capacity import INDICATORS
-from coordinator.features.tasks.cli.formatting import pool_problems
+from coordinator.features.monitoring.capacity import ALTERNATIVES, INDICATORS
 from coordinator.ui.charts import indicator_figure, read_history
 from coordinator.ui.pages.events import EVENTS_READ, latest_events
 from coordinator.ui.routing import Context, Page, View, gather
@@ -17,6 +16,7 @@ from coordinator.ui.security import STATUS
 
 DECISIONS_BY_KIND = {"scale": 3, "remediation": 2, "alert": 2, "node": 2, "move": 1, "master": 1, "settings": 1}
 """How many events of each kind to show, so that a busy kind does not hide the others."""
+CHARTED = (*INDICATORS, *(metric for metric, _ in ALTERNATIVES.values()))
 OLDER_REFRESH_S = 60.0
 """Finding a rare kind makes a master scan its whole event log."""
 
@@ -39,21 +39,25 @@ async def _overview(view: View) -> Context:
     context = await gather(
         status=view.read(cluster.status),
         pools=view.read(cluster.pools.list),
-        alerts=view.read(cluster.alerts.list),
         bottlenecks=view.read(cluster.bottlenecks.list),
         capacity=view.read(cluster.metrics.capacity),
         by_class=view.read(cluster.metrics.current, "class"),
         events=view.read(latest_events, cluster, ""),
-        history=gather(**{metric: read_history(view, metric) for metric in INDICATORS}),
+        history=gather(**{metric: read_history(view, metric) for metric in CHARTED}),
     )
-    status, alerts = context["status"], context["alerts"]
+    status, capacity = context["status"], context["capacity"]
     if any(each.value is status for each in view.failures):
         # Without a quorum, a surviving master can still say what is wrong.
         status = await view.read(cluster.status, consistency=STALE) or status
     return context | {
         "status": status,
-        "problems": [*(status.problems if status else ()), *pool_problems(context["pools"] or ())],
-        "firing": [each for each in alerts.alerts if each.state == "firing"] if alerts else [],
+        "problems": status.problems if status else (),
+        # The response time includes what a task sleeps or waits for, so a long one is no sign of strain.
+        "strained": [
+            each
+            for each in (capacity.indicators if capacity else ())
+            if each.level in ("critical", "emergency") and each.metric != "response_time"
+        ],
         "full_pools": [pool for pool in context["pools"] or () if pool.waiting and 0 < pool.slots <= pool.running],
         "decisions": await _decisions(view, context["events"] or ()),
         "figure": indicator_figure,

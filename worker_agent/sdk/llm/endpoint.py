@@ -22,6 +22,7 @@ from coordinator.common.runtime.backoff import Backoff
 from worker_agent.sdk.batching import Batcher
 from worker_agent.sdk.errors import PermanentError, Throttled
 from worker_agent.sdk.llm.errors import ModelError, error_for_status, requested_delay_s
+from worker_agent.sdk.llm.health import OpenRequest, watch_request
 from worker_agent.sdk.llm.messages import TOKEN_BYTES_TYPICAL, Reply, estimate_tokens
 from worker_agent.sdk.metrics import record
 from worker_agent.sdk.resources import SdkSettings
@@ -93,7 +94,7 @@ class Endpoint:
     async def prepare(self) -> None:
         """Load the client and the current key. Raises ConfigError, or Throttled while the provider wants a pause."""
         if (left_s := self._paused_until_s - time.monotonic()) > 0:
-            raise Throttled(left_s, "the model endpoint is limiting the request rate", pool=True)
+            raise Throttled(left_s, f"the model endpoint at {self._host} returned HTTP 429 a moment ago", pool=True)
         async with self._creating:
             # The import takes a second, which would stall every other task.
             self._client = self._client or await asyncio.to_thread(self._create_client)
@@ -108,9 +109,9 @@ class Endpoint:
     async def chat(self, call: Call) -> None:
         """Send a chat request and fill in `call.reply`."""
         # `post` with plain JSON passes on any server's own parameters, and skips the library's costly type conversions.
-        with self._request([call]) as client:
+        with watch_request(self._host) as request, self._request([call]) as client:
             if call.emit:
-                return await _stream_chat(client, call, call.emit)
+                return await _stream_chat(client, call, call.emit, request)
             response: Any = await client.post("/chat/completions", body=call.body, cast_to=object)
             choice = response["choices"][0]
             message = choice["message"]
@@ -141,7 +142,7 @@ class Endpoint:
     async def _send_prompts(self, calls: list[Call]) -> None:
         prompts = [call.body["prompt"] for call in calls]
         body = calls[0].body | {"prompt": prompts if len(calls) > 1 else prompts[0]}
-        with self._request(calls) as client:
+        with watch_request(self._host), self._request(calls) as client:
             response: Any = await client.post("/completions", body=body, cast_to=object)
             choices = sorted(response["choices"], key=lambda choice: choice.get("index", 0))
             for call, choice in zip(calls, choices, strict=True):
@@ -174,7 +175,7 @@ class Endpoint:
             # Requests that are refused together count as one step of the backoff.
             backoff_s = self._backoff.next_s() if error.status_code == 429 and left_s <= 0 else left_s
             delay_s = requested_delay_s(error.response.headers, time.time())
-            failure = error_for_status(error.status_code, detail, delay_s, backoff_s)
+            failure = error_for_status(self._host, error.status_code, detail, delay_s, backoff_s)
             if isinstance(failure, Throttled):
                 self._paused_until_s = max(self._paused_until_s, now_s + min(failure.delay_s, PAUSE_S_MAX))
             raise failure from None
@@ -224,7 +225,9 @@ def _text(message: dict[str, Any]) -> str:
     return message.get("content") or message.get("refusal") or ""
 
 
-async def _stream_chat(client: AsyncOpenAI, call: Call, emit: Callable[[str], Awaitable[None]]) -> None:
+async def _stream_chat(
+    client: AsyncOpenAI, call: Call, emit: Callable[[str], Awaitable[None]], request: OpenRequest
+) -> None:
     from openai import AsyncStream
 
     reply, body = call.reply, {"stream": True, "stream_options": {"include_usage": True}} | call.body
@@ -233,6 +236,7 @@ async def _stream_chat(client: AsyncOpenAI, call: Call, emit: Callable[[str], Aw
     )
     async with chunks:
         async for chunk in chunks:
+            request.on_reply()
             call.read_usage(chunk)
             for choice in chunk.get("choices") or []:
                 reply.finish_reason = choice.get("finish_reason") or reply.finish_reason

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
@@ -9,19 +10,32 @@ from email.utils import parsedate_to_datetime
 from coordinator.features.tasks.waits import WAIT_S_MAX
 from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled
 
+_FAULT = re.compile(
+    r"the (?:request to the )?model endpoint at [\w.:-]{0,253} "
+    r"(?:returned HTTP \d{3}|sent an invalid response|failed(?:: Request timed out)?)"
+    r"|the model's stream ended early"
+)
+
 
 class ModelError(Exception):
     """The model endpoint failed or could not be reached. The task is retried with backoff."""
 
 
-def error_for_status(status: int, detail: str, delay_s: float | None, backoff_s: float) -> Exception | Throttled:
+def describe_fault(message: str) -> str:
+    """Return the part of an error that names the provider and its fault, or "". The rest may quote a prompt."""
+    return found[0] if (found := _FAULT.search(message[:400])) else ""
+
+
+def error_for_status(
+    host: str, status: int, detail: str, delay_s: float | None, backoff_s: float
+) -> Exception | Throttled:
     """Return the exception for an HTTP error, given the provider's message and the delay that it asked for."""
-    message = f"the model endpoint returned HTTP {status}: {detail}"
+    message = f"the model endpoint at {host} returned HTTP {status}: {detail}"
     # OpenAI also uses 429 for two conditions that waiting cannot fix.
     if status in (400, 413, 422) or (status == 429 and "request too large" in detail.lower()):
         return PermanentError(message)
     if status in (401, 403):  # Providers quote a part of the rejected key, so leave out their message.
-        message = f"the model endpoint returned HTTP {status}; check OPENAI_API_KEY or llm.api_key_file"
+        message = f"the model endpoint at {host} returned HTTP {status}; check OPENAI_API_KEY or llm.api_key_file"
     elif status == 404:
         message += "; check llm.base_url and llm.model"
     if delay_s and delay_s > WAIT_S_MAX:

@@ -332,8 +332,11 @@ class Dispatcher:
         return stats
 
     def samples(self) -> PartitionSamples:
-        """Return the partition's metrics for the leader."""
-        samples = self._meter.report(self.partition, self.machine, self.clock.monotonic(), self.clock.wall_ms())
+        """Return the partition's metrics for the leader, or only the reason why some of its tasks are unreadable."""
+        samples = PartitionSamples(partition=self.partition)
+        if not self.machine.table.is_partial:
+            samples = self._meter.report(self.partition, self.machine, self.clock.monotonic(), self.clock.wall_ms())
+        samples.problem = next(iter(self.machine.problems.values()), "")
         if loss := self._watch.recent_loss:
             samples.broker_loss.CopyFrom(loss)
         return samples

@@ -114,9 +114,8 @@ class Dispatchers:
         return {queue: warnings[url] for queue, url in urls.items()}
 
     def samples(self) -> list[PartitionSamples]:
-        """Return the metrics of the partitions dispatched here, except those whose tasks are partly unreadable."""
-        loaded = (each for each in self._running.values() if each.is_loaded and each.failure is None)
-        return [each.samples() for each in loaded if not each.machine.table.is_partial]
+        """Return the metrics of the partitions dispatched here."""
+        return [each.samples() for each in self._running.values() if each.is_loaded and each.failure is None]
 
     @property
     def problem(self) -> str:

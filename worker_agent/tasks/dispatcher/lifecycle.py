@@ -170,6 +170,9 @@ def end_attempt(
     attempt = task.attempts[-1]
     attempt.finished_unix_ms, attempt.outcome, attempt.tokens = now_ms, result.outcome, result.tokens
     attempt.error, task.outputs = result.error[:ERROR_CHARS_MAX], max(task.outputs, result.outputs)
+    if result.throttle:
+        attempt.is_rate_limited = result.throttle == dispatch_pb2.THROTTLE_SCOPE_POOL
+        attempt.is_over_quota = result.throttle == dispatch_pb2.THROTTLE_SCOPE_USER
     task.ClearField("interruption")
     if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
         # The next stage's id derives from this time, so a stage that is submitted again finds the same successor.

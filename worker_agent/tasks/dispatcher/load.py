@@ -10,6 +10,7 @@ from coordinator.features.monitoring.samples import ActiveUsers, EventWindow, Sa
 from coordinator.features.tasks.model import CLASSES, Priority
 from worker_agent.tasks.dispatcher.machine import DispatchMachine
 from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.dispatcher.symptoms import SymptomMeter
 from worker_agent.tasks.dispatcher.table import Turn
 
 ARRIVAL_WINDOW_S = 10.0
@@ -32,6 +33,7 @@ class LoadMeter:
         self._arrivals = EventWindow[tuple[str, Priority, str]](now_s, ARRIVAL_WINDOW_S)
         self._events = EventWindow[tuple[str, Priority, str]](now_s)
         self._users = ActiveUsers()
+        self._symptoms = SymptomMeter(now_s)
 
     def observe(self, turn: Turn, now_s: float) -> None:
         """Record a committed turn."""
@@ -40,6 +42,7 @@ class LoadMeter:
             window.add((metric, entry.priority, entry.stage), value)
         if turn.observations:
             self._users.add({entry.user for _, entry, _ in turn.observations}, now_s)
+            self._symptoms.observe(turn)
 
     def report(self, partition: str, machine: DispatchMachine, now_s: float, now_ms: int) -> PartitionSamples:
         """Return the current samples. The cost does not depend on the number of queued tasks."""
@@ -67,9 +70,12 @@ class LoadMeter:
             for sample in affected(entry.priority, entry.stage):
                 sample.add("busy_slots", -1)
                 sample.add("tasks_delayed", 1)
+        runnable = []
         for lane in () if is_throttled else table.ready.lanes.values():
             # More instances would not start these tasks any sooner, so they are not demand.
             is_blocked, is_limited = machine.has_back_pressure(lane), machine.is_rate_limited(lane, now_s)
+            if not is_blocked and not is_limited:
+                runnable.append(lane)
             for sample in affected(lane.priority, lane.stage):
                 if is_blocked or is_limited:
                     sample.add("queue_depth", -lane.size)
@@ -78,6 +84,7 @@ class LoadMeter:
                     sample.values["oldest_wait_time"] = max(
                         sample.values["oldest_wait_time"], now_ms - lane.oldest.due_ms
                     )
+        self._symptoms.report(pool, machine, runnable, now_s, now_ms)
         for (metric, priority, stage), total, count, elapsed_s in self._arrivals.read(now_s) + self._events.read(now_s):
             for sample in affected(priority, stage):
                 sample.add_events(metric, total, count, elapsed_s)

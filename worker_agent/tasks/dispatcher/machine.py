@@ -437,6 +437,8 @@ class DispatchMachine:
             if instance.is_connected:
                 self._balancer.record(instance.id, duration_ms, succeeded, self._now_s, entry.user)
         lifecycle.end_attempt(entry.task, result, self._now_ms, self._settings, self._rng)
+        if result.throttle or not self.table.throttled.is_empty:
+            self.table.throttled.update(entry, entry.task)
         if result.steps_aside and entry.task.state == lifecycle.WAITING:
             self.table.step_aside(entry, self._now_ms)
         self.table.update(entry, self._now_ms)

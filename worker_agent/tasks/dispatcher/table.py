@@ -23,7 +23,7 @@ from coordinator.api.v1.task_pb2 import Task, TaskWaits
 from coordinator.features.tasks.model import CLASSES, FINAL_STATES, Priority
 from worker_agent.tasks.dispatcher import lifecycle
 from worker_agent.tasks.dispatcher.queues import WAITING_PHASES, Entry, Phase, ReadyQueues
-from worker_agent.tasks.dispatcher.throttles import FlowGates
+from worker_agent.tasks.dispatcher.throttles import FlowGates, ThrottledTasks
 
 CACHED_TASKS_MAX = 2_000
 CACHED_RECORD_BYTES_MAX = 8 << 10
@@ -81,6 +81,7 @@ class TaskTable:
         self.dead: dict[str, DeadLetter] = {}
         self.ready = ReadyQueues()
         self.gates = FlowGates(self.entries)
+        self.throttled = ThrottledTasks()
         self.class_counts: Counter[tuple[Priority, Phase | None]] = Counter()
         self.stage_counts: Counter[tuple[str, Phase | None]] = Counter()
         self.queue_sizes: Counter[str] = Counter()
@@ -112,6 +113,7 @@ class TaskTable:
         """Add a stored unfinished task. Call `place_recovered` after the last one."""
         entry = self.entries[task.id] = Entry(task)
         self._sequence = max(self._sequence, entry.sequence)
+        self.throttled.update(entry, task)
         is_waiting = task.state == lifecycle.WAITING
         is_taken = task.state == lifecycle.TAKEN
         has_delay = task.due_unix_ms > task.submitted_unix_ms
@@ -358,6 +360,7 @@ class TaskTable:
     def _remove(self, entry: Entry, now_ms: int) -> None:
         self._set_phase(entry, None)
         del self.entries[entry.id]
+        self.throttled.remove(entry)
         if entry.task.state == lifecycle.FAILED:
             self.dead[entry.id] = DeadLetter(now_ms, entry.priority)
         self.leave_line(entry, now_ms)

@@ -14,6 +14,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from coordinator.api.v1.task_pb2 import Task
 from worker_agent.tasks.dispatcher.queues import Entry, Phase
 
 STEP_MS = 250
@@ -59,6 +60,45 @@ class _FlowGate(Gate):
 
 def _flow(entry: Entry) -> Flow:
     return entry.user, entry.name, entry.priority
+
+
+class ThrottledTasks:
+    """The unfinished tasks whose latest ended attempt was throttled. Only the metrics use this."""
+
+    def __init__(self) -> None:
+        self.by_provider: set[Entry] = set()
+        self.by_quota: set[Entry] = set()
+        self.stalled_since_ms: int | None = None
+        """Since when no task has got past a provider's rate limit; None if there is no sign of that."""
+        self.error = ""
+        """Of the latest attempt that a provider throttled."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no task is throttled."""
+        return not self.by_provider and not self.by_quota
+
+    def update(self, entry: Entry, task: Task) -> None:
+        """Follow a task that has been recovered, or whose attempt has ended."""
+        self.by_quota.discard(entry)
+        ended = (each for each in reversed(task.attempts) if each.finished_unix_ms)
+        if (attempt := next(ended, None)) and attempt.is_rate_limited:
+            self.by_provider.add(entry)
+            self.stalled_since_ms = min(attempt.finished_unix_ms, self.stalled_since_ms or attempt.finished_unix_ms)
+            self.error = attempt.error
+            return
+        if attempt and attempt.is_over_quota:
+            self.by_quota.add(entry)
+        if entry in self.by_provider:
+            self.by_provider.remove(entry)
+            self.stalled_since_ms = None
+
+    def remove(self, entry: Entry) -> None:
+        """Forget a task that has finished."""
+        self.by_provider.discard(entry)
+        self.by_quota.discard(entry)
+        if not self.by_provider:
+            self.stalled_since_ms = None
 
 
 class FlowGates:

@@ -72,8 +72,10 @@ class ForgetUser(Request[None]):
 
 
 @dataclass(frozen=True)
-class CollectMetrics(Request[tuple[list[tuple[str, str, float, int]], list[tuple[str, str, int]]]]):
-    """Return the events since the last call, and the gauges."""
+class CollectMetrics(
+    Request[tuple[list[tuple[str, str, float, int]], list[tuple[str, str, int]], list[tuple[str, str, str]]]]
+):
+    """Return the events since the last call, the gauges, and the new notes."""
 
 
 @dataclass(frozen=True)

@@ -23,6 +23,7 @@ from worker_agent.process.confinement import memory
 from worker_agent.sdk import metrics
 from worker_agent.sdk.app import App
 from worker_agent.sdk.errors import PermanentError, RetryAfter, StateChanged, Suspended, Throttled
+from worker_agent.sdk.llm import health
 from worker_agent.sdk.loader import load_app, locate_error
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
 from worker_agent.sdk.resources import SdkSettings
@@ -97,7 +98,7 @@ class _Service:
                 return command.respond(None)
             case CollectMetrics():
                 metrics.record("gc_frequency", self._collections.take())
-                return command.respond((metrics.drain(), metrics.gauges()))
+                return command.respond((metrics.drain(), health.gauges(), metrics.notes()))
             case Ping():
                 return command.respond(None)
             case CheckDependencies(timeout_s):

@@ -331,9 +331,10 @@ class HandlerProcess:
             self._recorded.set_gauges(self, [])
 
     async def _collect_metrics(self) -> None:
-        events, gauges = await self.call(CollectMetrics())
+        events, gauges, notes = await self.call(CollectMetrics())
         self._recorded.add(events)
         self._recorded.set_gauges(self, gauges)
+        self._recorded.add_notes(notes)
 
     async def _monitor(self) -> None:
         assert self._child is not None

@@ -1,7 +1,8 @@
 """Decide alert states and notifications. Pure, with no memory besides the replicated state.
 
 An alert is pending while its condition holds, fires after the rule's duration, and ends when the condition is false.
-Missing data neither fires nor ends it for NO_DATA_MS, which covers a new leader's wait for samples.
+Missing data never ends a firing alert: a source that has fallen silent may have died of the very condition. It ends
+when its subject is removed, or when its sources work but have had nothing to measure for NO_DATA_MS.
 
 Notifications follow from the difference between the firing alerts and what a channel was last told, not from state
 transitions. A leader can therefore stop after any command, and the next evaluation queues whatever is missing.
@@ -24,6 +25,7 @@ from coordinator.api.v1.alert_types_pb2 import (
     UpdateAlerts,
 )
 from coordinator.api.v1.command_pb2 import Command
+from coordinator.common.model import NodeState
 from coordinator.common.model.options import DAY_S
 from coordinator.core.machine.state import State
 from coordinator.features.monitoring.alerts.machine import ALERTS, GROUPS, SILENCES
@@ -37,13 +39,16 @@ NO_DATA_MS = 300_000
 UNCONFIGURED_MS = DAY_S * 1_000
 """How long notifications wait for a channel that this leader does not have. Another master may have it."""
 CHANGES_PER_COMMAND = 200
+IS_FALSE = "the condition is false"
 
 
 class Observation(NamedTuple):
-    """The result of a condition for one subject that has data."""
+    """The result of a condition for one subject. A subject whose sources are silent has none."""
 
-    holds: bool
+    holds: bool | None
+    """None if the sources report, but have nothing to measure, like the error rate of an idle pool."""
     values: str = ""
+    cause: str = ""
 
 
 Observe = Callable[[AlertRule], Mapping[str, Observation]]
@@ -56,6 +61,7 @@ class Evaluation:
     def __init__(self, state: State, settings: AlertSettings, now_ms: int) -> None:
         self.rules = {name: rule for name, rule in effective_rules(state).items() if not rule.disabled}
         self.silences = [silence for silence in SILENCES.sorted_rows(state) if silence.expires_unix_ms > now_ms]
+        self._state = state
         self._settings = settings
         self._now_ms = now_ms
         self._groups = GROUPS.of(state)
@@ -120,19 +126,23 @@ class Evaluation:
         rule, alert = self.rules.get(name), deepcopy(self._alerts[name].get(subject, Alert()))
         if rule is None:
             return "the rule was deleted or disabled"
-        if seen is None:
+        if seen is None and _is_removed_worker(self._state, subject):
+            return "the worker was removed"
+        if seen is None or seen.holds is None:
             alert.no_data_since_unix_ms = alert.no_data_since_unix_ms or self._now_ms
             is_stale = self._has_passed(alert.no_data_since_unix_ms, NO_DATA_MS)
-            return f"no data for {NO_DATA_MS // 60_000} minutes" if is_stale else alert
+            may_end = seen is not None or not alert.fired_unix_ms
+            return f"no activity for {NO_DATA_MS // 60_000} minutes" if is_stale and may_end else alert
         if not seen.holds:
-            return "the condition is false"
+            return IS_FALSE
         if alert.condition != rule.condition:
             # A changed condition restarts the wait, but a firing alert stays firing.
             alert.MergeFrom(Alert(rule=name, subject=subject, condition=rule.condition, values=seen.values))
+            alert.cause = seen.cause
             alert.since_unix_ms = alert.since_unix_ms if alert.fired_unix_ms else self._now_ms
         alert.no_data_since_unix_ms = 0
         if not alert.fired_unix_ms and self._has_passed(alert.since_unix_ms, rule.duration_s * 1_000):
-            alert.fired_unix_ms, alert.values = self._now_ms, seen.values
+            alert.fired_unix_ms, alert.values, alert.cause = self._now_ms, seen.values, seen.cause
         return alert
 
     def _notify(self, group: AlertGroup) -> QueueNotification | None:
@@ -144,6 +154,10 @@ class Evaluation:
         current = unmuted | {subject for subject in notified & alerts.keys() if alerts[subject].fired_unix_ms}
         ended = {subject: self._end_reasons.get((group.rule, subject), "") for subject in notified - current}
         if ended and not current:
+            # A condition that is false may hold again in a moment. Waiting turns any flapping into one incident.
+            may_return = group.channel in rule.channels and not set(ended.values()) - {"", IS_FALSE}
+            if may_return and not self._has_passed(group.queued_unix_ms, self._settings.group_interval_s * 1_000):
+                return None
             return resolved_message(group.channel, group.rule, ended)
         if not unmuted:
             return None
@@ -155,3 +169,8 @@ class Evaluation:
         if not self._has_passed(since_ms, wait_s * 1_000):
             return None
         return firing_message(group.channel, rule, [alerts[subject] for subject in sorted(current)], ended)
+
+
+def _is_removed_worker(state: State, subject: str) -> bool:
+    scope, _, name = subject.partition("/")
+    return scope == "node" and (name not in state.nodes or state.nodes[name].state is NodeState.LEFT)

@@ -19,7 +19,9 @@ def firing_message(
 ) -> QueueNotification:
     """Describe a rule's firing alerts, and the subjects that ended since the previous message."""
     firing = [
-        f"{alert.subject}: {alert.values} at {datetime.fromtimestamp(alert.fired_unix_ms / 1_000, UTC):%F %T} UTC"
+        f"{alert.subject}: {alert.cause and f'{alert.cause}; '}{alert.values} "
+        f"at {datetime.fromtimestamp(alert.fired_unix_ms / 1_000, UTC):%F %T} UTC"
+        + (", no data now" if alert.no_data_since_unix_ms else "")
         for alert in alerts
     ]
     lines = [rule.summary, f"Condition: {rule.condition}", *_shorten(firing), *_ended_lines(ended)]

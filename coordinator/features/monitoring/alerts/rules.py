@@ -12,6 +12,7 @@ from coordinator.common.model.options import DAY_S, check_id
 from coordinator.core.machine.state import State
 from coordinator.features.monitoring.alerts.machine import RULES, RULES_MAX
 from coordinator.features.monitoring.expression import check_expression, parse
+from coordinator.features.monitoring.provider import PROVIDER_FAILING, PROVIDER_HANGING, PROVIDER_RATE_LIMITED
 from coordinator.features.monitoring.registry import SCOPES, parse_scope
 
 SEVERITIES = ("info", "warning", "critical")
@@ -25,7 +26,7 @@ def _rule(
     name: str,
     condition: str,
     scope: str,
-    minutes: int,
+    minutes: float,
     summary: str,
     *,
     pages: bool = False,
@@ -36,7 +37,7 @@ def _rule(
         name=name,
         condition=condition,
         scope=scope,
-        duration_s=minutes * 60,
+        duration_s=round(minutes * 60),
         summary=summary,
         severity="critical" if pages else "warning",
         channels=STANDARD_CHANNELS if pages else channels,
@@ -44,25 +45,149 @@ def _rule(
     )
 
 
+_CAUSES = (
+    _rule(
+        "broker_unavailable",
+        "partitions_offline > 0",
+        "pool",
+        0.5,
+        "A queue's broker is down. Restart it, or check [tasks.queues] in cluster.toml.",
+        pages=True,
+    ),
+    # An idle pool may have scaled to zero on purpose, and then needs a moment to ask for an instance.
+    _rule(
+        "pool_without_instances",
+        "healthy_instances + pending_instances == 0 and oldest_wait_time > 5s",
+        "pool",
+        1,
+        "Tasks wait, but the pool has no healthy instance. Start a worker with --app, or see `clusterctl health`.",
+        pages=True,
+    ),
+    _rule(
+        "provider_rate_limited",
+        PROVIDER_RATE_LIMITED,
+        "pool",
+        1,
+        "A provider's rate limit blocks the tasks. Check its limits and status page; more instances would not help.",
+        pages=True,
+    ),
+    _rule(
+        "provider_failing",
+        PROVIDER_FAILING,
+        "pool",
+        0.5,
+        "The model provider fails. Check the key, the credit and [llm] in cluster.toml, and its status page.",
+        pages=True,
+    ),
+    _rule(
+        "provider_hanging",
+        PROVIDER_HANGING,
+        "pool",
+        1,
+        "The model provider hangs. Check its status page and the network.",
+        pages=True,
+    ),
+)
+CAUSES = tuple(rule.name for rule in _CAUSES)
+"""Rules that say why work is stuck. The status shows them first, as soon as their condition holds."""
+_SYMPTOMS = (
+    # Shorter than the minute over which errors are counted, so that one burst of failed tasks is enough.
+    _rule(
+        "tasks_failing",
+        "handler_error_rate > 50%",
+        "pool",
+        0.75,
+        "A handler keeps failing. See `clusterctl queues dead`, and roll back a recent deployment.",
+        pages=True,
+        inhibited_by=["provider_failing", "provider_hanging"],
+    ),
+    _rule(
+        "tasks_stalled",
+        "stalled_time > 1m and pending_instances == 0",
+        "pool",
+        1,
+        "Overdue tasks do not start. See `clusterctl pools list`, and add instances.",
+        pages=True,
+        inhibited_by=CAUSES,
+    ),
+    _rule(
+        "tasks_late",
+        "overdue_time > 30s and pending_instances == 0",
+        "pool",
+        5,
+        "Tasks start later than their SLA. See `clusterctl scale status`, and add instances.",
+        inhibited_by=[*CAUSES, "tasks_stalled"],
+    ),
+    _rule(
+        "tasks_over_quota",
+        "tasks_over_quota >= 10 and tasks_completed == 0",
+        "pool",
+        5,
+        "Tasks wait for a quota, and none completes. See `clusterctl quota show`.",
+        inhibited_by=CAUSES,
+    ),
+)
+SYMPTOMS = tuple(rule.name for rule in _SYMPTOMS)
+"""Rules that notice stuck work, whatever the reason. The status shows them while they are still pending."""
 _BUILT_IN = (
-    _rule("high_cpu_usage", "cpu_percent > 85", "node", 5, "CPU usage is high.", inhibited_by=["critical_cpu_usage"]),
-    _rule("critical_cpu_usage", "cpu_percent > 95", "node", 2, "The CPU is saturated.", pages=True),
+    *_CAUSES,
+    *_SYMPTOMS,
+    _rule(
+        "dispatcher_unavailable",
+        "partitions_silent > 0",
+        "pool",
+        1,
+        "A dispatcher is not running. See `clusterctl pools list`.",
+        pages=True,
+        inhibited_by=["shards_unavailable", "broker_unavailable"],
+    ),
+    _rule(
+        "high_cpu_usage",
+        "cpu_percent > 85 or host_cpu_percent > 85",
+        "node",
+        5,
+        "CPU usage is high.",
+        inhibited_by=["critical_cpu_usage"],
+    ),
+    _rule(
+        "critical_cpu_usage",
+        "cpu_percent > 95 or host_cpu_percent > 95",
+        "node",
+        2,
+        "The CPU is saturated. See `clusterctl bottlenecks`.",
+        pages=True,
+    ),
     _rule(
         "high_memory_usage",
-        "memory_percent > 90",
+        "memory_percent > 90 or host_memory_percent > 90",
         "node",
         5,
         "Memory usage is high.",
         inhibited_by=["critical_memory_usage"],
     ),
-    _rule("critical_memory_usage", "memory_percent > 95", "node", 2, "Memory is almost exhausted.", pages=True),
+    _rule(
+        "critical_memory_usage",
+        "memory_percent > 95 or host_memory_percent > 95",
+        "node",
+        2,
+        "Memory is almost exhausted. See `clusterctl bottlenecks`.",
+        pages=True,
+    ),
     _rule(
         "high_disk_usage", "disk_percent > 90", "node", 5, "Disk space is low.", inhibited_by=["critical_disk_usage"]
     ),
     _rule("critical_disk_usage", "disk_percent > 95", "node", 2, "The disk is almost full.", pages=True),
     _rule("gpt_52_latency_high", "gpt_response_time > 5000", "pool", 10, "Model calls are slow.", channels=["slack"]),
     _rule("queue_backlog", "queue_depth > 100", "pool", 5, "Tasks are waiting. See `clusterctl scale status`."),
-    _rule("error_rate_spike", "error_rate > 5%", "pool", 5, "Tasks fail. See `clusterctl tasks list`.", pages=True),
+    _rule(
+        "error_rate_spike",
+        "error_rate > 5%",
+        "pool",
+        5,
+        "Tasks fail. See `clusterctl tasks list`.",
+        pages=True,
+        inhibited_by=["provider_failing", "tasks_failing"],
+    ),
     # Compared with total_instances, a pool that has lost every instance would look healthy.
     _rule(
         "instance_unhealthy",
@@ -71,6 +196,7 @@ _BUILT_IN = (
         1,
         "Too few instances are healthy. See `clusterctl health`.",
         pages=True,
+        inhibited_by=["pool_without_instances"],
     ),
     _rule(
         "instance_starts_failing",
@@ -85,6 +211,30 @@ _BUILT_IN = (
         "cluster",
         1,
         "Some user state is unavailable. See `clusterctl status`.",
+        pages=True,
+    ),
+    _rule(
+        "shards_under_replicated",
+        "shards_under_replicated > 0",
+        "cluster",
+        5,
+        "Shards lack a replica, so another failure can lose data. See `clusterctl status`.",
+        pages=True,
+    ),
+    _rule(
+        "masters_unavailable",
+        "masters_unavailable > 0",
+        "cluster",
+        1,
+        "The masters have lost redundancy. See `clusterctl status`.",
+        pages=True,
+    ),
+    _rule(
+        "master_disk_usage",
+        "master_disk_percent > 95",
+        "cluster",
+        2,
+        "A master's disk is almost full. Add space, because a master stops when it cannot write.",
         pages=True,
     ),
     _rule("cron_runs_missed", "cron_missed > 0", "cluster", 0, "Cron runs were missed. See `clusterctl cron history`."),

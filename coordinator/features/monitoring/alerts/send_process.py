@@ -30,7 +30,7 @@ _CAUSES = {
 }
 
 
-def notify(url: str, severity: str, title: str, body: str, key: str) -> str:
+def notify(url: str, severity: str, title: str, body: str, key: str, timeout_s: float) -> str:
     """Send a message. Return an error without secrets, or an empty string."""
     log = io.StringIO()
     logging.basicConfig(stream=log, level=logging.DEBUG, format="%(message)r")
@@ -38,6 +38,11 @@ def notify(url: str, severity: str, title: str, body: str, key: str) -> str:
     service = apprise.Apprise.instantiate(url, asset)
     if service is None:
         return "Apprise does not accept the URL; check its scheme and tokens"
+    # Apprise waits for only 4 s. A slower server has the message by then, so every retry would be a duplicate.
+    if not re.search(r"[?&]rto=", url):
+        service.socket_read_timeout = timeout_s
+    if not re.search(r"[?&]cto=", url):
+        service.socket_connect_timeout = timeout_s  # SMTP uses it for every reply.
     if isinstance(service, NotifyPagerDuty):
         # By default every message would open a new incident, and an overlong one would be rejected.
         service.dedup, service.action = key, "map"
@@ -54,7 +59,7 @@ def main() -> None:
     """Send the message on standard input."""
     request = json.load(sys.stdin)
     # Exit even if the master is killed while the server hangs.
-    faulthandler.dump_traceback_later(2 * request.pop("timeout_s"), exit=True)
+    faulthandler.dump_traceback_later(2 * request["timeout_s"], exit=True)
     sys.stdout.write(notify(**request))
 
 

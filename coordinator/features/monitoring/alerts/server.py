@@ -22,6 +22,7 @@ from coordinator.features.monitoring.alerts.delivery import deliver_notification
 from coordinator.features.monitoring.alerts.evaluation import Evaluation
 from coordinator.features.monitoring.alerts.machine import ALERTS, CLUSTER_VERSION, RULES
 from coordinator.features.monitoring.alerts.observation import observe
+from coordinator.features.monitoring.alerts.problems import alert_problems
 from coordinator.features.monitoring.alerts.rules import find_problems
 from coordinator.features.monitoring.alerts.service import AlertService, channel_views
 from coordinator.features.monitoring.monitor import Monitor
@@ -38,7 +39,7 @@ async def evaluate_rules(master: Master) -> None:
         if state.cluster_version < CLUSTER_VERSION:
             continue
         try:
-            for commands in Evaluation(state, settings, master.clock.wall_ms()).run(partial(observe, monitor)):
+            for commands in Evaluation(state, settings, master.clock.wall_ms()).run(partial(observe, monitor, state)):
                 for command in commands:
                     await master.submit(command, "", None)
                 await asyncio.sleep(0)
@@ -88,4 +89,7 @@ PART = ServerPart(
     leader_tasks=[publish_cron_metrics, evaluate_rules, deliver_notifications],
     register_metrics=_register_metrics,
     problems=_problems,
+    diagnose=lambda master, state: alert_problems(
+        state, master.shared(Monitor), master.config.alerts, master.clock.wall_ms()
+    ),
 )

@@ -42,12 +42,12 @@ class AlertService(alert_pb2_grpc.AlertServiceServicer):
             if (rule := evaluation.rules.get(name)) is None:
                 continue
             alerts = {alert.subject: alert for alert in rows}
-            current = observe(self._master.shared(Monitor), rule, only=alerts)
+            current = observe(self._master.shared(Monitor), state, rule, only=alerts)
             for subject, alert in alerts.items():
                 view = response.alerts.add(alert=alert, severity=rule.severity, summary=rule.summary)
                 view.state, view.muted_by = evaluation.status(alert)
                 if subject in current and current[subject].holds:
-                    view.alert.values = current[subject].values
+                    view.alert.values, view.alert.cause = current[subject].values, current[subject].cause
             await asyncio.sleep(0)  # Let Raft run between rules.
         return response
 

@@ -16,7 +16,7 @@ from coordinator.core.machine.state import State
 from coordinator.features.monitoring.expression import Expression, parse
 from coordinator.features.monitoring.registry import Scope, Subject
 from coordinator.features.scaling.bottlenecks.machine import BOTTLENECKS
-from coordinator.features.scaling.bottlenecks.settings import INDICATORS_MIN, BottleneckSettings, Signature
+from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings, Signature
 
 PENDING, ACTIVE, CLEARING = "pending", "active", "clearing"
 NO_DATA_S = 60.0
@@ -30,6 +30,7 @@ class Metrics(Protocol):
     def values(self, subject: Subject) -> Mapping[str, float]: ...
     def evaluate(self, expression: Expression, subject: Subject) -> bool | None: ...
     def inputs(self, expression: Expression, subject: Subject) -> dict[str, float | None]: ...
+    def cause(self, expression: Expression, subject: Subject) -> str: ...
 
 
 class Detector:
@@ -45,13 +46,13 @@ class Detector:
 
     def evaluate(self, state: State, now_s: float) -> tuple[list[Bottleneck], list[SetBottleneck]]:
         """Return the current bottlenecks, and the transitions that are due."""
-        name, scope, severity, advice = self._signature
+        name, scope, severity, advice, indicators_min = self._signature
         active = {row.subject: row.since_unix_ms for row in BOTTLENECKS.of(state).values() if row.signature == name}
         previous_s, self._since_s = self._since_s, {}
         found, transitions = [], []
         for subject in sorted({*self._metrics.subjects(scope), *(Subject(scope, each) for each in active)}):
             results = [self._metrics.evaluate(condition, subject) for condition in self._conditions]
-            matches, is_active = results.count(True) >= INDICATORS_MIN, subject.name in active
+            matches, is_active = results.count(True) >= indicators_min, subject.name in active
             if not matches and not is_active:
                 continue
             bottleneck = Bottleneck(
@@ -64,12 +65,14 @@ class Detector:
                 indicators=[self._indicator(subject, *each) for each in zip(self._conditions, results, strict=True)],
                 advice=advice,
             )
+            met = (condition for condition, is_met in zip(self._conditions, results, strict=True) if is_met)
+            bottleneck.cause = next(filter(None, (self._metrics.cause(each, subject) for each in met)), "")
             found.append(bottleneck)
             key = subject.name, bottleneck.state
             since_s = self._since_s[key] = previous_s.get(key, now_s)
             wait_s = self._for_s if matches or False in results else max(self._for_s, NO_DATA_S)
             if matches != is_active and now_s - since_s >= wait_s:
-                evidence = _describe(bottleneck.indicators)
+                evidence = "; ".join(filter(None, (bottleneck.cause, _describe(bottleneck.indicators))))
                 transitions.append(
                     SetBottleneck(signature=name, subject=subject.name, is_active=matches, evidence=evidence)
                 )

@@ -21,7 +21,7 @@ from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
 from coordinator.features.scaling.autoscaling.requests import plan_scale_out
 from coordinator.features.scaling.bottlenecks.detector import ACTIVE, PENDING, Metrics
 from coordinator.features.scaling.bottlenecks.machine import RESTART, SCALE_OUT, TUNE_CACHE, is_cooling_down
-from coordinator.features.scaling.bottlenecks.settings import CPU, DISK, GPT, MEMORY, NETWORK
+from coordinator.features.scaling.bottlenecks.settings import CPU, DISK, GPT, MEMORY, NETWORK, PROVIDER
 from coordinator.features.scaling.provisioning.machine import MANAGED_INSTANCES
 from coordinator.features.scaling.provisioning.status import pool_status
 from coordinator.features.tasks.catalog import INSTANCES
@@ -29,7 +29,9 @@ from coordinator.features.tasks.catalog import INSTANCES
 Outcome = Remediate | str
 """An action, or the reason why it is withheld."""
 
+HOST_FULL_PERCENT = 90
 _ALL_OFF = CacheSwitches()
+_USAGE = {CPU.name: "cpu_percent", MEMORY.name: "memory_percent"}
 
 
 def plan_remediations(
@@ -56,10 +58,17 @@ class _Planner:
     def plan_pools(self, active: Sequence[Bottleneck]) -> None:
         """Plan at most one scale-out and one restart per pool."""
         overloaded, heavy = defaultdict[str, list[Bottleneck]](list), defaultdict[str, list[Bottleneck]](list)
+        outages = {each.subject for each in active if each.signature == PROVIDER.name}
         for each in active:
             pools = [each.subject] if each.scope == "pool" else self._pools_of(each.subject)
             if not pools:
                 each.withheld.append("all actions: the worker takes no tasks")
+                continue
+            if self._is_caused_by_neighbours(each):
+                each.withheld.append("all actions: other processes load the host more than this worker does")
+                continue
+            if each.signature == GPT.name and each.subject in outages:
+                each.withheld.append(f"scale out {each.subject}: the provider is not serving the present instances")
                 continue
             if each.signature in (GPT.name, MEMORY.name, CPU.name):
                 for pool in pools:
@@ -83,6 +92,13 @@ class _Planner:
             if instance.id in by_node or instance.cache_switches != _ALL_OFF:
                 self._tune_cache(instance, by_node[instance.id])
 
+    def _is_caused_by_neighbours(self, bottleneck: Bottleneck) -> bool:
+        if not (metric := _USAGE.get(bottleneck.signature)):
+            return False
+        values = self._metrics.values(Subject("node", bottleneck.subject))
+        host = values.get(f"host_{metric}", 0)
+        return host > HOST_FULL_PERCENT and values.get(metric, 0) < host / 2
+
     def _scale_out(self, pool: str, cause: Bottleneck) -> Outcome:
         settings, scale = self._config.scaling.pool(pool), POOL_SCALES.of(self._state).get(pool)
         values = self._metrics.values(Subject("pool", pool))
@@ -91,7 +107,7 @@ class _Planner:
         if "demand" not in values:
             return "the pool's metrics are unavailable"
         if cause.signature == GPT.name:
-            if values.get("throttled_slots") or values.get("gpt_throttled_per_min"):
+            if values.get("throttled_slots") or values.get("tasks_throttled") or values.get("gpt_throttled_per_min"):
                 return "more instances would share the provider's rate limit"
             if not values.get("queue_depth"):
                 return "no task is waiting"

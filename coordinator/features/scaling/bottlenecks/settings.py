@@ -7,10 +7,8 @@ from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.toml import KeyPath
 from coordinator.common.model.options import DAY_S, Range
 from coordinator.features.monitoring.expression import check_expression
+from coordinator.features.monitoring.provider import PROVIDER_FAILING, PROVIDER_HANGING, PROVIDER_RATE_LIMITED
 from coordinator.features.monitoring.registry import Scope
-
-INDICATORS_MIN = 2
-"""A signature matches when this many of its indicators are true."""
 
 
 class Signature(NamedTuple):
@@ -20,14 +18,17 @@ class Signature(NamedTuple):
     scope: Scope
     severity: str
     advice: str
+    indicators_min: int = 2
+    """It matches when this many of its indicators are true."""
 
 
+PROVIDER = Signature("provider_outage", "pool", "critical", "Check the provider's status, limits and key.", 1)
 GPT = Signature("gpt_throttling", "pool", "critical", "Contact the model provider about latency and rate limits.")
-MEMORY = Signature("memory_pressure", "node", "critical", "Look for a memory leak in the handlers.")
-CPU = Signature("cpu_saturation", "node", "high", "Profile and optimize CPU-intensive handlers.")
+MEMORY = Signature("memory_pressure", "node", "critical", "Look for a leak in the handlers or elsewhere on the host.")
+CPU = Signature("cpu_saturation", "node", "high", "Profile the handlers, or whatever else loads the host.")
 NETWORK = Signature("network_congestion", "node", "high", "Review the network infrastructure.")
 DISK = Signature("disk_io", "node", "medium", "Upgrade the storage.")
-SIGNATURES = (GPT, MEMORY, CPU, NETWORK, DISK)
+SIGNATURES = (PROVIDER, GPT, MEMORY, CPU, NETWORK, DISK)
 """Most severe first."""
 
 
@@ -42,11 +43,21 @@ class BottleneckSettings:
     """How long a signature must match to become active, and must not match to clear."""
     cooldown_s: Annotated[float, Range(1, DAY_S)] = 300.0
     """Minimum time between two scale-outs or two restarts in a pool, and between two cache changes on a worker."""
+    provider_outage: tuple[str, ...] = (PROVIDER_RATE_LIMITED, PROVIDER_FAILING, PROVIDER_HANGING)
+    """Indicators per pool, of which one is enough. There is no action, because more instances would not help."""
     gpt_throttling: tuple[str, ...] = ("gpt_response_time > 5s", "gpt_tokens_per_min < 500", "queue_depth_gpt > 20")
     """Indicators per pool. The action is to scale out."""
-    memory_pressure: tuple[str, ...] = ("memory_percent > 90", "swap_usage > 50", "gc_frequency > 10/min")
+    memory_pressure: tuple[str, ...] = (
+        "memory_percent > 90 or host_memory_percent > 90",
+        "swap_usage > 50 or host_memory_percent > 95",
+        "gc_frequency > 10/min",
+    )
     """Indicators per worker. The actions are to scale out and to restart the heaviest instance."""
-    cpu_saturation: tuple[str, ...] = ("cpu_percent > 95", "load_avg > cpu_cores * 2", "context_switches > 50000/s")
+    cpu_saturation: tuple[str, ...] = (
+        "cpu_percent > 95 or host_cpu_percent > 95",
+        "load_avg > cpu_cores * 2",
+        "context_switches > 50000/s",
+    )
     """Indicators per worker. The action is to scale out."""
     network_congestion: tuple[str, ...] = ("network_latency > 200ms", "packet_loss > 1%", "bandwidth_utilization > 90%")
     """Indicators per worker. The action is to compress cache values and keep more of them in memory."""
@@ -61,8 +72,8 @@ class BottleneckSettings:
         """Require valid conditions, and enough of them to match."""
         for signature in SIGNATURES:
             key, conditions = (*path, signature.name), self.indicators(signature)
-            if 0 < len(conditions) < INDICATORS_MIN:
-                report.reject(key, f"can never match; list at least {INDICATORS_MIN} indicators, or none")
+            if 0 < len(conditions) < signature.indicators_min:
+                report.reject(key, f"can never match; list at least {signature.indicators_min} indicators, or none")
             for condition in conditions:
                 if problem := check_expression(condition, signature.scope):
                     report.reject(key, f"is refused: {problem}")

@@ -7,7 +7,7 @@ from coordinator.api.v1 import provisioning_pb2_grpc as rpc
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.provisioning_types_pb2 import ReplaceInstance
-from coordinator.core.serving import Call, Master, ServerPart, Service
+from coordinator.core.serving import Call, Master, Problem, ServerPart, Service
 from coordinator.features.scaling.provisioning.machine import MANAGED_INSTANCES, MANAGED_POOLS
 from coordinator.features.scaling.provisioning.status import problems
 
@@ -39,5 +39,5 @@ PART = ServerPart(
             "coordinator.api.v1.ProvisioningService", ProvisioningService, rpc.add_ProvisioningServiceServicer_to_server
         )
     ],
-    problems=lambda state, now_ms: problems(state),
+    diagnose=lambda master, state: [Problem(text, is_critical=True) for text in problems(state)],
 )

@@ -51,6 +51,7 @@ def _format_list(response: ListAlertsResponse, now_ms: int) -> str:
     for view in response.alerts:
         alert = view.alert
         details = "no data" if alert.no_data_since_unix_ms else alert.values
+        details = f"{alert.cause}; {details}" if alert.cause else details
         details += view.muted_by and f"; muted by {view.muted_by}"
         rows.append([alert.rule, alert.subject, view.severity, view.state, age(alert.since_unix_ms, now_ms), details])
     silences = [

@@ -47,6 +47,8 @@ def _sections(response: ListBottlenecksResponse) -> Iterator[str]:
 def _format_bottleneck(found: Bottleneck) -> str:
     since = f", detected {age(found.since_unix_ms, now_unix_ms())} ago" if found.since_unix_ms else ""
     lines = [paragraph(f"{found.signature} on {found.scope} {found.subject}: {found.severity}, {found.state}{since}")]
+    if found.cause:
+        lines.append(paragraph(found.cause, "  cause     "))
     for each in found.indicators:
         result = "met" if each.is_met else "not met" if each.HasField("is_met") else NO_DATA
         values = ", ".join(f"{name}={format_value(value)}" for name, value in sorted(each.values.items()))

@@ -1,0 +1,34 @@
+"""Tell a routine restart from a failure, so that the status and the alerts stay quiet during one."""
+
+from __future__ import annotations
+
+from coordinator.common.model import NodeState, WallMs
+from coordinator.core.machine.shard_summary import summarize_shards
+from coordinator.core.machine.state import State
+
+RESTART_MS = 60_000
+"""How long after a clean stop a daemon may be away, and its replicas may be catching up."""
+
+
+def is_restarting(stopped_ms: int, now_ms: WallMs) -> bool:
+    """Return whether a daemon that stopped cleanly at this time, or never if it is 0, may still be restarting."""
+    return bool(stopped_ms) and abs(now_ms - stopped_ms) < RESTART_MS
+
+
+def restarting_workers(state: State, now_ms: WallMs) -> set[str]:
+    """Return the workers that stopped cleanly a moment ago. They may be back already."""
+    return {node.id for node in state.nodes.values() if is_restarting(node.stopped_ms, now_ms) and not node.is_suspect}
+
+
+def restart_explains_missing_replicas(state: State, now_ms: WallMs) -> bool:
+    """Return whether a worker with shards is restarting while no other has failed."""
+    restarting = restarting_workers(state, now_ms)
+    holders = [node for node in state.nodes.values() if not node.is_stateless]
+    return any(node.id in restarting for node in holders) and not any(
+        node.is_suspect or (node.state is NodeState.DOWN and node.id not in restarting) for node in holders
+    )
+
+
+def count_under_replicated(state: State) -> int:
+    """Count the shards that have lost an in-sync replica."""
+    return sum(0 < len(shard.in_sync) < state.settings.replicas for shard in summarize_shards(state).impaired)

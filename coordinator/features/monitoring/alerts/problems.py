@@ -1,0 +1,78 @@
+"""Turn alerts into the problems of `clusterctl status`, so that it never contradicts the pager."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from coordinator.api.v1.alert_types_pb2 import AlertRule
+from coordinator.common.model import WallMs
+from coordinator.common.model.formatting import format_duration, format_names
+from coordinator.core.machine.state import State
+from coordinator.core.serving import Problem
+from coordinator.features.monitoring.alerts.evaluation import CLUSTER, Evaluation, Observation
+from coordinator.features.monitoring.alerts.machine import ALERTS
+from coordinator.features.monitoring.alerts.observation import observe
+from coordinator.features.monitoring.alerts.rules import CAUSES, SYMPTOMS
+from coordinator.features.monitoring.alerts.settings import AlertSettings
+from coordinator.features.monitoring.monitor import Monitor
+
+_IN_STATUS_ALREADY = frozenset(
+    {
+        "certificate_expiring",
+        "instance_starts_failing",
+        "masters_unavailable",
+        "shards_unavailable",
+        "shards_under_replicated",
+        "users_near_limit",
+    }
+)
+SYMPTOM_INTERVALS = 1.5
+"""Workers report causes once per interval. A symptom waits for longer, so that it is never shown before its cause."""
+
+
+def alert_problems(state: State, monitor: Monitor, settings: AlertSettings, now_ms: WallMs) -> Iterator[Problem]:
+    """Yield one problem per rule and cause, causes first. An alert's duration delays the page, not the diagnosis."""
+    evaluation = Evaluation(state, settings, now_ms)
+    rules = {name: rule for name, rule in evaluation.rules.items() if rule.severity != "info"}
+    shown: dict[str, dict[str, Observation]] = {name: {} for name in (*CAUSES, *SYMPTOMS, *rules) if name in rules}
+    silenced = set()
+    for alert in ALERTS.sorted_rows(state):
+        has_lasted = now_ms - alert.since_unix_ms >= SYMPTOM_INTERVALS * settings.interval_s * 1_000
+        if alert.rule in rules and (alert.fired_unix_ms or (alert.rule in SYMPTOMS and has_lasted)):
+            age = format_duration(max(0, now_ms - alert.no_data_since_unix_ms) / 1_000)
+            values = f"{alert.values}, no data for {age}" if alert.no_data_since_unix_ms else alert.values
+            shown[alert.rule][alert.subject] = Observation(True, values, alert.cause)
+            if evaluation.status(alert)[0] == "silenced":
+                silenced.add((alert.rule, alert.subject))
+    for name, alerts in shown.items():
+        if alerts or name in CAUSES:
+            for subject, seen in observe(monitor, state, rules[name], None if name in CAUSES else alerts).items():
+                if seen.holds:
+                    alerts[subject] = seen
+                elif seen.holds is not None:
+                    alerts.pop(subject, None)
+    for name, alerts in shown.items():
+        muted = {subject for other in rules[name].inhibited_by for subject in shown.get(other, ())}
+        if name in _IN_STATUS_ALREADY or CLUSTER in muted:
+            continue
+        groups: dict[tuple[str, bool], dict[str, str]] = {}
+        for subject, seen in alerts.items():
+            if subject not in muted:
+                groups.setdefault((seen.cause, (name, subject) in silenced), {})[subject] = seen.values
+        for (cause, is_silenced), subjects in groups.items():
+            is_critical = rules[name].severity == "critical" and not is_silenced
+            yield Problem(_describe(rules[name], cause, subjects, is_silenced), is_critical)
+
+
+def _describe(rule: AlertRule, cause: str, values_by_subject: Mapping[str, str], is_silenced: bool) -> str:
+    """Write "SUBJECTS: WHAT: CAUSE (EVIDENCE); ADVICE". The first sentence of a summary says what, the rest advises."""
+    what, _, advice = (rule.summary or rule.condition).removesuffix(".").partition(". ")
+    subjects = format_names([each.replace("node/", "worker ").replace("/", " ", 1) for each in values_by_subject])
+    evidence = [f"{'silenced ' if is_silenced else ''}alert {rule.name}", next(iter(values_by_subject.values()))]
+    text = ": ".join(filter(None, (subjects, _continue(what), cause)))
+    return f"{text} ({', '.join(filter(None, evidence))}); {_continue(advice) or 'see `clusterctl alerts list`'}"
+
+
+def _continue(sentence: str) -> str:
+    """Lower the first letter, unless it begins an abbreviation."""
+    return sentence if sentence[:2].isupper() and sentence[1:2].isalpha() else sentence[:1].lower() + sentence[1:]

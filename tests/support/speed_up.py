@@ -1,0 +1,59 @@
+"""Make the time of monitoring pass faster for a drill, by one factor for every interval, window and duration.
+
+Heartbeats, elections and process starts keep their speed, because a real machine cannot do them faster.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+from coordinator.api.v1.alert_types_pb2 import AlertRule
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.features.monitoring import samples
+from coordinator.features.monitoring.alerts import evaluation
+from coordinator.features.monitoring.alerts.rules import BUILT_IN
+from worker_agent.sdk.llm import health
+
+
+def site_module(factor: int) -> str:
+    """Return a sitecustomize.py that speeds up the constants in every daemon and handler process."""
+    return f"""
+import sys
+if any(each.startswith(("coordinator.server", "worker_agent.")) for each in sys.orig_argv):
+    from tests.support.speed_up import speed_up_constants
+    speed_up_constants({factor})
+"""
+
+
+def speed_up_constants(factor: int) -> None:
+    samples.EVENT_WINDOW_S /= factor
+    health.UNANSWERED_S /= factor
+    evaluation.NO_DATA_MS //= factor
+
+
+def fast_config(config: ClusterConfig, factor: int) -> ClusterConfig:
+    alerts, bottlenecks = config.alerts, config.bottlenecks
+    waits = {name: getattr(alerts, name) / factor for name in ("interval_s", "group_wait_s", "group_interval_s")}
+    return replace(
+        config,
+        alerts=replace(alerts, **waits),
+        bottlenecks=replace(
+            bottlenecks,
+            for_s=bottlenecks.for_s / factor,
+            provider_outage=tuple(_fast_condition(each, factor) for each in bottlenecks.provider_outage),
+        ),
+        monitoring=replace(config.monitoring, interval_s=config.monitoring.interval_s / factor),
+        tasks=replace(config.tasks, backoff_s=config.tasks.backoff_s / factor),
+    )
+
+
+def fast_rules(factor: int) -> list[AlertRule]:
+    rules = [AlertRule.FromString(rule.SerializeToString()) for rule in BUILT_IN.values()]
+    for rule in rules:
+        rule.duration_s, rule.condition = round(rule.duration_s / factor), _fast_condition(rule.condition, factor)
+    return rules
+
+
+def _fast_condition(text: str, factor: int) -> str:
+    return re.sub(r"\b(\d+)([sm])\b", lambda found: f"{int(found[1]) / factor:g}{found[2]}", text)

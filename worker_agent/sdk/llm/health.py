@@ -1,0 +1,60 @@
+"""Measure whether the model provider works, for the alerts that name it. The state belongs to the process."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from worker_agent.sdk.errors import PermanentError
+from worker_agent.sdk.llm.errors import describe_fault
+from worker_agent.sdk.metrics import current_pool, note, record
+
+UNANSWERED_S = 30.0
+
+
+@dataclass(slots=True, eq=False)
+class OpenRequest:
+    """A request whose reply is incomplete."""
+
+    pool: str
+    heard_at_s: float
+
+    def on_reply(self) -> None:
+        """Record a reply, or a piece of a streamed one."""
+        self.heard_at_s = time.monotonic()
+        record("gpt_replies_per_min")
+
+
+_open: set[OpenRequest] = set()
+
+
+@contextmanager
+def watch_request(host: str) -> Iterator[OpenRequest]:
+    """Record how the request in the block ends. Rate limits are measured by the dispatcher."""
+    _open.add(request := OpenRequest(current_pool.get(), time.monotonic()))
+    record("gpt_replies_per_min", 0)
+    note("gpt_calls_unanswered", f"the model endpoint at {host} does not answer")
+    try:
+        yield request
+    except PermanentError:  # The request is at fault, not the provider.
+        raise
+    except Exception as error:
+        if fault := describe_fault(str(error)):
+            record("gpt_failure_percent", 100)
+            note("gpt_failure_percent", fault)
+        raise
+    else:
+        request.on_reply()
+        record("gpt_failure_percent", 0)
+    finally:
+        _open.remove(request)
+
+
+def gauges() -> list[tuple[str, str, int]]:
+    """Return (pool, metric, value) for each pool with unanswered requests."""
+    silent_s = time.monotonic() - UNANSWERED_S
+    counts = Counter(request.pool for request in list(_open) if request.heard_at_s < silent_s)
+    return [(pool, "gpt_calls_unanswered", count) for pool, count in counts.items()]
