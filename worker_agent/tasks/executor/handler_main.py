@@ -25,6 +25,7 @@ from worker_agent.process.confinement import memory
 from worker_agent.sdk import metrics
 from worker_agent.sdk.app import App
 from worker_agent.sdk.errors import PermanentError, RetryAfter, StateChanged, Suspended, Throttled
+from worker_agent.sdk.llm import health
 from worker_agent.sdk.loader import load_app, locate_error
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
 from worker_agent.sdk.resources import SdkSettings
@@ -102,7 +103,7 @@ class _Service:
                 return command.respond(None)
             case CollectMetrics():
                 metrics.record("gc_frequency", self._collections.take())
-                return command.respond((metrics.drain(), metrics.gauges()))
+                return command.respond((metrics.drain(), health.gauges(), metrics.notes()))
             case CollectLatencies():
                 starts, self._starts = self._starts, {}
                 return command.respond((metrics.drain_latencies(), list(starts.items())))

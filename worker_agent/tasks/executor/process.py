@@ -346,7 +346,7 @@ class HandlerProcess:
             self._recorded.set_gauges(self, [])
 
     async def _collect_metrics(self) -> None:
-        (events, gauges), (latencies, starts) = await asyncio.gather(
+        (events, gauges, notes), (latencies, starts) = await asyncio.gather(
             self.call(CollectMetrics()), self.call(CollectLatencies())
         )
         self._recorded.add_latencies(latencies)
@@ -355,6 +355,7 @@ class HandlerProcess:
                 attempt.note_start(started_s, is_running=True)
         self._recorded.add(events)
         self._recorded.set_gauges(self, gauges)
+        self._recorded.add_notes(notes)
 
     async def _monitor(self) -> None:
         assert self._child is not None
