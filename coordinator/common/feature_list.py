@@ -238,6 +238,11 @@ FEATURES: tuple[Feature, ...] = (
                 "coordinator.features.quotas.cli.commands:quota",
                 "Show or change quotas, and list the heaviest users.",
             ),
+            CliCommand(
+                "usage",
+                "coordinator.features.quotas.cli.usage:usage",
+                "Show the tokens and money that model calls have used.",
+            ),
         ),
         event_kinds=("quota",),
     ),

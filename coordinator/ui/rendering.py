@@ -81,9 +81,10 @@ def create_environment() -> jinja2.Environment:
     environment.filters.update(
         age=formatting.age,
         ahead=formatting.ahead,
-        amount=lambda value: f"{value:,.0f}" if value >= 100 else f"{round(value, 2):g}",
+        amount=lambda value: f"{value:,.0f}" if value >= 100 else f"{round(value, 2 if value >= 0.1 else 4):g}",
         duration=formatting.duration,
         metric=format_value,
+        money=formatting.money,
         percent=formatting.percent,
         split_problem=split_problem,
         tone=lambda word: TONES.get(word, "idle"),

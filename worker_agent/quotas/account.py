@@ -13,14 +13,12 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import NamedTuple
 
-from coordinator.features.quotas.model import CONSUMABLES, GAUGES
+from coordinator.features.quotas.model import CONSUMABLES, GAUGES, USD_DIGITS
 from coordinator.features.quotas.policy import Amounts, Subject
 
 DAY_MS = 86_400_000
 HELD_RETRY_MS = 500
 """The delay when only open reservations are in the way, because they may be settled at any time."""
-DIGITS = 6
-"""Sums are rounded, so that holding and releasing fractions returns to zero."""
 
 _COUNTERS: dict[str, tuple[str, ...]] = {name: (name,) for name in GAUGES}
 """The limits that each resource counts against."""
@@ -39,6 +37,11 @@ class Shortage(NamedTuple):
     limit: float
     usage: float
     amount: float
+
+
+def rounded(resource: str, amount: float) -> float:
+    """Round a sum, so that holding and releasing fractions returns to zero."""
+    return round(amount, USD_DIGITS if resource == "usd" else 6)
 
 
 @lru_cache(64)
@@ -84,17 +87,17 @@ class Account:
         self.time_ms = now_ms
 
     def charge(self, amounts: Amounts) -> None:
-        """Count consumable resources as used, even beyond their limits."""
+        """Count consumable resources as used, even beyond their limits. A negative amount corrects a charge."""
         for resource, amount in amounts.items():
             if amount and resource in CONSUMABLES:
                 for name in _COUNTERS[resource]:
                     if name not in _RATES or name in self.limits:
-                        self.charged[name] = self.charged.get(name, 0) + amount
+                        self.charged[name] = max(0, self.charged.get(name, 0) + amount)
 
     def hold(self, amounts: Amounts, sign: int) -> None:
         """Add (1) or remove (-1) a reservation's amounts."""
         for resource, amount in amounts.items():
-            if (total := round(self.held.pop(resource, 0) + sign * amount, DIGITS)) > 0:
+            if (total := rounded(resource, self.held.pop(resource, 0) + sign * amount)) > 0:
                 self.held[resource] = total
 
     def available(self, resource: str) -> float:
@@ -107,7 +110,7 @@ class Account:
             for name in _COUNTERS[resource]:
                 if name in self.limits:
                     limit, usage = self._capacity(name), self._usage(resource, name)
-                    if (excess := round(usage + amount - limit, DIGITS)) > 0:
+                    if (excess := rounded(resource, usage + amount - limit)) > 0:
                         delay_ms = math.inf if amount > limit else self._delay_ms(resource, name, excess)
                         yield Shortage(delay_ms, self.subject, name, limit, usage, amount)
 
@@ -129,7 +132,7 @@ class Account:
         return self.limits.get(name, math.inf)
 
     def _delay_ms(self, resource: str, name: str, excess: float) -> float:
-        certain_excess = round(excess - self.held.get(resource, 0), DIGITS)
+        certain_excess = rounded(resource, excess - self.held.get(resource, 0))
         if name not in _RATES:
             return self._period_end_ms(name) - self.time_ms if certain_excess > 0 else HELD_RETRY_MS
         if not (rate := self.limits[_RATES[name]]):

@@ -3,32 +3,54 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
+from dataclasses import replace
+from typing import NamedTuple, TypeVar
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
+from coordinator.api.v1.quota_pb2 import ReserveQuota
+from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.errors import CoordinatorError, QuotaExceeded
 from coordinator.common.rpc.retry import may_retry
+from coordinator.features.quotas.usage import Usage
 from coordinator.features.tasks.model import CLASSES
+from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.quotas.instance import InstanceQuotas
+from worker_agent.sdk.runtime import ReserveTokens
 
 T = TypeVar("T")
 REALLOCATE_S = 0.2
 
 
-class AttemptQuotas:
-    """Holds an attempt's allocation and its open model calls."""
+class _OpenCall(NamedTuple):
+    usage: Usage
+    """What to charge if the handler never settles it."""
+    record: ModelCall | None
+    started_unix_ms: int
 
-    def __init__(self, instance: InstanceQuotas, assignment: TaskAssignment, grant: Callable[[], bytes]) -> None:
+
+class AttemptQuotas:
+    """Holds an attempt's allocation and its open model calls. It passes the record of each ended call to `on_call`."""
+
+    def __init__(
+        self,
+        instance: InstanceQuotas,
+        assignment: TaskAssignment,
+        grant: Callable[[], bytes],
+        on_call: Callable[[JournalEntry], None],
+    ) -> None:
+        self._on_call = on_call
         self._grant = grant
         self._instance = instance
         self._assignment = assignment
         self._allocation_id = ""
-        self._estimates: dict[str, float] = {}
+        self._calls: dict[str, _OpenCall] = {}
         self._settled = asyncio.Event()
         self._waits = 0
-        self.tokens_charged = 0.0
+        self.tokens_charged = self.cost_usd = 0.0
+        self.unpriced_calls = 0
 
     @property
     def is_allocated(self) -> bool:
@@ -36,11 +58,10 @@ class AttemptQuotas:
         return bool(self._allocation_id)
 
     def close(self) -> None:
-        """Return the allocation. Charge open calls at their estimate, because the provider may have served them."""
+        """Return the allocation. Charge open calls what they last reported."""
         self._release()
-        self.tokens_charged += sum(self._estimates.values())
-        while self._estimates:
-            self._instance.settle(*self._estimates.popitem())
+        for reservation_id, (usage, record, _) in list(self._calls.items()):
+            self.settle_tokens(reservation_id, usage, record and replace(record, error="the attempt ended first"))
 
     async def allocate(self) -> None:
         """Reserve the task's allocation. See `InstanceQuotas.allocate`."""
@@ -64,33 +85,54 @@ class AttemptQuotas:
         finally:
             self._waits -= 1
 
-    async def reserve_tokens(self, tokens: float) -> str:
+    async def reserve_tokens(self, call: ReserveTokens) -> str:
         """Reserve a model call and return the id. Raises QuotaExceeded once the attempt has no other call open.
 
         Throttling the task earlier would abandon those calls, and one that fans out beyond a limit would never finish.
         """
         while True:
-            had_calls = bool(self._estimates)
+            had_calls = bool(self._calls)
+            user, task, usage = self._assignment.user, self._assignment.name, call.usage.to_proto()
+            request = ReserveQuota(user=user, task=task, model=call.model, usage=usage, grant=self._grant())
             try:
-                reservation_id = await self._instance.reserve_tokens(self._assignment.user, tokens, self._grant())
+                reservation_id = await self._instance.reserve_tokens(request, call.tokens, call.cost_usd)
             except QuotaExceeded as error:
-                if self._estimates:
+                if self._calls:
                     with suppress(TimeoutError):
                         async with asyncio.timeout(error.retry_after_s):
                             await self._settled.wait()
                 elif not had_calls:
                     raise
             else:
-                self._estimates[reservation_id] = tokens
+                self._calls[reservation_id] = _OpenCall(call.usage, call.record, time.time_ns() // 1_000_000)
                 return reservation_id
 
-    def settle_tokens(self, reservation_id: str, tokens: float) -> None:
-        """Close one of the attempt's model calls."""
-        if self._estimates.pop(reservation_id, None) is not None:
-            self._instance.settle(reservation_id, tokens)
-            self.tokens_charged += tokens
+    def report(self, reservation_id: str, usage: Usage) -> None:
+        """Note what an open model call has used so far."""
+        if (call := self._calls.get(reservation_id)) and call.usage != usage:
+            self._calls[reservation_id] = call._replace(usage=usage)
+            self._instance.report(reservation_id, usage)
+
+    def settle_tokens(self, reservation_id: str, usage: Usage, record: ModelCall | None) -> None:
+        """Close one of the attempt's model calls. Without an id, only record it."""
+        if call := self._calls.pop(reservation_id, None):
+            self._instance.settle(reservation_id, usage)
+            self.tokens_charged += usage.tokens
+            self.cost_usd += usage.cost_usd or 0
+            self.unpriced_calls += usage.cost_usd is None
             self._settled.set()
             self._settled.clear()
+        if record and (call or not reservation_id):
+            now_ms = time.time_ns() // 1_000_000
+            self._on_call(
+                JournalEntry(
+                    kind="call",
+                    name=f"{record.operation} {record.model}",
+                    value=replace(record, **vars(usage)).to_json(),
+                    started_unix_ms=call.started_unix_ms if call else now_ms,
+                    finished_unix_ms=now_ms,
+                )
+            )
 
     async def _try_allocate(self) -> bool:
         try:

@@ -10,18 +10,21 @@ import asyncio
 import math
 from collections.abc import Callable
 
-from coordinator.api.v1.quota_pb2 import QuotaDecision, QuotaOperation, RenewQuota, ReserveQuota
+from coordinator.api.v1.quota_pb2 import QuotaDecision, QuotaOperation, RenewQuota, ReserveQuota, SettleQuota
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, QuotaExceeded, QuotaTooSmall
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import TASK_RESOURCES, TTL_S_MAX
 from coordinator.features.quotas.policy import Amounts, Subject
+from coordinator.features.quotas.usage import Usage
 
 TTL_LEASES = 3
 """A reservation lives for this many task leases, and is renewed once per lease."""
 TTL_S_MIN = 5.0
 RECHECK_S_MAX = 10.0
 """A throttled task tries again after at most this long, so that it notices a raised limit."""
+REPORT_DELAY_S = 2.0
+"""The ledger learns what a stream has used after this long. Most calls have ended by then, and cost it no write."""
 CROWDED_S = 5.0
 """After being full, an instance takes one new task at a time for this long."""
 
@@ -42,6 +45,7 @@ class InstanceQuotas:
         self._ttl_s = min(max(TTL_LEASES * lease_s, TTL_S_MIN), TTL_S_MAX)
         self._on_change = on_change
         self._open: set[str] = set()
+        self._unreported: dict[str, Usage] = {}
         self._full_until_s = -math.inf
 
     @property
@@ -63,21 +67,28 @@ class InstanceQuotas:
             for reservation_id in self._open:
                 self._client.router.apply_soon(QuotaOperation(reservation_id=reservation_id, renew=RenewQuota()))
 
-    async def reserve_tokens(self, user: str, tokens: float, grant: bytes) -> str:
+    async def reserve_tokens(self, request: ReserveQuota, tokens: float, cost_usd: float | None) -> str:
         """Reserve one model call and return the id. Raises QuotaExceeded, also while the ledger is unavailable."""
+        request.instance, request.ttl_s = self._id, self._ttl_s
         try:
-            return self._accept(
-                await self._client.reserve(user, tokens, instance=self._id, ttl_s=self._ttl_s, grant=grant)
-            )
+            return self._accept(await self._client.router.reserve_call(request, tokens, cost_usd))
         except (QuotaExceeded, QuotaTooSmall):
             raise
         except CoordinatorError as error:
             raise QuotaExceeded(f"the quota ledger is unavailable: {error}") from None
 
-    def settle(self, reservation_id: str, tokens: float) -> None:
-        """Close a reservation in the background, ahead of any later one from this instance."""
+    def report(self, reservation_id: str, usage: Usage) -> None:
+        """Tell the ledger soon what to charge for a model call if this instance dies."""
+        if reservation_id not in self._unreported:
+            asyncio.get_running_loop().call_later(REPORT_DELAY_S, self._send_report, reservation_id)
+        self._unreported[reservation_id] = usage
+
+    def settle(self, reservation_id: str, usage: Usage) -> None:
+        """Close a model call in the background, ahead of any later reservation from this instance."""
         self._open.discard(reservation_id)
-        self._client.router.settle_soon(reservation_id, {"tokens": tokens})
+        self._unreported.pop(reservation_id, None)
+        settle = SettleQuota(usage=usage.to_proto())
+        self._client.router.apply_soon(QuotaOperation(reservation_id=reservation_id, settle=settle))
 
     async def allocate(self, user: str, priority: str, grant: bytes) -> str:
         """Reserve a task's allocation. Return the id, or "" if no limit applies.
@@ -103,10 +114,16 @@ class InstanceQuotas:
 
     def release(self, allocation_id: str) -> None:
         """Return a task's allocation."""
-        self.settle(allocation_id, 0)
+        self._open.discard(allocation_id)
+        self._client.router.settle_soon(allocation_id, {})
         if self.spare_slots is not None:
             self._full_until_s = min(self._full_until_s, self._clock.monotonic())
             self._on_change()
+
+    def _send_report(self, reservation_id: str) -> None:
+        if usage := self._unreported.pop(reservation_id, None):
+            renew = RenewQuota(usage=usage.to_proto())
+            self._client.router.apply_soon(QuotaOperation(reservation_id=reservation_id, renew=renew))
 
     def _accept(self, decision: QuotaDecision) -> str:
         if not decision.allowed:

@@ -2,11 +2,13 @@
 
 Invariants:
 - An operation changes all of its accounts or none of them.
-- A reservation is closed once: by its settlement, or by expiry, which charges what it holds, since that may be spent.
+- A reservation is closed once: by its settlement, or by expiry. Expiry charges what a model call last reported, and
+  otherwise what is held, since that may be spent. A task's late settlement is charged the difference.
 - Between turns, memory holds only the open reservations and the day's top users. Accounts live in storage.
 
 One turn is `begin`, `supply` with the rows that it names, any calls of `apply` and `describe`, and `take_rows`. The
-caller commits those rows before it answers. If that fails, it discards the ledger and recovers a new one from storage.
+caller commits those rows and the changes in `history` together before it answers. If that fails, it discards the ledger
+and recovers a new one from storage.
 
     account/SCOPE/NAME     an Account
     state/open/ID          a Reservation
@@ -35,13 +37,16 @@ from coordinator.common.runtime.grpc_errors import encode_error
 from coordinator.features.quotas import model
 from coordinator.features.quotas.model import format_amount
 from coordinator.features.quotas.policy import PRIORITY_MULTIPLIERS, Amounts, Policy, Subject
-from worker_agent.quotas.account import DAY_MS, DIGITS, Account, Shortage
+from coordinator.features.quotas.usage import COUNTERS, ERASED_USER, NAME_CHARS_MAX, check_model
+from worker_agent.quotas.account import DAY_MS, Account, Shortage, rounded
+from worker_agent.quotas.history import NOTHING, Changes, Counts, Labels, combine, day_of, read_counts
 
 ACCOUNTS, STATE = "account/", "state/"
 OPEN, TOP = f"{STATE}open/", f"{STATE}top/"
 RESERVATIONS_MAX = 100_000
 EXPIRY_SCAN_MS = 250
 SLICE_SHARE = 0.25
+LATE_SETTLEMENT_MS = 3_600_000
 
 _DONE = QuotaDecision(allowed=True)
 
@@ -53,6 +58,12 @@ class Reservation(NamedTuple):
     ttl_ms: int
     hold: Amounts
     subjects: list[Subject]
+    labels: Labels | None = None
+    """Set for a model call."""
+    counts: Counts = NOTHING
+    """What a model call has used so far."""
+    has_expired: bool = False
+    """It holds nothing, its `counts` are charged, and it only awaits a late settlement."""
 
 
 def _account_key(subject: Subject) -> str:
@@ -74,12 +85,16 @@ class Ledger:
         self._accounts: dict[Subject, Account] = {}
         self._changed: set[Subject] = set()
         self._rows: dict[str, bytes | None] = {}
+        self.history = Changes()
+        """What the current turn adds to the usage history."""
 
     def recover(self, key: str, row: bytes) -> None:
         """Load one stored row from under `STATE`."""
         if key.startswith(OPEN):
             stored = Reservation(*json.loads(row))
-            self._open[key.removeprefix(OPEN)] = stored._replace(subjects=[Subject(*each) for each in stored.subjects])
+            self._open[key.removeprefix(OPEN)] = stored._replace(
+                subjects=[Subject(*each) for each in stored.subjects], labels=stored.labels and Labels(*stored.labels)
+            )
         else:
             day, tokens = row.split()
             self._top[key.removeprefix(TOP)] = int(day), float(tokens)
@@ -88,7 +103,7 @@ class Ledger:
         self, policy: Policy, now_ms: int, requests: Iterable[QuotaOperation | GetQuotaUsageRequest]
     ) -> list[str]:
         """Start a turn, and return the keys of the rows that it needs."""
-        self._policy, self._now_ms, self._expired = policy, now_ms, []
+        self._policy, self._now_ms, self._expired, self.history = policy, now_ms, [], Changes()
         if abs(now_ms - self._scanned_at_ms) >= EXPIRY_SCAN_MS:
             expired = [id_ for id_, each in self._open.items() if each.expires_ms <= now_ms]
             self._expired = expired[: model.OPERATIONS_MAX]
@@ -112,7 +127,7 @@ class Ledger:
             reservation = self._open[reservation_id]
             for subject in reservation.subjects:  # An idle ledger has no turns, so the expiry may be long past.
                 self._accounts[subject].advance(reservation.expires_ms)
-            self._close(reservation_id, reservation.hold)
+            self._expire(reservation_id, reservation)
         for account in self._accounts.values():
             account.advance(self._now_ms)
 
@@ -124,6 +139,12 @@ class Ledger:
             account.advance(self._now_ms)
             if not account.charged and not account.held:
                 self._rows[key] = None  # `take_rows` overrides this if the turn changes the account.
+
+    def anonymize(self, user: str) -> None:
+        """Count a user's open model calls under ERASED_USER."""
+        for reservation_id, each in self._open.items():
+            if each.labels and each.labels.user == user:
+                self._store(reservation_id, each._replace(labels=each.labels._replace(user=ERASED_USER)))
 
     def take_rows(self) -> dict[str, bytes | None]:
         """End the turn, and return the rows to write. None deletes a row."""
@@ -145,10 +166,9 @@ class Ledger:
                 case "reserve":
                     return self._reserve(reservation_id, operation.reserve)
                 case "settle":
-                    self._close(reservation_id, _read_amounts(operation.settle.used, model.CONSUMABLES))
+                    self._settle(reservation_id, operation.settle)
                 case "renew":
-                    reservation = self._find(reservation_id)
-                    self._store(reservation_id, reservation._replace(expires_ms=self._now_ms + reservation.ttl_ms))
+                    self._renew(reservation_id, operation.renew)
                 case _:
                     raise InvalidRequest("the operation is empty; set reserve, settle or renew")
         except CoordinatorError as error:
@@ -158,7 +178,8 @@ class Ledger:
     def describe(self, request: GetQuotaUsageRequest) -> quota_pb2.GetQuotaUsageResponse:
         """Answer one of the turn's queries."""
         policy = self._policy
-        response = quota_pb2.GetQuotaUsageResponse(profile=policy.profile, open_reservations=len(self._open))
+        count = sum(not each.has_expired for each in self._open.values())
+        response = quota_pb2.GetQuotaUsageResponse(profile=policy.profile, open_reservations=count)
         for subject in self._queried_subjects(request):
             account, (scope, name) = self._accounts[subject], subject
             tier = policy.tier(name) if scope == "user" else ""
@@ -185,11 +206,14 @@ class Ledger:
                 check_key(name, scope)
         if not 0 <= request.ttl_s <= model.TTL_S_MAX:
             raise InvalidRequest(f"ttl_s is {request.ttl_s:g}; use 0 to {model.TTL_S_MAX:g}")
+        labels, counts = self._labels(request), read_counts(request.usage)
         if existing := self._open.get(reservation_id):
             if existing.subjects[0] != subjects[0]:
                 raise InvalidRequest(f"reservation {reservation_id!r} belongs to another user; choose a unique id")
             return QuotaDecision(allowed=True, reservation_id=reservation_id, held=existing.hold)
         accounts, required = [self._accounts[subject] for subject in subjects], dict(spend)
+        if request.usage.unpriced_calls:
+            _refuse_unpriced(accounts, request.model)
         for resource, amount in hold.items():
             if request.is_slice:
                 left = min(account.available(resource) for account in accounts) - spend.get(resource, 0)
@@ -205,8 +229,42 @@ class Ledger:
             account.hold(hold, 1)
         self._changed.update(subjects)
         ttl_ms = math.ceil(1000 * (request.ttl_s or model.DEFAULT_TTL_S))
-        self._store(reservation_id, Reservation(self._now_ms + ttl_ms, ttl_ms, hold, subjects))
+        self._store(reservation_id, Reservation(self._now_ms + ttl_ms, ttl_ms, hold, subjects, labels, counts))
         return QuotaDecision(allowed=True, reservation_id=reservation_id, held=hold)
+
+    def _labels(self, request: ReserveQuota) -> Labels | None:
+        if not request.HasField("usage"):
+            return None
+        check_model(request.model)
+        if len(request.task) > NAME_CHARS_MAX or "/" in request.task or not request.task.isprintable():
+            raise InvalidRequest(f"invalid task name {request.task[:60]!r}; use the name of a handler")
+        return Labels(day_of(self._now_ms).isoformat(), request.user, request.task, request.model)
+
+    def _renew(self, reservation_id: str, request: quota_pb2.RenewQuota) -> None:
+        if (reservation := self._find(reservation_id)).has_expired:
+            raise Refused(RefusalReason.NOT_FOUND, f"reservation {reservation_id!r} has expired; settle it")
+        counts = read_counts(request.usage) if request.HasField("usage") else reservation.counts
+        self._store(reservation_id, reservation._replace(expires_ms=self._now_ms + reservation.ttl_ms, counts=counts))
+
+    def _settle(self, reservation_id: str, request: quota_pb2.SettleQuota) -> None:
+        used, counts = _read_amounts(request.used, model.CONSUMABLES), read_counts(request.usage)
+        reservation = self._find(reservation_id)
+        if reservation.has_expired:
+            counts = combine(counts, reservation.counts, -1)
+        if request.HasField("usage") or reservation.has_expired:
+            used = _charges(counts)
+        if request.usage.unpriced_calls and "usd" in reservation.hold:  # Omitting the cost must not escape a budget.
+            used["usd"] = reservation.hold["usd"]
+        self._close(reservation_id, used, counts)
+
+    def _expire(self, reservation_id: str, reservation: Reservation) -> None:
+        if reservation.has_expired or not reservation.labels:
+            self._close(reservation_id, reservation.hold, NOTHING)
+            return
+        self._close(reservation_id, _charges(reservation.counts), reservation.counts)
+        if reservation.labels.task:  # Its worker may only be cut off, or the ledger may have been down.
+            late = reservation._replace(expires_ms=self._now_ms + LATE_SETTLEMENT_MS, hold={}, has_expired=True)
+            self._store(reservation_id, late)
 
     def _refuse(self, shortage: Shortage) -> QuotaDecision:
         limit = f"{shortage.limit_name} of {shortage.subject} is {format_amount(shortage.limit)}"
@@ -236,8 +294,10 @@ class Ledger:
         self._open[reservation_id] = reservation
         self._rows[OPEN + reservation_id] = json.dumps(reservation).encode()
 
-    def _close(self, reservation_id: str, used: Amounts) -> None:
+    def _close(self, reservation_id: str, used: Amounts, counts: Counts) -> None:
         reservation = self._find(reservation_id)
+        if reservation.labels and any(counts):
+            self.history.add(reservation.labels, counts)
         for subject in reservation.subjects:
             self._accounts[subject].hold(reservation.hold, -1)
             self._accounts[subject].charge(used)
@@ -254,6 +314,22 @@ class Ledger:
             self._top_floor, self._rows[TOP + last] = self._top.pop(last), None
 
 
+def _charges(counts: Counts) -> dict[str, float]:
+    usage = dict(zip(COUNTERS, counts, strict=True))
+    return {"tokens": usage["input_tokens"] + usage["output_tokens"], "usd": usage["cost_usd"]}
+
+
+def _refuse_unpriced(accounts: Iterable[Account], model_name: str) -> None:
+    """Raise QuotaTooSmall if a limit in money applies, because a call without a price would escape it."""
+    for account in accounts:
+        if name := next((name for name in account.limits if name.startswith("usd_")), ""):
+            what = f"the price of model {model_name!r} is unknown" if model_name else "the call has no price"
+            raise QuotaTooSmall(
+                f"{name} of {account.subject} is {format_amount(account.limits[name])}, but {what}; "
+                "add it as [[llm.prices]] in cluster.toml, or pass cost_usd to `reserve`"
+            )
+
+
 def _read_amounts(amounts: Amounts, resources: Sequence[str]) -> dict[str, float]:
     model.check_amounts(amounts, resources)
-    return {name: round(amounts[name], DIGITS) for name in amounts}
+    return {name: rounded(name, amounts[name]) for name in amounts}

@@ -8,16 +8,22 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from copy import copy
+from datetime import date
+from itertools import dropwhile
 from typing import Any, NamedTuple
 
 from coordinator.api.v1.quota_pb2 import (
     ApplyQuotaRequest,
     ApplyQuotaResponse,
+    EraseUsageHistoryRequest,
+    EraseUsageHistoryResponse,
     GetQuotaUsageRequest,
     GetQuotaUsageResponse,
+    GetUsageHistoryRequest,
+    GetUsageHistoryResponse,
     QuotaDecision,
     QuotaOperation,
 )
@@ -31,19 +37,25 @@ from coordinator.common.tls.interceptor import instance_of
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import LEDGER_KEY, OPERATIONS_MAX
+from worker_agent.quotas import history
 from worker_agent.quotas.ledger import ACCOUNTS, STATE, Ledger
 from worker_agent.state.embedded import EmbeddedStore, locate_primary
 from worker_agent.state.interface import ShardHost
+from worker_agent.state.writes import check_user
 
 CALLS_MAX = 2_000
 PAGE_ROWS = 200
 SWEEP_INTERVAL_S = 5.0
 """One page per interval visits a million accounts in seven hours."""
 REFRESH_TIMEOUT_S = 1.0
+QUERY_ROWS = 2_000
+"""A query of the history returns after reading about this many rows."""
+
+_Request = QuotaOperation | GetQuotaUsageRequest | EraseUsageHistoryRequest
 
 
 class _Call(NamedTuple):
-    requests: Sequence[QuotaOperation | GetQuotaUsageRequest]
+    requests: Sequence[_Request]
     reply: asyncio.Future[list[Any] | CoordinatorError]
 
 
@@ -59,6 +71,7 @@ class QuotaService(QuotaServiceServicer):
         self._clock = clock
         self._store = EmbeddedStore(shards, LEDGER_KEY, min_in_sync)
         self._ledger: Ledger | None = None
+        self._querying = asyncio.Lock()
         self._calls: deque[_Call] = deque()
         self._turns: asyncio.Task[None] | None = None
         self._swept_at_s, self._swept_key = clock.monotonic(), ""
@@ -88,7 +101,8 @@ class QuotaService(QuotaServiceServicer):
                 raise Forbidden(f"instance {instance_id} may only use its own reservations, and needs a grant for them")
             if operation.HasField("reserve"):
                 grant, reserve = self._grants.verify(operation.reserve.grant, instance_id), operation.reserve
-                if (reserve.user, reserve.instance) != (grant.user, instance_id):
+                task_name = reserve.task or grant.task_name
+                if (reserve.user, reserve.instance, task_name) != (grant.user, instance_id, grant.task_name):
                     raise Forbidden(f"the grant for task {grant.task_id} covers only its own user and instance")
         except Forbidden as error:
             audit.refused(f"instance/{instance_id}", "QuotaService/ApplyQuota", str(error), context.peer())
@@ -111,7 +125,50 @@ class QuotaService(QuotaServiceServicer):
             response = await self._client.router.call("GetQuotaUsage", request)
         return response
 
-    async def _request(self, requests: Sequence[QuotaOperation | GetQuotaUsageRequest]) -> list[Any]:
+    async def GetUsageHistory(self, request: GetUsageHistoryRequest, context: Context) -> GetUsageHistoryResponse:
+        if not request.is_routed:
+            response: GetUsageHistoryResponse = await self._client.router.call("GetUsageHistory", request)
+            return response
+        if not request.page_token:
+            await self._request([GetQuotaUsageRequest()])  # A turn charges the calls of workers that have died.
+        sums = history.Sums(request.by)
+        async with self._querying:  # One at a time, because this loop also serves shards.
+            token = await self._read_history(request, QUERY_ROWS, sums.add)
+        return GetUsageHistoryResponse(groups=sums.groups(), next_page_token=token)
+
+    async def EraseUsageHistory(self, request: EraseUsageHistoryRequest, context: Context) -> EraseUsageHistoryResponse:
+        check_user(request.user)
+        response: EraseUsageHistoryResponse
+        if request.is_routed:
+            (response,) = await self._request([request])
+        else:
+            response = await self._client.router.call("EraseUsageHistory", request)
+        return response
+
+    @property
+    def _today(self) -> date:
+        return history.day_of(self._clock.wall_ms())
+
+    async def _read_history(
+        self, query: GetUsageHistoryRequest, rows_max: int, on_page: Callable[[list[tuple[str, bytes]]], None]
+    ) -> str:
+        """Read about `rows_max` of a query's rows. Return the token to continue from, or "" at the end."""
+        prefixes, after = history.plan(query, self._today), query.page_token
+        if after and not (prefixes := list(dropwhile(lambda prefix: not after.startswith(prefix), prefixes))):
+            raise InvalidRequest("the page token does not belong to this query; start again without it")
+        for number, prefix in enumerate(prefixes):
+            while page := await self._store.scan(prefix, after, PAGE_ROWS):
+                on_page(page)
+                after, rows_max = page[-1][0], rows_max - len(page)
+                if rows_max <= 0:
+                    return after
+                await asyncio.sleep(0)
+            after = ""
+            if number % 20 == 19:
+                await asyncio.sleep(0)
+        return ""
+
+    async def _request(self, requests: Sequence[_Request]) -> list[Any]:
         locate_primary(self._shards, LEDGER_KEY)
         if len(self._calls) >= CALLS_MAX:
             raise Overloaded(f"the quota ledger has {CALLS_MAX} calls waiting; try again later")
@@ -149,19 +206,33 @@ class QuotaService(QuotaServiceServicer):
     async def _turn(self, calls: list[_Call]) -> list[list[Any]]:
         policy = await self._client.policy_cache.get()
         ledger = self._ledger = self._ledger or await self._load()
-        keys = ledger.begin(policy, self._clock.wall_ms(), (each for call in calls for each in call.requests))
+        requests = [each for call in calls for each in call.requests]
+        others = (each for each in requests if not isinstance(each, EraseUsageHistoryRequest))
+        keys = ledger.begin(policy, self._clock.wall_ms(), others)
+        erased = {each.user for each in requests if isinstance(each, EraseUsageHistoryRequest)}
+        erasures = {user: await self._erase(ledger, user) for user in erased}
+        expired: list[str] = []
         ledger.supply(await self._store.read(keys))
         if self._clock.monotonic() - self._swept_at_s >= SWEEP_INTERVAL_S:
             ledger.sweep(page := await self._store.scan(ACCOUNTS, self._swept_key, PAGE_ROWS))
             self._swept_at_s, self._swept_key = self._clock.monotonic(), page[-1][0] if page else ""
+            for family in history.FAMILIES:
+                expired += history.expired_keys(dict(await self._store.scan(family, "", PAGE_ROWS)), self._today)
         outcomes: list[list[Any]] = [
             [
-                ledger.apply(each) if isinstance(each, QuotaOperation) else ledger.describe(each)
+                ledger.apply(each)
+                if isinstance(each, QuotaOperation)
+                else ledger.describe(each)
+                if isinstance(each, GetQuotaUsageRequest)
+                else erasures[each.user]
                 for each in call.requests
             ]
             for call in calls
         ]
-        if not (rows := ledger.take_rows()):
+        rows = ledger.take_rows() | dict.fromkeys(expired)
+        if added := list(ledger.history.added):
+            rows |= ledger.history.rows(await self._store.read(added))
+        if not rows:
             await self._store.confirm()  # Another worker may have hosted the ledger since the last turn.
             return outcomes
         try:
@@ -169,6 +240,11 @@ class QuotaService(QuotaServiceServicer):
         except CoordinatorError as error:
             raise OutcomeUnknown(f"the quota ledger could not confirm a commit: {error}") from None
         return outcomes
+
+    async def _erase(self, ledger: Ledger, user: str) -> EraseUsageHistoryResponse:
+        ledger.anonymize(user)
+        token = await self._read_history(GetUsageHistoryRequest(user=user), PAGE_ROWS, ledger.history.anonymize)
+        return EraseUsageHistoryResponse(is_done=not token)
 
     async def _load(self) -> Ledger:
         await self._store.open(max(await self._store.stored_fence() + 1, self._clock.wall_ms()))

@@ -35,6 +35,7 @@ from worker_agent.sdk.inbox import Inbox, PendingMessage
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.client import Llm
 from worker_agent.sdk.llm.endpoint import Endpoint
+from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.outbox import Outbox
 from worker_agent.sdk.payloads import ResultType, decoder, encode
 from worker_agent.sdk.quota import BlockingQuota, Quota
@@ -94,10 +95,11 @@ class Context(_TaskInfo):
     """The first argument of an async handler."""
 
     def __init__(
-        self, invocation: Invocation, runtime: Runtime, replay: Replay, resources: Resources, inbox: Inbox
+        self, invocation: Invocation, runtime: Runtime, replay: Replay, resources: Resources, inbox: Inbox, meter: Meter
     ) -> None:
         super().__init__(invocation)
         self.quota = Quota(runtime, replay)
+        self._meter = meter
         self.state = State(invocation.user, runtime, replay, resources.settings.value_bytes_max)
         self._runtime = runtime
         self._payload_bytes_max = resources.settings.payload_bytes_max
@@ -115,7 +117,7 @@ class Context(_TaskInfo):
     @cached_property
     def llm(self) -> Llm:
         """The language model."""
-        return Llm(self, self._replay, self._resources.get(Endpoint))
+        return Llm(self, self._replay, self._meter, self._resources.get(Endpoint))
 
     @overload
     async def step(self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...

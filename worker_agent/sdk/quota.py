@@ -2,12 +2,41 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.quotas.model import check_amount
+from coordinator.features.quotas.usage import Usage, check_model
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.replay import Replay
 from worker_agent.sdk.runtime import ReserveTokens, Runtime, SettleTokens
+
+
+async def open_reservation(runtime: Runtime, replay: Replay, request: ReserveTokens) -> str:
+    """Return the id of a new reservation. If the caller is cancelled first, it is closed without a charge.
+
+    Raises:
+        Throttled, QuotaTooSmall: See `Quota.reserve`.
+    """
+
+    def release(reply: asyncio.Future[tuple[str, float, str]]) -> None:
+        if not reply.cancelled() and not reply.exception() and (unused_id := reply.result()[0]):
+            settling = asyncio.ensure_future(runtime.call(SettleTokens(unused_id, Usage(), None)))
+            settling.add_done_callback(lambda done: done.cancelled() or done.exception())
+
+    reserving = asyncio.ensure_future(runtime.call(request))
+    try:
+        reservation_id, delay_s, reason = await asyncio.shield(reserving)
+    except asyncio.CancelledError:
+        if reserving.done():
+            release(reserving)  # At once, because the attempt may be about to end.
+        else:
+            reserving.add_done_callback(release)
+        raise
+    if not reservation_id:
+        replay.note_throttle(error := Throttled(delay_s, reason))
+        raise error
+    return reservation_id
 
 
 class Reservation:
@@ -18,14 +47,14 @@ class Reservation:
         self._id = reservation_id
         self._is_settled = False
 
-    async def settle(self, tokens: float) -> None:
-        """Charge the tokens that the call used, and release the estimate. Raises InvalidRequest the second time."""
-        check_amount("tokens", tokens)
+    async def settle(self, tokens: float, *, cost_usd: float | None = None) -> None:
+        """Charge what the call used, and release the estimate. Raises InvalidRequest the second time."""
+        usage = Usage.of_total(tokens, cost_usd)
         if self._is_settled:
             raise InvalidRequest("the reservation is already settled; reserve again for another call")
         self._is_settled = True
         if self._id:
-            await self._runtime.call(SettleTokens(self._id, tokens))
+            await self._runtime.call(SettleTokens(self._id, usage, None))
 
 
 class Quota:
@@ -35,21 +64,18 @@ class Quota:
         self._runtime = runtime
         self._replay = replay
 
-    async def reserve(self, tokens: float) -> Reservation:
-        """Reserve an estimate of tokens, one request and one concurrent call.
+    async def reserve(self, tokens: float, *, cost_usd: float | None = None, model: str = "") -> Reservation:
+        """Reserve an estimate of tokens and money, one request and one concurrent call. `model` labels the history.
 
         Raises:
             Throttled: A limit is reached. The task runs again later.
-            QuotaTooSmall: The estimate exceeds what a limit can ever allow.
+            QuotaTooSmall: The estimate exceeds what a limit can ever allow, or a limit in money needs `cost_usd`.
         """
-        check_amount("tokens", tokens)
+        check_model(model)
+        request = ReserveTokens(tokens, cost_usd, Usage.of_total(tokens, cost_usd, is_estimate=True), model, None)
         if self._replay.reads.is_behind and not self._replay.step_name:  # It was charged before the wait.
             return Reservation(self._runtime, "")
-        reservation_id, delay_s, reason = await self._runtime.call(ReserveTokens(tokens))
-        if not reservation_id:
-            self._replay.note_throttle(error := Throttled(delay_s, reason))
-            raise error
-        return Reservation(self._runtime, reservation_id)
+        return Reservation(self._runtime, await open_reservation(self._runtime, self._replay, request))
 
 
 class BlockingReservation(BlockingView[Reservation]):
@@ -61,6 +87,6 @@ class BlockingReservation(BlockingView[Reservation]):
 class BlockingQuota(BlockingView[Quota]):
     """The blocking form of `Quota`."""
 
-    def reserve(self, tokens: float) -> BlockingReservation:
+    def reserve(self, tokens: float, *, cost_usd: float | None = None, model: str = "") -> BlockingReservation:
         """See `Quota.reserve`."""
-        return BlockingReservation(self._wait(self._target.reserve(tokens)), self._loop)
+        return BlockingReservation(self._wait(self._target.reserve(tokens, cost_usd=cost_usd, model=model)), self._loop)

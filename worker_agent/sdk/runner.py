@@ -24,6 +24,7 @@ from worker_agent.sdk.context import Context
 from worker_agent.sdk.errors import Suspended, Throttled
 from worker_agent.sdk.inbox import Inbox
 from worker_agent.sdk.invoke import invoke
+from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay import Replay
 from worker_agent.sdk.resources import Resources, SdkSettings
@@ -54,6 +55,8 @@ class Runner:
         }
         self._decoder = ArgumentDecoder()
         self._inboxes: WeakValueDictionary[tuple[str, int], Inbox] = WeakValueDictionary()
+        self._meters: dict[object, Meter] = {}
+        """By the asyncio task that runs the attempt."""
         self._checks: dict[str, asyncio.Task[str]] = {}
 
     async def start(self) -> None:
@@ -84,10 +87,26 @@ class Runner:
 
         Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
         """
-        handler, replay = self._app.handlers[invocation.name], Replay(runtime, invocation.may_resume)
+        replay, task = Replay(runtime, invocation.may_resume), asyncio.current_task()
+        meter = self._meters[task] = Meter(runtime, replay, self._resources)
+        try:
+            return await self._run(invocation, runtime, replay, meter)
+        finally:
+            self._meters.pop(task, None)
+            await meter.close()
+
+    def stop_model_calls(self, task: object) -> None:
+        """Stop the model calls of the attempt that an asyncio task runs. Cancelling it does not reach a thread's."""
+        if meter := self._meters.get(task):
+            meter.stop()
+
+    async def _run(
+        self, invocation: Invocation, runtime: Runtime, replay: Replay, meter: Meter
+    ) -> tuple[str, Changes, list[str]]:
+        handler = self._app.handlers[invocation.name]
         inbox = Inbox(invocation, handler.definition.serial, runtime, replay, partial(self._decoder.decode, handler))
         self._inboxes[invocation.task_id, invocation.attempt] = inbox
-        context = replay.waits.ctx = Context(invocation, runtime, replay, self._resources, inbox)
+        context = replay.waits.ctx = Context(invocation, runtime, replay, self._resources, inbox, meter)
         span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
         with span, replay.attempt(), closing(replay):
             if invocation.may_resume and invocation.attempt > 1:

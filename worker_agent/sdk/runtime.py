@@ -10,7 +10,9 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import Generic, Literal, NamedTuple, NewType, Protocol, TypeAlias, TypeVar, cast
 
+from coordinator.features.quotas.usage import Usage
 from coordinator.features.tasks.model import Priority
+from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.sdk.cache.tuning import CacheTuning
 
 R = TypeVar("R")
@@ -259,14 +261,30 @@ class ReserveTokens(Request[tuple[str, float, str]]):
     """Return a reservation id. If throttled, return an empty id, the seconds to wait and the reason."""
 
     tokens: float
+    cost_usd: float | None
+    """The most that the call can use."""
+    usage: Usage
+    """What to charge if nothing more is heard of it."""
+    model: str
+    record: ModelCall | None
+    """What to put in the journal then."""
+
+
+@dataclass(frozen=True)
+class ReportUsage(Request[None]):
+    """Replace the `usage` of an open reservation."""
+
+    reservation_id: str
+    usage: Usage
 
 
 @dataclass(frozen=True)
 class SettleTokens(Request[None]):
-    """Close a reservation and charge the actual amount."""
+    """Close a reservation and charge what was used, even in a stopped attempt. Without an id, only record."""
 
     reservation_id: str
-    tokens: float
+    usage: Usage
+    record: ModelCall | None
 
 
 @dataclass(frozen=True)
@@ -378,6 +396,7 @@ RuntimeRequest: TypeAlias = (
     | DropSignals
     | SendSignal
     | ReserveTokens
+    | ReportUsage
     | SettleTokens
     | Submit
     | CheckSubmission

@@ -34,6 +34,7 @@ from coordinator.features.blobs.reference import NAME_PREFIX
 from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks import model
 from coordinator.features.tasks.children import Child
+from coordinator.features.tasks.model_calls import ModelCall
 from coordinator.features.tasks.waits import check_duration, check_room, new_signal
 from worker_agent.sdk import memory_state
 from worker_agent.sdk.app import App
@@ -67,6 +68,7 @@ from worker_agent.sdk.runtime import (
     ReadKeys,
     ReadLog,
     ReadState,
+    ReportUsage,
     Request,
     ReserveTokens,
     Response,
@@ -171,6 +173,8 @@ class AppTester:
         """The names of the recorded steps that the last successful attempt did not ask for."""
         self.tokens_used: defaultdict[str, float] = defaultdict(float)
         """Tokens charged, by user. An unsettled reservation counts at its estimate."""
+        self.model_calls: list[ModelCall] = []
+        """The model calls of all tasks, with their prompts, replies, tokens and cost."""
         self.token_budgets: dict[str, float] = {}
         """Optional limits on `tokens_used`. Beyond them, `ctx.quota.reserve` raises Throttled."""
         self.children: dict[str, tuple[str, dict[str, Any], str]] = {}
@@ -472,6 +476,8 @@ class _MemoryRuntime:
     has_committed: bool = False
     stop_scope: asyncio.Timeout = field(default_factory=lambda: asyncio.timeout(None))
     stopped_by: Exception | None = None
+    running: object = None
+    """The asyncio task of the attempt."""
 
     @property
     def _scope(self) -> Scope:
@@ -479,6 +485,7 @@ class _MemoryRuntime:
         return Scope.of_handler(self.invocation.user, definition.cross_user)
 
     async def run(self) -> tuple[str, Changes, list[str]]:
+        self.running = asyncio.current_task()
         try:
             async with self.stop_scope:
                 return await self.tester._runner.run(self.invocation, self)
@@ -492,6 +499,7 @@ class _MemoryRuntime:
         if not self.has_ended:
             self.has_ended, self.stopped_by = True, cause
             self.stop_scope.reschedule(0)
+            self.tester._runner.stop_model_calls(self.running)
 
     async def call(self, request: Request[R]) -> R:
         if self.has_ended and not isinstance(request, SettleTokens):
@@ -585,8 +593,12 @@ class _MemoryRuntime:
                 tester.tokens_used[user] += tokens
                 self.estimates[reservation_id := secrets.token_hex(12)] = tokens
                 return request.respond((reservation_id, 0, ""))
-            case SettleTokens(reservation_id, tokens):
-                tester.tokens_used[user] += tokens - self.estimates.pop(reservation_id)
+            case ReportUsage():
+                return request.respond(None)
+            case SettleTokens(reservation_id, usage, record):
+                tester.tokens_used[user] += usage.tokens - self.estimates.pop(reservation_id, 0)
+                if record:
+                    tester.model_calls.append(replace(record, **vars(usage)))
                 return request.respond(None)
             case Submit(child):
                 self._scope.check(child.user)

@@ -273,6 +273,8 @@ class AttemptResult(_message.Message):
     RETRY_AFTER_S_FIELD_NUMBER: _builtins.int
     THROTTLE_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
+    COST_USD_FIELD_NUMBER: _builtins.int
+    UNPRICED_CALLS_FIELD_NUMBER: _builtins.int
     STEPS_ASIDE_FIELD_NUMBER: _builtins.int
     WAIT_FIELD_NUMBER: _builtins.int
     CONSUMED_SIGNALS_FIELD_NUMBER: _builtins.int
@@ -297,6 +299,10 @@ class AttemptResult(_message.Message):
     """Set with RELEASED if the task was throttled: which other tasks should also wait for `retry_after_s`."""
     tokens: _builtins.float
     """Model tokens charged to the attempt."""
+    cost_usd: _builtins.float
+    """Their cost in US dollars, without the unpriced calls."""
+    unpriced_calls: _builtins.int
+    """Model calls whose price is unknown."""
     steps_aside: _builtins.bool
     """Set with INTERRUPTED if the task goes to the end of its user's line. Otherwise it starts again at once."""
     generation: _builtins.int
@@ -327,6 +333,8 @@ class AttemptResult(_message.Message):
         retry_after_s: _builtins.float = ...,
         throttle: Global___ThrottleScope.ValueType = ...,
         tokens: _builtins.float = ...,
+        cost_usd: _builtins.float = ...,
+        unpriced_calls: _builtins.int = ...,
         steps_aside: _builtins.bool = ...,
         wait: _task_pb2.WakeCondition | None = ...,
         consumed_signals: _abc.Iterable[_builtins.str] | None = ...,
@@ -334,7 +342,7 @@ class AttemptResult(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "attempt", b"attempt", "consumed_signals", b"consumed_signals", "error", b"error", "generation", b"generation", "outcome", b"outcome", "outputs", b"outputs", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens", "unused_steps", b"unused_steps", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "attempt", b"attempt", "consumed_signals", b"consumed_signals", "cost_usd", b"cost_usd", "error", b"error", "generation", b"generation", "outcome", b"outcome", "outputs", b"outputs", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls", "unused_steps", b"unused_steps", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015

@@ -172,6 +172,9 @@ class ReserveQuota(_message.Message):
     TTL_S_FIELD_NUMBER: _builtins.int
     IS_SLICE_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
+    TASK_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """Empty for system work, which has no user limits and may use the system reserve."""
     instance: _builtins.str
@@ -182,6 +185,10 @@ class ReserveQuota(_message.Message):
     """Reduce `hold` to a quarter of what is available, instead of refusing it."""
     grant: _builtins.bytes
     """A signed Grant for `user`. Required from a stateless instance, whose reservation ids must start with "ID/"."""
+    task: _builtins.str
+    """The name of the task that makes the model call. Its settlement is accepted for an hour after an expiry."""
+    model: _builtins.str
+    """The model."""
     @_builtins.property
     def spend(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
         """Amounts to charge now, by resource."""
@@ -189,6 +196,12 @@ class ReserveQuota(_message.Message):
     @_builtins.property
     def hold(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
         """Amounts to hold until settlement, by resource."""
+
+    @_builtins.property
+    def usage(self) -> Global___ModelUsage:
+        """Set for a model call, which enters the usage history. Expiry then charges this, or the last renewal's, instead of
+        `hold`. An unpriced call is refused if a limit in money applies.
+        """
 
     def __init__(
         self,
@@ -200,14 +213,63 @@ class ReserveQuota(_message.Message):
         ttl_s: _builtins.float = ...,
         is_slice: _builtins.bool = ...,
         grant: _builtins.bytes = ...,
+        usage: Global___ModelUsage | None = ...,
+        task: _builtins.str = ...,
+        model: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "hold", b"hold", "instance", b"instance", "is_slice", b"is_slice", "spend", b"spend", "ttl_s", b"ttl_s", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "hold", b"hold", "instance", b"instance", "is_slice", b"is_slice", "model", b"model", "spend", b"spend", "task", b"task", "ttl_s", b"ttl_s", "usage", b"usage", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReserveQuota: _TypeAlias = ReserveQuota  # noqa: Y015
+
+@_typing.final
+class ModelUsage(_message.Message):
+    """The sum over some model calls."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CALLS_FIELD_NUMBER: _builtins.int
+    INPUT_TOKENS_FIELD_NUMBER: _builtins.int
+    CACHED_TOKENS_FIELD_NUMBER: _builtins.int
+    OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
+    COST_USD_FIELD_NUMBER: _builtins.int
+    UNPRICED_CALLS_FIELD_NUMBER: _builtins.int
+    ESTIMATED_CALLS_FIELD_NUMBER: _builtins.int
+    calls: _builtins.float
+    """Calls that used anything."""
+    input_tokens: _builtins.float
+    """Includes the cached ones."""
+    cached_tokens: _builtins.float
+    """Input tokens that the provider read from its cache."""
+    output_tokens: _builtins.float
+    """Includes reasoning."""
+    cost_usd: _builtins.float
+    """In US dollars, without the unpriced calls."""
+    unpriced_calls: _builtins.float
+    """Calls whose price is unknown."""
+    estimated_calls: _builtins.float
+    """Calls whose tokens the provider did not count."""
+    def __init__(
+        self,
+        *,
+        calls: _builtins.float = ...,
+        input_tokens: _builtins.float = ...,
+        cached_tokens: _builtins.float = ...,
+        output_tokens: _builtins.float = ...,
+        cost_usd: _builtins.float = ...,
+        unpriced_calls: _builtins.float = ...,
+        estimated_calls: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cached_tokens", b"cached_tokens", "calls", b"calls", "cost_usd", b"cost_usd", "estimated_calls", b"estimated_calls", "input_tokens", b"input_tokens", "output_tokens", b"output_tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ModelUsage: _TypeAlias = ModelUsage  # noqa: Y015
 
 @_typing.final
 class SettleQuota(_message.Message):
@@ -236,18 +298,24 @@ class SettleQuota(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     USED_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def used(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
         """Amounts to charge in place of what it holds, by resource."""
+
+    @_builtins.property
+    def usage(self) -> Global___ModelUsage:
+        """For a model call, instead of `used`."""
 
     def __init__(
         self,
         *,
         used: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        usage: Global___ModelUsage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -259,12 +327,19 @@ class RenewQuota(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    USAGE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def usage(self) -> Global___ModelUsage:
+        """What a model call has used so far."""
+
     def __init__(
         self,
+        *,
+        usage: Global___ModelUsage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -677,3 +752,163 @@ class GetQuotaUsageResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetQuotaUsageResponse: _TypeAlias = GetQuotaUsageResponse  # noqa: Y015
+
+@_typing.final
+class GetUsageHistoryRequest(_message.Message):
+    """Requests sums of model calls."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BY_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
+    since: _builtins.str
+    """The first UTC day, as YYYY-MM-DD; empty for the oldest."""
+    until: _builtins.str
+    """The last day; empty for today."""
+    user: _builtins.str
+    """Only this user."""
+    page_token: _builtins.str
+    """From the previous response."""
+    is_routed: _builtins.bool
+    """See QuotaService."""
+    @_builtins.property
+    def by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Any of day, user, task and model. Empty for one total."""
+
+    def __init__(
+        self,
+        *,
+        by: _abc.Iterable[_builtins.str] | None = ...,
+        since: _builtins.str = ...,
+        until: _builtins.str = ...,
+        user: _builtins.str = ...,
+        page_token: _builtins.str = ...,
+        is_routed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "is_routed", b"is_routed", "page_token", b"page_token", "since", b"since", "until", b"until", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetUsageHistoryRequest: _TypeAlias = GetUsageHistoryRequest  # noqa: Y015
+
+@_typing.final
+class UsageGroup(_message.Message):
+    """The calls that have the same labels. Only those in `by` are set."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DAY_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    TASK_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
+    day: _builtins.str
+    """The UTC day on which the calls started."""
+    user: _builtins.str
+    """The user."""
+    task: _builtins.str
+    """The task's name."""
+    model: _builtins.str
+    """The requested model."""
+    @_builtins.property
+    def usage(self) -> Global___ModelUsage:
+        """Their sum."""
+
+    def __init__(
+        self,
+        *,
+        day: _builtins.str = ...,
+        user: _builtins.str = ...,
+        task: _builtins.str = ...,
+        model: _builtins.str = ...,
+        usage: Global___ModelUsage | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["day", b"day", "model", b"model", "task", b"task", "usage", b"usage", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UsageGroup: _TypeAlias = UsageGroup  # noqa: Y015
+
+@_typing.final
+class GetUsageHistoryResponse(_message.Message):
+    """A page of sums. A group may appear on several pages; add them up."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUPS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    """Empty on the last page."""
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___UsageGroup]:
+        """In no order."""
+
+    def __init__(
+        self,
+        *,
+        groups: _abc.Iterable[Global___UsageGroup] | None = ...,
+        next_page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "next_page_token", b"next_page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetUsageHistoryResponse: _TypeAlias = GetUsageHistoryResponse  # noqa: Y015
+
+@_typing.final
+class EraseUsageHistoryRequest(_message.Message):
+    """Names a user."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    """The user."""
+    is_routed: _builtins.bool
+    """See QuotaService."""
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        is_routed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_routed", b"is_routed", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EraseUsageHistoryRequest: _TypeAlias = EraseUsageHistoryRequest  # noqa: Y015
+
+@_typing.final
+class EraseUsageHistoryResponse(_message.Message):
+    """The progress of an erasure."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IS_DONE_FIELD_NUMBER: _builtins.int
+    is_done: _builtins.bool
+    """No row names the user any more."""
+    def __init__(
+        self,
+        *,
+        is_done: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_done", b"is_done"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EraseUsageHistoryResponse: _TypeAlias = EraseUsageHistoryResponse  # noqa: Y015

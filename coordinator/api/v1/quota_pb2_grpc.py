@@ -166,6 +166,16 @@ class QuotaServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_quota__pb2.GetQuotaUsageRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_quota__pb2.GetQuotaUsageResponse.FromString,
                 _registered_method=True)
+        self.GetUsageHistory = channel.unary_unary(
+                '/coordinator.api.v1.QuotaService/GetUsageHistory',
+                request_serializer=coordinator_dot_api_dot_v1_dot_quota__pb2.GetUsageHistoryRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_quota__pb2.GetUsageHistoryResponse.FromString,
+                _registered_method=True)
+        self.EraseUsageHistory = channel.unary_unary(
+                '/coordinator.api.v1.QuotaService/EraseUsageHistory',
+                request_serializer=coordinator_dot_api_dot_v1_dot_quota__pb2.EraseUsageHistoryRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_quota__pb2.EraseUsageHistoryResponse.FromString,
+                _registered_method=True)
 
 
 class QuotaServiceServicer:
@@ -187,6 +197,20 @@ class QuotaServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetUsageHistory(self, request, context):
+        """Returns a page of the sums of model calls. The current month and the twelve before it are kept.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def EraseUsageHistory(self, request, context):
+        """Removes a user's id from the usage history, and keeps the totals. Call it until it is done.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_QuotaServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -199,6 +223,16 @@ def add_QuotaServiceServicer_to_server(servicer, server):
                     servicer.GetQuotaUsage,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_quota__pb2.GetQuotaUsageRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_quota__pb2.GetQuotaUsageResponse.SerializeToString,
+            ),
+            'GetUsageHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetUsageHistory,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_quota__pb2.GetUsageHistoryRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_quota__pb2.GetUsageHistoryResponse.SerializeToString,
+            ),
+            'EraseUsageHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.EraseUsageHistory,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_quota__pb2.EraseUsageHistoryRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_quota__pb2.EraseUsageHistoryResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -257,6 +291,60 @@ class QuotaService:
             '/coordinator.api.v1.QuotaService/GetQuotaUsage',
             coordinator_dot_api_dot_v1_dot_quota__pb2.GetQuotaUsageRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_quota__pb2.GetQuotaUsageResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetUsageHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.QuotaService/GetUsageHistory',
+            coordinator_dot_api_dot_v1_dot_quota__pb2.GetUsageHistoryRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_quota__pb2.GetUsageHistoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EraseUsageHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.QuotaService/EraseUsageHistory',
+            coordinator_dot_api_dot_v1_dot_quota__pb2.EraseUsageHistoryRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_quota__pb2.EraseUsageHistoryResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -82,6 +82,10 @@ class QuotaServiceStub:
     """Applies independent operations in order. Their effects are durable when it returns."""
     GetQuotaUsage: _grpc.UnaryUnaryMultiCallable[_quota_pb2.GetQuotaUsageRequest, _quota_pb2.GetQuotaUsageResponse]
     """Returns current limits and usage."""
+    GetUsageHistory: _grpc.UnaryUnaryMultiCallable[_quota_pb2.GetUsageHistoryRequest, _quota_pb2.GetUsageHistoryResponse]
+    """Returns a page of the sums of model calls. The current month and the twelve before it are kept."""
+    EraseUsageHistory: _grpc.UnaryUnaryMultiCallable[_quota_pb2.EraseUsageHistoryRequest, _quota_pb2.EraseUsageHistoryResponse]
+    """Removes a user's id from the usage history, and keeps the totals. Call it until it is done."""
 
 @_typing.type_check_only
 class QuotaServiceAsyncStub(QuotaServiceStub):
@@ -94,6 +98,10 @@ class QuotaServiceAsyncStub(QuotaServiceStub):
     """Applies independent operations in order. Their effects are durable when it returns."""
     GetQuotaUsage: _aio.UnaryUnaryMultiCallable[_quota_pb2.GetQuotaUsageRequest, _quota_pb2.GetQuotaUsageResponse]  # type: ignore[assignment]
     """Returns current limits and usage."""
+    GetUsageHistory: _aio.UnaryUnaryMultiCallable[_quota_pb2.GetUsageHistoryRequest, _quota_pb2.GetUsageHistoryResponse]  # type: ignore[assignment]
+    """Returns a page of the sums of model calls. The current month and the twelve before it are kept."""
+    EraseUsageHistory: _aio.UnaryUnaryMultiCallable[_quota_pb2.EraseUsageHistoryRequest, _quota_pb2.EraseUsageHistoryResponse]  # type: ignore[assignment]
+    """Removes a user's id from the usage history, and keeps the totals. Call it until it is done."""
 
 class QuotaServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by every worker. Leave `is_routed` unset, and the worker forwards the call to the ledger. If it is set, a
@@ -115,5 +123,21 @@ class QuotaServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_quota_pb2.GetQuotaUsageResponse, _abc.Awaitable[_quota_pb2.GetQuotaUsageResponse]]:
         """Returns current limits and usage."""
+
+    @_abc_1.abstractmethod
+    def GetUsageHistory(
+        self,
+        request: _quota_pb2.GetUsageHistoryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_quota_pb2.GetUsageHistoryResponse, _abc.Awaitable[_quota_pb2.GetUsageHistoryResponse]]:
+        """Returns a page of the sums of model calls. The current month and the twelve before it are kept."""
+
+    @_abc_1.abstractmethod
+    def EraseUsageHistory(
+        self,
+        request: _quota_pb2.EraseUsageHistoryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_quota_pb2.EraseUsageHistoryResponse, _abc.Awaitable[_quota_pb2.EraseUsageHistoryResponse]]:
+        """Removes a user's id from the usage history, and keeps the totals. Call it until it is done."""
 
 def add_QuotaServiceServicer_to_server(servicer: QuotaServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -351,6 +351,8 @@ class TaskAttempt(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
+    COST_USD_FIELD_NUMBER: _builtins.int
+    UNPRICED_CALLS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Starts at 1, and continues after a replay."""
     instance_id: _builtins.str
@@ -367,6 +369,10 @@ class TaskAttempt(_message.Message):
     """One line, such as "ValueError: no such city"."""
     tokens: _builtins.float
     """Model tokens charged to it. Set when the worker reports its end."""
+    cost_usd: _builtins.float
+    """Their cost in US dollars, without the unpriced calls."""
+    unpriced_calls: _builtins.int
+    """Model calls whose price is unknown."""
     def __init__(
         self,
         *,
@@ -378,10 +384,12 @@ class TaskAttempt(_message.Message):
         outcome: Global___AttemptOutcome.ValueType = ...,
         error: _builtins.str = ...,
         tokens: _builtins.float = ...,
+        cost_usd: _builtins.float = ...,
+        unpriced_calls: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "number", b"number", "outcome", b"outcome", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cost_usd", b"cost_usd", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "number", b"number", "outcome", b"outcome", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -403,7 +411,7 @@ class JournalEntry(_message.Message):
     FINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """In the output log: output or retraction. In the line log: line. In the step log: step, failure, wake (the end of
-    a wait), and others that only a replay needs.
+    a wait), call (a model call), and others that only a replay needs.
     """
     index: _builtins.int
     """Position within its log, starting at 1."""

@@ -1,6 +1,7 @@
 """The sections of cluster.toml that configure the services of a handler's `ctx`."""
 
 import re
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
@@ -85,6 +86,20 @@ class BrowserSettings:
 
 
 @dataclass(frozen=True, slots=True)
+class PriceSettings:
+    """The price of one model, in US dollars per million tokens. It overrides the table of the genai-prices package."""
+
+    model: Annotated[str, NO_NUL]
+    """The name that calls use, or that the provider's replies have."""
+    input_usd_per_million: Annotated[float, Range(0, 1_000_000)]
+    """For the prompt."""
+    output_usd_per_million: Annotated[float, Range(0, 1_000_000)]
+    """For the reply, including reasoning."""
+    cached_usd_per_million: Annotated[float, Range(-1, 1_000_000)] = -1.0
+    """For the part of the prompt that the provider had cached; -1 for the same as other input."""
+
+
+@dataclass(frozen=True, slots=True)
 class LlmSettings:
     """The OpenAI-compatible endpoint of ctx.llm. Needs the llm extra."""
 
@@ -102,3 +117,12 @@ class LlmSettings:
     """Longest wait for a reply, or for the next piece of a streamed one."""
     batch_size: Annotated[int, Range(1, 1_000)] = 16
     """Most prompts that ctx.llm.complete sends in one request; 1 disables batching."""
+    recorded_prompt_chars_max: Annotated[int, Range(0, 200_000)] = 64_000
+    """How much of each call's prompt the task's journal keeps for debugging; 0 for none."""
+    prices: tuple[PriceSettings, ...] = ()
+
+    def check(self, report: Report, path: KeyPath) -> None:
+        """Reject a model with two prices."""
+        for model, count in Counter(price.model for price in self.prices).items():
+            if count > 1:
+                report.reject((*path, "prices"), f"lists model {model!r} {count} times; keep one price")

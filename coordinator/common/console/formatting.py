@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import math
 from collections.abc import Sequence
 
 from google.protobuf.descriptor import EnumDescriptor
@@ -82,6 +83,14 @@ def size(byte_count: float) -> str:
             return f"{value:.0f} {unit}" if unit == "B" or value >= 10 else f"{value:.1f} {unit}"
         value /= 1_024
     return f"{value:.1f} TiB"
+
+
+def money(usd: float | None, unpriced_calls: float = 0) -> str:
+    """Format US dollars: "$1,204.50", "$0.00173", "unknown", or "$2.10 + unknown" if some calls have no price."""
+    if usd is None or (unpriced_calls and not usd):
+        return "unknown"
+    decimals = 2 if usd >= 0.1 or usd <= 0 else 2 - math.floor(math.log10(usd))
+    return f"${usd:,.{decimals}f}" + " + unknown" * bool(unpriced_calls)
 
 
 def names(ids: Sequence[str]) -> str:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
+from datetime import UTC, date, datetime
 
 from coordinator.api.v1 import quota_pb2
 from coordinator.api.v1.quota_pb2 import GetQuotaUsageRequest, GetQuotaUsageResponse, QuotaDecision, QuotaOperation
@@ -18,6 +20,7 @@ from coordinator.features.quotas import router
 from coordinator.features.quotas.leases import ALLOWED, Leases
 from coordinator.features.quotas.model import CONSUMABLES, DEFAULT_TTL_S, TOP_USERS_MAX, check_amount, check_choice
 from coordinator.features.quotas.policy_cache import PolicyCache
+from coordinator.features.quotas.usage import DIMENSIONS, ERASED_USER, Usage, UsageTotal
 
 REFRESH_TIMEOUT_S = 2.0
 
@@ -82,29 +85,60 @@ class AsyncQuotasClient(Namespace):
             raise InvalidRequest(f"limit is {limit}; use 1 to {TOP_USERS_MAX}")
         return await self._get_usage(GetQuotaUsageRequest(top=limit))
 
+    async def history(
+        self, by: str | Sequence[str] = (), *, since: date | str = "", until: date | str = "", user: str = ""
+    ) -> list[UsageTotal]:
+        """Return the tokens and money that model calls have used, by day and then the most expensive first.
+
+        Args:
+            by: Any of "day", "user", "task" and "model". Without them, there is at most one total.
+            since: The first UTC day, as a date or YYYY-MM-DD. By default the oldest, which is over a year ago.
+            until: The last day; by default today.
+            user: Only this user.
+        """
+        request = quota_pb2.GetUsageHistoryRequest(
+            by=[by] if isinstance(by, str) else by, since=_day_text(since), until=_day_text(until), user=user
+        )
+        groups = defaultdict(list)
+        while True:
+            page = await self.router.call("GetUsageHistory", request)
+            for group in page.groups:
+                group.user = "(erased)" if group.user == ERASED_USER else group.user
+                groups[tuple(getattr(group, name) for name in DIMENSIONS)].append(group.usage)
+            if not page.next_page_token:
+                return sorted((UsageTotal.of(parts, *labels) for labels, parts in groups.items()), key=_rank)
+            request.page_token = page.next_page_token
+
+    async def erase_history(self, user: str) -> None:
+        """Count a user's past calls under "(erased)". `users.erase` calls this."""
+        request = quota_pb2.EraseUsageHistoryRequest(user=user)
+        while not (await self.router.call("EraseUsageHistory", request)).is_done:
+            pass
+
     async def reserve(
-        self, user: str, tokens: float = 0, *, instance: str = "", ttl_s: float = DEFAULT_TTL_S, grant: bytes = b""
+        self,
+        user: str,
+        tokens: float = 0,
+        *,
+        cost_usd: float | None = None,
+        model: str = "",
+        instance: str = "",
+        ttl_s: float = DEFAULT_TTL_S,
     ) -> QuotaDecision:
-        """Reserve an estimate of tokens, one request and one concurrent call.
+        """Reserve an estimate of tokens and money, one request and one concurrent call. `model` labels the history.
 
         If the decision is `allowed`, settle or renew its `reservation_id` within `ttl_s`, or the estimate is charged.
-        Only a stateless instance needs a `grant`.
 
         Raises:
-            QuotaTooSmall: The estimate exceeds what a limit can ever allow.
+            QuotaTooSmall: The estimate exceeds what a limit can ever allow, or a limit in money needs `cost_usd`.
         """
-        check_amount("tokens", tokens)
-        hold = {"tokens": tokens, "concurrency": 1}
-        return await self.router.reserve(
-            quota_pb2.ReserveQuota(
-                user=user, instance=instance, spend={"requests": 1}, hold=hold, ttl_s=ttl_s, grant=grant
-            )
-        )
+        usage = Usage.of_total(tokens, cost_usd, is_estimate=True).to_proto()
+        request = quota_pb2.ReserveQuota(user=user, instance=instance, ttl_s=ttl_s, usage=usage, model=model)
+        return await self.router.reserve_call(request, tokens, cost_usd)
 
-    async def settle(self, reservation_id: str, tokens: float) -> None:
-        """Close a reservation and charge the actual tokens. Raises Refused if it is settled or has expired."""
-        check_amount("tokens", tokens)
-        settle = quota_pb2.SettleQuota(used={"tokens": tokens})
+    async def settle(self, reservation_id: str, tokens: float, *, cost_usd: float | None = None) -> None:
+        """Close a reservation and charge what was used. Raises Refused if it is settled or has expired."""
+        settle = quota_pb2.SettleQuota(usage=Usage.of_total(tokens, cost_usd).to_proto())
         await self.router.apply(QuotaOperation(reservation_id=reservation_id, settle=settle))
 
     async def renew(self, reservation_id: str) -> None:
@@ -114,7 +148,7 @@ class AsyncQuotasClient(Namespace):
     async def check(
         self, user: str, resource: str = "requests", amount: float = 1, *, instance: str = ""
     ) -> QuotaDecision:
-        """Charge a known amount of tokens, requests or submissions if the limits allow it.
+        """Charge a known amount of tokens, usd, requests or submissions if the limits allow it.
 
         Frequent checks are answered from a leased slice, without I/O. Do not modify the decision; it is shared.
 
@@ -137,6 +171,23 @@ class AsyncQuotasClient(Namespace):
         )
 
 
+def _day_text(day: date | str) -> str:
+    if isinstance(day, datetime):
+        return day.astimezone(UTC).date().isoformat()
+    return str(day)
+
+
+def _rank(total: UsageTotal) -> tuple[object, ...]:
+    return (
+        total.day,
+        -(total.cost_usd or 0),
+        -total.input_tokens - total.output_tokens,
+        total.user,
+        total.task,
+        total.model,
+    )
+
+
 class QuotasClient(BlockingNamespace[AsyncQuotasClient]):
     """The blocking form of `AsyncQuotasClient`."""
 
@@ -146,6 +197,7 @@ class QuotasClient(BlockingNamespace[AsyncQuotasClient]):
     policy = blocking(AsyncQuotasClient.policy)
     usage = blocking(AsyncQuotasClient.usage)
     top = blocking(AsyncQuotasClient.top)
+    history = blocking(AsyncQuotasClient.history)
     reserve = blocking(AsyncQuotasClient.reserve)
     settle = blocking(AsyncQuotasClient.settle)
     renew = blocking(AsyncQuotasClient.renew)

@@ -10,7 +10,7 @@ from coordinator.common.model.keys import SYSTEM_PREFIX
 LEDGER_KEY = f"{SYSTEM_PREFIX}quotas"
 """The primary of this system key's shard hosts the ledger."""
 
-CONSUMABLES = ("tokens", "requests", "submissions")
+CONSUMABLES = ("tokens", "usd", "requests", "submissions")
 """Resources that are used up. Each has a rate, a burst, and daily and monthly budgets."""
 TASK_RESOURCES = ("tasks", "cpu_cores", "memory_gb", "disk_mb_per_s", "network_mbps")
 """What a task holds while it runs."""
@@ -20,6 +20,8 @@ RESOURCES = (*CONSUMABLES, *GAUGES)
 LIMITS = (*(f"{name}_{kind}" for name in CONSUMABLES for kind in ("per_min", "burst", "per_day", "per_month")), *GAUGES)
 
 AMOUNT_MAX = 1e13
+USD_DIGITS = 10
+"""One token can cost a hundred-millionth of a dollar."""
 OPERATIONS_MAX = 500
 """Operations per call, and per commit of the ledger."""
 DEFAULT_TTL_S = 60.0
@@ -47,5 +49,5 @@ def check_amounts(amounts: Mapping[str, float], names: Collection[str], what: st
 
 
 def format_amount(amount: float) -> str:
-    """Format an amount with thousands separators and at most two decimals."""
-    return f"{amount:,.2f}".rstrip("0").rstrip(".")
+    """Format an amount with thousands separators and at most two decimals, or six if it is below 1."""
+    return f"{amount:,.{6 if amount < 1 else 2}f}".rstrip("0").rstrip(".")

@@ -38,7 +38,7 @@ PROFILES: dict[str, dict[str, Amounts]] = {
     },
     "unlimited": {},
 }
-_WHOLE_LIMITS = frozenset({"concurrency", "tasks", *(f"{name}_burst" for name in CONSUMABLES)})
+_WHOLE_LIMITS = frozenset({"concurrency", "tasks", *(f"{name}_burst" for name in CONSUMABLES)}) - {"usd_burst"}
 """Rounded up after the tier multiplier, because half a call would admit nothing."""
 
 
@@ -156,7 +156,7 @@ class Policy:
             return inherited
         for resource in CONSUMABLES:
             if (rate := own.get(f"{resource}_per_min")) is not None:
-                own.setdefault(f"{resource}_burst", rate and max(1, rate))
+                own.setdefault(f"{resource}_burst", rate if resource == "usd" else rate and max(1, rate))
         return {name: value for name, value in {**inherited, **own}.items() if value != math.inf}
 
 

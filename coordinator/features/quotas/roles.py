@@ -8,4 +8,6 @@ ROLES = {
     "/coordinator.api.v1.QuotaPolicyService/SetQuota": OPERATORS,
     "/coordinator.api.v1.QuotaService/ApplyQuota": SUBMITTERS | {Role.WORKER, Role.INSTANCE},
     "/coordinator.api.v1.QuotaService/GetQuotaUsage": READERS,
+    "/coordinator.api.v1.QuotaService/GetUsageHistory": READERS,
+    "/coordinator.api.v1.QuotaService/EraseUsageHistory": SUBMITTERS,
 }

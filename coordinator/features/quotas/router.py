@@ -19,7 +19,7 @@ from coordinator.common.rpc.errors import CLOSED, error_of_detail
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLink
-from coordinator.features.quotas.model import DEFAULT_TTL_S, LEDGER_KEY, OPERATIONS_MAX
+from coordinator.features.quotas.model import DEFAULT_TTL_S, LEDGER_KEY, OPERATIONS_MAX, TTL_S_MAX
 from coordinator.features.quotas.policy import Amounts
 
 RETRY_S = 0.2
@@ -75,6 +75,12 @@ class LedgerRouter:
             self.settle_soon(reservation_id, {})
             raise
 
+    async def reserve_call(self, request: ReserveQuota, tokens: float, cost_usd: float | None) -> QuotaDecision:
+        """Like `reserve`, adding the amounts of a model call that may use this much."""
+        request.spend["requests"] = 1
+        request.hold.update({"tokens": tokens, "concurrency": 1} | ({"usd": cost_usd} if cost_usd else {}))
+        return await self.reserve(request)
+
     async def apply(self, operation: QuotaOperation) -> QuotaDecision:
         """Apply an operation and wait until it is durable. Raises CoordinatorError."""
         reply: asyncio.Future[QuotaDecision | CoordinatorError] = asyncio.get_running_loop().create_future()
@@ -111,8 +117,8 @@ class LedgerRouter:
     def _fail_all(self, error: CoordinatorError) -> None:
         """Fail every waiting caller, so that none waits for a second timeout. Keep the recent settlements."""
         failed, self._queue = (*self._sending, *self._queue), deque()
-        oldest_s = time.monotonic() - DEFAULT_TTL_S
         for queued in failed:
+            oldest_s = time.monotonic() - (TTL_S_MAX if queued.operation.settle.HasField("usage") else DEFAULT_TTL_S)
             if queued.operation.HasField("settle") and may_retry(error) and queued.queued_at_s > oldest_s:
                 self._queue.append(queued)
                 queued.resolve(IndefiniteError(f"the settlement is being retried in the background: {error}"))

@@ -5,19 +5,25 @@ from __future__ import annotations
 import json
 from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Self
 
 from coordinator.api.v1.task_pb2 import JournalEntry, TaskOutput
 from coordinator.features.blobs.reference import split_reference
+from coordinator.features.tasks.model_calls import REPLY_STEP, ModelCall
 
-SHOWN_KINDS = ("step", "failure", "wake", "line")
-"""The kinds of entries that callers see. The end of a wait appears as a step."""
 OVERVIEW_STEPS = 100
 OVERVIEW_LINES = 50
 """Per attempt."""
 OVERVIEW_CHARS = 500
 """Per step name, step result and line."""
+OVERVIEW_MESSAGE_CHARS = 4_000
+"""Per message of a prompt, and per reply."""
+
+
+def is_shown(entry: JournalEntry) -> bool:
+    """Return whether callers see an entry. A model call and the end of a wait appear as steps."""
+    return entry.kind in ("failure", "wake", "line", "call") or (entry.kind == "step" and entry.name != REPLY_STEP)
 
 
 class Unloaded(str):
@@ -40,10 +46,15 @@ class Step:
     error: str
     started_unix_ms: int
     finished_unix_ms: int
+    model_call: ModelCall | None = None
+    """Set if the step is a model call. The result is then the text of the reply."""
 
     @classmethod
     def from_entry(cls, stage: int, entry: JournalEntry) -> Self:
-        """Convert an entry of kind step, wake or failure."""
+        """Convert an entry of kind step, wake, failure or call."""
+        if entry.kind == "call":
+            call, times = ModelCall.from_json(entry.value), (entry.started_unix_ms, entry.finished_unix_ms)
+            return cls(stage, entry.attempt, entry.name, None if call.error else call.reply, call.error, *times, call)
         result, error = decode_value(entry.value), ""
         if entry.kind == "failure":
             error = f"{result['type']}: {result['message']}".removesuffix(": ")
@@ -110,6 +121,9 @@ class Overview:
             if len(self.steps) == OVERVIEW_STEPS:
                 self.has_more_steps = True
                 return
+            if entry.kind == "call":
+                self.steps.append(_shorten_call(Step.from_entry(stage, entry)))
+                continue
             error = Step.from_entry(stage, entry).error if entry.kind == "failure" else ""
             name, result, error = map(shorten, (entry.name, "" if error else entry.value, error))
             self.steps.append(
@@ -131,6 +145,15 @@ class Overview:
         if error not in "\n".join(lines):
             lines.append(error)
         return "\n".join(lines)
+
+
+def _shorten_call(step: Step) -> Step:
+    call = step.model_call
+    assert call is not None
+    prompt = [replace(each, text=shorten(each.text, OVERVIEW_MESSAGE_CHARS)) for each in call.prompt]
+    call = replace(call, prompt=prompt, reply=shorten(call.reply, OVERVIEW_MESSAGE_CHARS))
+    result = "" if step.error else shorten(json.dumps(step.result, ensure_ascii=False))
+    return replace(step, result=result, error=shorten(step.error), model_call=call)
 
 
 def shorten(text: str, chars_max: int = OVERVIEW_CHARS) -> str:

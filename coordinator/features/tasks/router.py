@@ -274,7 +274,7 @@ class TaskRouter:
             # The record was read first, so if it is final, these pages are complete.
             while after[0] == stage and (page := await call(partial(self.read_journal, task.id, log, after[1]))):
                 after = stage, page[-1].index
-                if entries := [entry for entry in page if entry.kind in history.SHOWN_KINDS]:
+                if entries := [entry for entry in page if history.is_shown(entry)]:
                     yield stage, entries
             if not task.next_task_id:
                 if not follow or task.state in model.FINAL_STATES:

@@ -15,6 +15,8 @@ from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 from coordinator.common.rpc.locator import StrPath
 from coordinator.features.blobs.client import AsyncBlobsClient
+from coordinator.features.quotas.client import AsyncQuotasClient
+from coordinator.features.quotas.usage import UsageTotal
 from coordinator.features.schedules.client import AsyncSchedulesClient
 from coordinator.features.tasks.client import open_router
 from coordinator.features.tasks.model import LIST_TASKS_MAX, state_name
@@ -28,7 +30,7 @@ class AsyncUsersClient(Namespace):
     """`cluster.users`: everything that the cluster holds for one user. It needs the role operator or service."""
 
     async def show(self, user: str) -> UserSummary:
-        """Return how much state, and how many blobs, schedules and tasks a user has."""
+        """Return how much state, how many blobs, schedules and tasks, and what model usage a user has."""
         _check_user(user)
         connection = self._connection
         generation = await read_generation(connection, user)
@@ -48,12 +50,13 @@ class AsyncUsersClient(Namespace):
             paused_schedules=sum(each.state == "paused" for each in schedules),
             tasks=dict(sorted(Counter(state_name(task.state) for task in page.tasks).items())),
             has_more_tasks=page.is_truncated,
+            usage=UsageTotal.of(await connection.shared(AsyncQuotasClient).history(user=user)),
             generation=generation.number,
             unfinished="erase" if generation.is_erasing else "import" if is_importing else "",
         )
 
     async def export(self, user: str, path: StrPath) -> Contents:
-        """Write a snapshot of a user's values, logs, schedules and blobs to a file. A failure leaves `path` as it was.
+        """Write a snapshot of a user's values, logs, schedules, blobs and usage. A failure leaves `path` as it was.
 
         Raises:
             Refused: The user has none of these, or has been imported only in part.

@@ -1,4 +1,4 @@
-"""Erase a user: the shard first, which stops all old writes, then every dispatcher and every worker's cache."""
+"""Erase a user: the shard first, which stops all old writes, then the dispatchers, the ledger and the caches."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.workers import WorkerLink
 from coordinator.common.tls import attribution
+from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.tasks import model
 from coordinator.features.tasks.client import open_router
 
@@ -54,6 +55,7 @@ async def erase(connection: Connection, user: str) -> None:
         )
         if not (above := max(filter(None, in_use), default=0)):
             break
+    await _note(problems, "the usage history", connection.shared(AsyncQuotasClient).erase_history(user))
     await _note(problems, "the list of workers", _erase_caches(connection, user, problems))
     if problems:
         raise ErasureIncomplete(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.workers import WorkerLink
 from coordinator.features.blobs.reference import NAME_PREFIX, Reference, parse_reference
 from coordinator.features.blobs.remote import RemoteBlobs
+from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.users.file import Record, Writer, encode_data
 from coordinator.features.users.model import Contents
 
@@ -83,6 +85,8 @@ async def _records(connection: Connection, user: str) -> AsyncGenerator[list[Rec
             data = encode_data(await blobs.read_part(reference.id, index))
             yield [{"type": "part", "id": reference.id, "index": index, "data": data}]
         yield records
+    totals = await connection.shared(AsyncQuotasClient).history(("day", "task", "model"), user=user)
+    yield [{"type": "usage", **asdict(total), "user": user} for total in totals]
 
 
 async def _snapshot(connection: Connection, user: str) -> AsyncGenerator[ExportUserResponse, None]:

@@ -7,6 +7,7 @@
     {"type": "part", "id": ID, "index": I, "data": DATA}                     one zstd-compressed part of a blob
     {"type": "large", "key": K, "reference": R}                              a large value, after its parts
     {"type": "blob", "name": N, "reference": R}                              a named blob, after its parts
+    {"type": "usage", "day": D, "task": T, "model": M, "calls": N, ...}      a UsageTotal; not imported
     {"type": "end"}
 
 DATA is a string if the bytes are UTF-8, and otherwise {"base64": ...}. The checksum of gzip covers the whole file.

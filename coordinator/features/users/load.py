@@ -122,6 +122,8 @@ def _steps_of(record: Record, log_ends: dict[str, int]) -> Iterator[_Step]:
             yield reference
             key = name_key(record["name"]) if kind == "blob" else _visible(record["key"])
             yield [Mutation(key=key, put=str(reference).encode())]
+        case "usage":
+            pass  # The money was spent once, and the copy did not spend it.
         case kind:
             raise ValueError(f"unknown record type {kind!r}")
 

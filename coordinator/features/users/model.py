@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.features.quotas.usage import UsageTotal
 from coordinator.features.users.file import Record
 
 IMPORT_KEY = f"{SYSTEM_PREFIX}user/import"
@@ -30,6 +31,8 @@ class UserSummary:
     """The number of tasks in each state."""
     has_more_tasks: bool
     """`tasks` may be too low, because only the latest 10,000 of each partition were searched."""
+    usage: UsageTotal
+    """The model calls in the usage history."""
     generation: int
     """0 if the user was never erased; otherwise about the Unix time of the last erasure, in milliseconds."""
     unfinished: str

@@ -11,22 +11,22 @@ import json
 import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Protocol, cast
 
-from coordinator.common.model.errors import InvalidRequest, TaskCancelled
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.tasks.model_calls import REPLY_STEP
 from worker_agent.sdk.cache.api import TTL_S_MAX, Cache
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.identity import Identity, digest
 from worker_agent.sdk.llm.endpoint import Call, Endpoint
-from worker_agent.sdk.llm.messages import Message, Reply, estimate_tokens, trim_history
+from worker_agent.sdk.llm.messages import Message, Reply, trim_history
+from worker_agent.sdk.metering.call import ModelResponse
+from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.metrics import record
 from worker_agent.sdk.payloads import ResultType, encode
-from worker_agent.sdk.quota import Quota
 from worker_agent.sdk.replay import Replay
 
 Send = Callable[[Call], Awaitable[None]]
-_LIMIT_NAMES = ("max_tokens", "max_completion_tokens")
 _UNSUPPORTED_OPTIONS = {
     "timeout": "set llm.timeout_s",
     "api_key": "set llm.api_key_file or OPENAI_API_KEY on the worker",
@@ -41,7 +41,6 @@ class TaskContext(Protocol):
     """The part of `Context` that a model call uses."""
 
     user: str
-    quota: Quota
 
     @property
     def cache(self) -> Cache: ...
@@ -51,7 +50,8 @@ class TaskContext(Protocol):
 class Llm:
     """Calls a language model. Each call is a checkpointed step and is charged to the user's quota."""
 
-    def __init__(self, context: TaskContext, replay: Replay, endpoint: Endpoint) -> None:
+    def __init__(self, context: TaskContext, replay: Replay, meter: Meter, endpoint: Endpoint) -> None:
+        self._meter = meter
         self._replay = replay
         self._context = context
         self._endpoint = endpoint
@@ -135,11 +135,14 @@ class Llm:
             key = "llm-" + digest([call.body, self._endpoint.url, float(cache_ttl_s)])
             fields = await self._context.cache.private.get_or_load(key, request, ttl_s=cache_ttl_s)
             record("gpt_cache_hit_percent", 0 if was_sent else 100)
-            if call.emit and fields["text"] and not was_sent:
-                await call.emit(fields["text"])
+            if not was_sent:
+                cached = ModelResponse(message=Reply(**fields).message, finish_reason=str(fields["finish_reason"]))
+                await self._meter.record_cached(call.request(self._endpoint.url), cached)
+                if call.emit and fields["text"]:
+                    await call.emit(fields["text"])
             return {**fields, "is_cached": not was_sent}
 
-        identity = Identity("ctx.llm", digest(["ctx.llm", call.body]))
+        identity = Identity(REPLY_STEP, digest([REPLY_STEP, call.body]))
         return Reply(**await self._step(identity, request_unless_cached if cache_ttl_s else request))
 
     async def _step(self, identity: Identity, function: Callable[[], Awaitable[dict[str, Any]]]) -> Any:
@@ -160,10 +163,15 @@ class Llm:
             raise
 
     async def _charge(self, send: Send, call: Call) -> None:
-        """Send a request under a quota reservation, and record its metrics."""
+        """Send a request through the meter."""
         await self._endpoint.prepare()
-        estimate = estimate_tokens(call.prompt) + sum(call.body.get(name, 0) for name in _LIMIT_NAMES)
-        reservation = await self._context.quota.reserve(estimate)
+        async with self._meter.call(call.request(self._endpoint.url), call.response):
+            await self._measure(send, call)
+        usage = call.usage()
+        call.reply.prompt_tokens, call.reply.completion_tokens = int(usage.input_tokens), int(usage.output_tokens)
+
+    async def _measure(self, send: Send, call: Call) -> None:
+        """Send a request and record its metrics."""
         started_s = time.perf_counter()
         try:
             await send(call)
@@ -171,15 +179,13 @@ class Llm:
             record("gpt_throttled_per_min" if isinstance(error, Throttled) else "gpt_errors_per_min")
             raise
         finally:
-            ended_s, tokens = time.perf_counter(), 0
+            ended_s = time.perf_counter()
             if call.is_billable:  # Timeouts count. Refusals do not, or a failing provider would look fast.
-                record("gpt_tokens_per_min", tokens := call.count_tokens())
+                record("gpt_tokens_per_min", call.usage().tokens)
                 record("gpt_response_time", 1000 * (ended_s - started_s))
                 record("gpt_thinking_time", 1000 * ((call.answered_at_s or ended_s) - started_s))
             if call.answered_at_s:
                 record("gpt_first_token_time", 1000 * (call.answered_at_s - started_s))
-            with suppress(TaskCancelled):  # The attempt has ended, and the executor charges the estimate.
-                await reservation.settle(tokens)
 
 
 def _conversation(messages: object) -> list[Message]:

@@ -9,8 +9,8 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
-from functools import partial
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -19,10 +19,12 @@ from weakref import WeakValueDictionary
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.runtime.backoff import Backoff
+from coordinator.features.quotas.usage import NAME_CHARS_MAX, Usage
 from worker_agent.sdk.batching import Batcher
 from worker_agent.sdk.errors import PermanentError, Throttled
 from worker_agent.sdk.llm.errors import ModelError, error_for_status, requested_delay_s
 from worker_agent.sdk.llm.messages import TOKEN_BYTES_TYPICAL, Reply, estimate_tokens
+from worker_agent.sdk.metering.call import ModelRequest, ModelResponse
 from worker_agent.sdk.metrics import record
 from worker_agent.sdk.resources import SdkSettings
 
@@ -37,6 +39,8 @@ BATCH_WAIT_S = 0.01
 PAUSE_S_MAX = 300.0
 """Other tasks try the endpoint after this long, because a long Retry-After may concern one model or be wrong."""
 DETAIL_CHARS_MAX = 600
+TOKENS_MAX = 1_000_000_000
+"""A higher count is a fault of the provider."""
 
 
 @dataclass
@@ -51,24 +55,68 @@ class Call:
     """Whether the provider may have worked on it."""
     answered_at_s: float | None = None
     """The `perf_counter` time at which a streamed answer began."""
+    counted: Usage | None = None
+    """The provider's latest token counts."""
+    pieces: int = 0
+    """How many pieces of text, reasoning or tool calls a stream has sent. Each is at least one token."""
+    reasoning_bytes: int = 0
+    labels: dict[str, str] = field(default_factory=dict)
+    """The id, model and service tier that the provider has named."""
 
     @property
     def prompt(self) -> list[Any]:
         """The parts of the request that the model reads."""
         return [self.body.get(name) for name in ("messages", "prompt", "tools", "response_format")]
 
-    def count_tokens(self) -> int:
-        """Fill in the counts that the provider did not report with estimates, and return the total."""
-        reply, estimate = self.reply, partial(estimate_tokens, token_bytes=TOKEN_BYTES_TYPICAL)
-        reply.prompt_tokens = reply.prompt_tokens or estimate(self.prompt)
-        reply.completion_tokens = reply.completion_tokens or estimate([reply.text, reply.tool_calls])
-        return reply.prompt_tokens + reply.completion_tokens
+    @cached_property
+    def _prompt_tokens(self) -> int:
+        return estimate_tokens(self.prompt, TOKEN_BYTES_TYPICAL)
+
+    def request(self, url: str) -> ModelRequest:
+        """Describe the request for the meter."""
+        parameters, is_chat = dict(self.body), "messages" in self.body
+        return ModelRequest(
+            "chat" if is_chat else "text_completion",
+            url,
+            parameters.pop("model"),
+            parameters.pop("messages") if is_chat else [{"role": "user", "content": parameters.pop("prompt")}],
+            parameters,
+            self._prompt_tokens,
+            estimate_tokens(self.prompt),
+            sum(parameters.get(name, 0) for name in ("max_tokens", "max_completion_tokens")),
+        )
+
+    def response(self) -> ModelResponse:
+        """Describe what has arrived for the meter."""
+        return ModelResponse(self.usage(), self.reply.message, str(self.reply.finish_reason), **self.labels)
+
+    def usage(self) -> Usage:
+        """Return the tokens used so far. What the provider has not counted is estimated."""
+        if not self.is_billable:
+            return Usage()
+        reply, counted = self.reply, self.counted or Usage(self._prompt_tokens)
+        if self.counted and (reply.finish_reason or not self.emit):
+            return counted
+        output = estimate_tokens([reply.text, reply.tool_calls], TOKEN_BYTES_TYPICAL)
+        output = max(output + self.reasoning_bytes // TOKEN_BYTES_TYPICAL, self.pieces)
+        return replace(counted, output_tokens=max(output, counted.output_tokens), is_estimate=True)
 
     def read_usage(self, response: dict[str, Any]) -> None:
-        """Take the provider's token counts from a response, if they are valid."""
-        match response.get("usage"):
-            case {"prompt_tokens": int(prompt), "completion_tokens": int(completion)} if min(prompt, completion) >= 0:
-                self.reply.prompt_tokens, self.reply.completion_tokens = prompt, completion
+        """Take the provider's token counts and labels from a response, if they are valid."""
+        for name in ("id", "model", "service_tier"):
+            if isinstance(value := response.get(name), str) and value:
+                self.labels[name] = value[:NAME_CHARS_MAX]
+        match usage := response.get("usage"):
+            case {"prompt_tokens": int(prompt), "completion_tokens": int(output)}:
+                if 0 < prompt < TOKENS_MAX and 0 <= output < TOKENS_MAX:
+                    self.counted = Usage(prompt, min(prompt, _cached_tokens(usage)), output)
+
+
+def _cached_tokens(usage: object) -> int:
+    match usage:
+        case {"prompt_tokens_details": {"cached_tokens": int(count)}} | {"prompt_cache_hit_tokens": int(count)}:
+            return max(0, count)
+    return 0
 
 
 class Endpoint:
@@ -112,10 +160,10 @@ class Endpoint:
             if call.emit:
                 return await _stream_chat(client, call, call.emit)
             response: Any = await client.post("/chat/completions", body=call.body, cast_to=object)
+            call.read_usage(response)
             choice = response["choices"][0]
             message = choice["message"]
             call.reply = Reply(_text(message), choice.get("finish_reason") or "", message.get("tool_calls") or [])
-            call.read_usage(response)
 
     async def complete(self, call: Call) -> None:
         """Send a completion request along with others that have the same parameters, and fill in `call.reply`."""
@@ -165,7 +213,7 @@ class Endpoint:
         except openai.APIError as error:
             is_late = type(error.__cause__).__name__ == "ReadTimeout"
             for call in calls:
-                call.is_billable = is_late or call.answered_at_s is not None
+                call.is_billable = is_late or bool(call.pieces or call.counted)
             detail = " ".join(str(error.body or error).replace(key, "[key]").split())[:DETAIL_CHARS_MAX]
             if not isinstance(error, openai.APIStatusError):
                 raise ModelError(f"the request to the model endpoint at {self._host} failed: {detail}") from None
@@ -239,7 +287,10 @@ async def _stream_chat(client: AsyncOpenAI, call: Call, emit: Callable[[str], Aw
                 delta = choice.get("delta") or {}
                 for fragment in delta.get("tool_calls") or []:
                     _add_tool_call_fragment(reply.tool_calls, fragment)
-                if (text := _text(delta)) or reply.tool_calls:
+                reasoning = delta.get("reasoning_content") or delta.get("reasoning") or ""
+                call.reasoning_bytes += len(str(reasoning).encode(errors="replace"))
+                call.pieces += bool((text := _text(delta)) or reasoning or delta.get("tool_calls"))
+                if text or reply.tool_calls:
                     call.answered_at_s = call.answered_at_s or time.perf_counter()
                 if text:
                     reply.text += text

@@ -19,7 +19,7 @@ def confine_frame(frame: ExecutorFrame, terms: WorkerTerms | None, weight: float
     status = frame.status
     numbers = [frame.pool_pause_s, status.cpu_percent, status.memory_percent, status.thinking_ms]
     for result in frame.results:
-        numbers += (result.retry_after_s, result.tokens, result.submitted_unix_ms)
+        numbers += (result.retry_after_s, result.tokens, result.cost_usd, result.submitted_unix_ms)
     for number in numbers:
         if not abs(number) < 1e15:
             raise InvalidRequest(f"the frame has the number {number:g}; send finite times and amounts")

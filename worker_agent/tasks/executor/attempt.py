@@ -47,6 +47,7 @@ from worker_agent.sdk.runtime import (
     ReadKeys,
     ReadLog,
     ReadState,
+    ReportUsage,
     ReserveTokens,
     Response,
     Result,
@@ -153,7 +154,7 @@ class Attempt:
         self.pause = Pause(assignment, self._journals.clock, self._on_pause)
         self._calls: set[asyncio.Task[Any]] = set()
         self.key = (assignment.task_id, assignment.attempt)
-        self.quotas = AttemptQuotas(services.quotas, assignment, lambda: self.grant)
+        self.quotas = AttemptQuotas(services.quotas, assignment, lambda: self.grant, self._journal.add_call)
         self.awaited_children = 0
         self.task = asyncio.create_task(self._run())
 
@@ -222,6 +223,7 @@ class Attempt:
             result.wait.CopyFrom(self.pause.condition)
             result.wait.steps = self._journal.head.steps
         result.tokens, result.generation = self.quotas.tokens_charged, self._assignment.generation
+        result.cost_usd, result.unpriced_calls = self.quotas.cost_usd, self.quotas.unpriced_calls
         self._result = result
         self._stream.send(self, result)
 
@@ -330,7 +332,7 @@ class Attempt:
 
     async def serve(self, request: RuntimeRequest) -> Response:
         """Serve a request in the current task, which is cancelled if the attempt ends first."""
-        if self._stopped is not None:
+        if self._stopped is not None and not isinstance(request, ReportUsage | SettleTokens):
             raise TaskCancelled(self._stopped.error)
         call = asyncio.current_task()
         assert call is not None
@@ -381,10 +383,13 @@ class Attempt:
             case SendSignal(task_id, signal):
                 await self._router.signal(task_id, task_pb2.TaskSignal(**vars(signal)))
                 return request.respond(None)
-            case ReserveTokens(tokens):
-                return request.respond(await self._reserve_tokens(tokens))
-            case SettleTokens(reservation_id, tokens):
-                self.quotas.settle_tokens(reservation_id, tokens)
+            case ReserveTokens():
+                return request.respond(await self._reserve_tokens(request))
+            case ReportUsage(reservation_id, usage):
+                self.quotas.report(reservation_id, usage)
+                return request.respond(None)
+            case SettleTokens(reservation_id, usage, record):
+                self.quotas.settle_tokens(reservation_id, usage, record)
                 return request.respond(None)
             case Submit(submission):
                 return request.respond(await self._submit(submission))
@@ -463,6 +468,7 @@ class Attempt:
                 cast(Any, each.kind), each.key, each.name, each.value, each.started_unix_ms, each.finished_unix_ms
             )
             for each in found
+            if each.kind != "call"
         ]
         return entries, f"{log}/{found[-1].index}" if found else ""
 
@@ -472,9 +478,9 @@ class Attempt:
             self.stop(task_pb2.ATTEMPT_OUTCOME_LOST, reason := "the lease expired")
             raise TaskCancelled(reason)
 
-    async def _reserve_tokens(self, tokens: float) -> tuple[str, float, str]:
+    async def _reserve_tokens(self, request: ReserveTokens) -> tuple[str, float, str]:
         try:
-            return await self.quotas.reserve_tokens(tokens), 0, ""
+            return await self.quotas.reserve_tokens(request), 0, ""
         except QuotaExceeded as error:
             return "", error.retry_after_s, str(error)
 

@@ -171,6 +171,7 @@ class _Service:
         if number in self._running:
             task, log = self._running[number]
             task.cancel()
+            self._runner.stop_model_calls(task)
             log.flush()  # The handler may never stop.
         else:
             self._logs.write(number, None)

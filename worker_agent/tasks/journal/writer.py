@@ -126,8 +126,16 @@ class JournalWriter:
 
     def add_line(self, unix_ms: int, text: str) -> None:
         """Add a log line in the background."""
+        self._add_soon(JournalEntry(kind="line", value=text, started_unix_ms=unix_ms))
+
+    def add_call(self, entry: JournalEntry) -> None:
+        """Add the record of a model call in the background. Records stop at half the limit, so they fail no task."""
+        if self.head.bytes + self._backlog_bytes + entry.ByteSize() <= self._bytes_max // 2:
+            self._add_soon(entry)
+
+    def _add_soon(self, entry: JournalEntry) -> None:
         if not self._is_closed and not self._failure:
-            self._add([JournalEntry(kind="line", value=text, started_unix_ms=unix_ms)])
+            self._add([entry])
             self._timer = self._timer or asyncio.get_running_loop().call_later(LINE_DELAY_S, self._on_timer)
 
     async def flush(self) -> None:

@@ -73,12 +73,13 @@ def set_quota(
     \b
     Limits (VALUE is a number or "unlimited"):
       tokens_per_min, tokens_burst, tokens_per_day, tokens_per_month,
-      the same four for requests (model calls) and submissions (over HTTP),
+      the same four for usd (money), requests (model calls) and submissions,
       concurrency, tasks, cpu_cores, memory_gb, disk_mb_per_s, network_mbps
 
     \b
     Examples:
       clusterctl quota set user tokens_per_day=2e6 concurrency=4
+      clusterctl quota set cluster usd_per_month=5000
       clusterctl quota set user ann --tier premium
       clusterctl quota set cluster --profile reference
     """

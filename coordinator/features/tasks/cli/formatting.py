@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Sequence
+from dataclasses import asdict
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
-from coordinator.common.console.formatting import NOTHING, age, duration, local_time, names, percent, word
+from coordinator.common.console.formatting import NOTHING, age, duration, local_time, money, names, percent, word
 from coordinator.common.console.output import join_lines, join_sections, json_text, multiline
 from coordinator.common.console.session import now_unix_ms
 from coordinator.common.console.structure import Plain, to_plain
 from coordinator.common.console.table import Column, facts, paragraph, table
 from coordinator.features.tasks.history import LogLine, Overview, Retraction, Step, decode_value, shorten
 from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, Priority, state_name
+from coordinator.features.tasks.model_calls import ModelCall
 from coordinator.features.tasks.summary import PoolSummary, QueueSummary
 
 NO_APPLICATION = "no application is registered; start a worker with --app MODULE:APP"
 PAYLOAD_CHARS_MAX = 500
 RESULT_CHARS_MAX = 80
+MESSAGE_CHARS_MAX = 200
 
 
 def value_text(value: object) -> str:
@@ -36,8 +39,13 @@ def task_to_plain(task: task_pb2.Task) -> dict[str, Plain]:
 def overview_to_plain(task: task_pb2.Task, overview: Overview) -> dict[str, Plain]:
     """Convert a task with the shortened steps and logs that `task_text` shows."""
     attempts = [to_plain(each) | {"log": overview.log(task.pipeline.stage, each.number, "")} for each in task.attempts]
-    steps = [vars(step) for step in overview.steps]
+    steps = [step_to_plain(step) for step in overview.steps]
     return task_to_plain(task) | {"attempts": [*attempts], "steps": [*steps], "has_more_steps": overview.has_more_steps}
+
+
+def step_to_plain(step: Step) -> dict[str, Plain]:
+    """Convert a step for `-o json` and `-o yaml`."""
+    return vars(step) | {"model_call": step.model_call and asdict(step.model_call)}
 
 
 def task_text(task: task_pb2.Task, overview: Overview) -> str:
@@ -63,14 +71,15 @@ def task_text(task: task_pb2.Task, overview: Overview) -> str:
         ),
         ("finished", local_time(task.finished_unix_ms) if task.finished_unix_ms else ""),
         ("failures", f"{task.failures} of {task.attempts_max} attempts" if task.failures else ""),
+        ("model usage", _usage_text(task.attempts)),
         ("unused steps", ", ".join(task.unused_steps)),
         ("arguments", _shorten(task.arguments)),
         ("result", _shorten(task.result)),
     ]
     summary = facts([pair for pair in pairs if pair[1]])
-    steps = [step_text(step, step.result) for step in overview.steps]
+    steps = [line for step in overview.steps for line in step_lines(step, step.result)]
     if overview.has_more_steps:
-        steps.append(f"[only the first {len(steps)} steps; see `clusterctl tasks steps {task.id}`]")
+        steps.append(f"[only the first {len(overview.steps)} steps; see `clusterctl tasks steps {task.id}`]")
     sections = [summary, join_lines("steps", *(f"  {step}" for step in steps))] if steps else [summary]
     sections += [
         _attempt_text(each, overview.log(task.pipeline.stage, each.number, each.error)) for each in task.attempts
@@ -85,11 +94,37 @@ def _state_text(task: task_pb2.Task) -> str:
     return state_name(task.state) + (", cancellation requested" if is_stopping else "")
 
 
-def step_text(step: Step, result_json: str) -> str:
-    """Format a step as one line, with its result or error shortened."""
+def step_lines(step: Step, result_json: str) -> list[str]:
+    """Format a step as one line, with its result or error shortened. A model call has a further one per message."""
     took = duration(max(0, step.finished_unix_ms - step.started_unix_ms) / 1_000)
-    outcome = shorten(f"raised {step.error}" if step.error else result_json, RESULT_CHARS_MAX)
-    return f"{local_time(step.started_unix_ms)}  {took:>6}  {attempt_name(step)}  {step.name}: {outcome}"
+    heading = f"{local_time(step.started_unix_ms)}  {took:>6}  {attempt_name(step)}  {step.name}"
+    if call := step.model_call:
+        details = (f"    {label}: {shorten(text, MESSAGE_CHARS_MAX)}" for label, text in _call_details(call))
+        return [f"{heading} (call {call.number}): {call_usage_text(call)}", *details]
+    return [f"{heading}: {shorten(f'raised {step.error}' if step.error else result_json, RESULT_CHARS_MAX)}"]
+
+
+def call_usage_text(call: ModelCall) -> str:
+    """Format the tokens and the cost of a model call."""
+    if call.is_cached:
+        return "from the cache"
+    cached = f" ({call.cached_tokens:,.0f} cached)" if call.cached_tokens else ""
+    tokens = f"{call.input_tokens:,.0f} input{cached} and {call.output_tokens:,.0f} output tokens"
+    return (
+        f"{'about ' * call.is_estimate}{tokens}, {'price unknown' if call.cost_usd is None else money(call.cost_usd)}"
+    )
+
+
+def _call_details(call: ModelCall) -> list[tuple[str, str]]:
+    repeated = [("repeated", f"the first {call.repeated_messages} of the messages of call {call.repeated_from}")]
+    details = repeated * bool(call.repeated_messages) + [(each.role, each.text) for each in call.prompt]
+    return details + [each for each in (("reply", call.reply), ("error", call.error)) if each[1]]
+
+
+def _usage_text(attempts: Sequence[task_pb2.TaskAttempt]) -> str:
+    tokens, cost_usd = sum(each.tokens for each in attempts), sum(each.cost_usd for each in attempts)
+    cost = money(cost_usd, sum(each.unpriced_calls for each in attempts))
+    return f"{tokens:,.0f} tokens, cost {cost}" if tokens or cost_usd else ""
 
 
 def attempt_name(entry: Step | LogLine) -> str:

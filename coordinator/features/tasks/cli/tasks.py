@@ -11,7 +11,7 @@ import click
 
 from coordinator.api.v1 import task_pb2
 from coordinator.common.console.errors import EXIT_FAILED
-from coordinator.common.console.output import echo
+from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.model.errors import CoordinatorError, TaskError
 from coordinator.features.tasks.cli import formatting
@@ -197,14 +197,15 @@ def show(session: Session, task_id: str) -> None:
 def steps(session: Session, task_id: str) -> None:
     """List all recorded steps of a task.
 
-    `-o json` prints one object per line, with the whole result.
+    `-o json` prints one object per line, with the whole result, or the prompt, reply, tokens and cost of a model call.
 
     \b
     Example:
       clusterctl tasks steps "$id" -o json | jq .result
     """
     for step in session.client(TasksClient).handle(task_id).steps():
-        session.show_item(vars(step), formatting.step_text(step, json.dumps(step.result, ensure_ascii=False)))
+        lines = formatting.step_lines(step, json.dumps(step.result, ensure_ascii=False))
+        session.show_item(formatting.step_to_plain(step), join_lines(*lines))
 
 
 @tasks.command()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from coordinator.common.console.formatting import size
+from coordinator.common.console.formatting import money, size
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.table import facts
 from coordinator.common.model.escaping import escape
@@ -20,6 +20,8 @@ FILE = click.Path(dir_okay=False, path_type=Path)
 def summary_text(found: UserSummary) -> str:
     """Format what the cluster holds for a user."""
     tasks = ", ".join(f"{count:,} {state}" for state, count in found.tasks.items()) or "none"
+    used = found.usage
+    tokens, cost = used.input_tokens + used.output_tokens, money(used.cost_usd, used.unpriced_calls)
     rows = [
         ("user", escape(found.user)),
         ("shard", str(found.shard_id)),
@@ -27,6 +29,7 @@ def summary_text(found: UserSummary) -> str:
         ("blobs", f"{found.blobs:,} named, {size(found.blob_bytes)} with large values"),
         ("schedules", f"{found.schedules} ({found.paused_schedules} paused)"),
         ("tasks", tasks + " among the latest" * found.has_more_tasks),
+        ("model calls", f"{used.calls:,}, with {tokens:,} tokens, cost {cost}" if used.calls else "none"),
         ("generation", f"{found.generation} (erased before)" if found.generation else "0 (never erased)"),
     ]
     if found.unfinished:
@@ -56,7 +59,7 @@ def users() -> None:
 @click.argument("user")
 @pass_session
 def show_user(session: Session, user: str) -> None:
-    """Show the state, blobs, schedules and tasks of USER in numbers.
+    """Show the state, blobs, schedules, tasks and model usage of USER in numbers.
 
     \b
     Example:
@@ -71,7 +74,7 @@ def show_user(session: Session, user: str) -> None:
 @click.argument("file", type=FILE)
 @pass_session
 def export_user(session: Session, user: str, file: Path) -> None:
-    """Write a snapshot of the values, logs, schedules and blobs of USER to FILE, as compressed JSON lines.
+    """Write the values, logs, schedules, blobs and usage history of USER to FILE, as compressed JSON lines.
 
     \b
     Example:
@@ -108,7 +111,7 @@ def erase_user(session: Session, user: str) -> None:
     """Delete the state, tasks, journals, schedules, blobs and private cache of USER. This cannot be undone.
 
     Running tasks cannot write afterwards. If a part of the cluster cannot be reached, the command names it and fails;
-    repeat it later. Existing backups and exports keep their copy.
+    repeat it later. Existing backups and exports keep their copy. `clusterctl usage` then counts USER as (erased).
 
     \b
     Example:

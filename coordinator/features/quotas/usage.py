@@ -1,0 +1,95 @@
+"""What model calls have used: one call, and sums from the usage history. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Self
+
+from coordinator.api.v1.quota_pb2 import ModelUsage
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.features.quotas.model import check_amount
+
+DIMENSIONS = ("day", "user", "task", "model")
+COUNTERS = tuple(field.name for field in ModelUsage.DESCRIPTOR.fields)
+ERASED_USER = f"{SYSTEM_PREFIX}erased"
+"""Takes over the history of erased users, so that the totals stay right."""
+NAME_CHARS_MAX = 200
+
+
+def check_model(model: object) -> None:
+    """Raise InvalidRequest unless the name of a model can label the usage history."""
+    if not isinstance(model, str) or len(model) > NAME_CHARS_MAX or not model.isprintable():
+        raise InvalidRequest(f"invalid model {model!r:.60}; use a name of up to {NAME_CHARS_MAX} printable characters")
+
+
+@dataclass(frozen=True)
+class Usage:
+    """What one model call has used."""
+
+    input_tokens: float = 0
+    """Includes the cached ones."""
+    cached_tokens: float = 0
+    output_tokens: float = 0
+    cost_usd: float | None = 0
+    """None if the price is unknown."""
+    is_estimate: bool = False
+    """Whether the provider did not count the tokens."""
+
+    @classmethod
+    def of_total(cls, tokens: float, cost_usd: float | None, is_estimate: bool = False) -> Self:
+        """Describe a call that the application meters itself. Its tokens count as input. Raises InvalidRequest."""
+        check_amount("tokens", tokens)
+        if cost_usd is not None:
+            check_amount("cost_usd", cost_usd)
+        return cls(tokens, cost_usd=cost_usd if tokens else cost_usd or 0, is_estimate=is_estimate)
+
+    @property
+    def tokens(self) -> float:
+        """What counts against the token limits."""
+        return self.input_tokens + self.output_tokens
+
+    def to_proto(self) -> ModelUsage:
+        """Encode it. A call that used nothing is not counted."""
+        if not self.tokens and not self.cost_usd:
+            return ModelUsage()
+        return ModelUsage(
+            calls=1,
+            input_tokens=self.input_tokens,
+            cached_tokens=self.cached_tokens,
+            output_tokens=self.output_tokens,
+            cost_usd=self.cost_usd,
+            unpriced_calls=self.cost_usd is None,
+            estimated_calls=self.is_estimate,
+        )
+
+
+@dataclass(frozen=True)
+class UsageTotal:
+    """The sum over a group of model calls. A label is empty if the calls have none, or are not grouped by it."""
+
+    day: str = ""
+    """The UTC date on which they started, as YYYY-MM-DD."""
+    user: str = ""
+    task: str = ""
+    model: str = ""
+    calls: int = 0
+    input_tokens: int = 0
+    """Includes the cached ones."""
+    cached_tokens: int = 0
+    output_tokens: int = 0
+    cost_usd: float | None = 0
+    """Without the unpriced calls. None if all calls are unpriced."""
+    unpriced_calls: int = 0
+    estimated_calls: int = 0
+    """Calls whose tokens the provider did not count, such as cancelled streams."""
+
+    @classmethod
+    def of(cls, parts: Iterable[ModelUsage | UsageTotal], *labels: str) -> UsageTotal:
+        """Add up parts, and give the sum the first labels of DIMENSIONS."""
+        listed = list(parts)
+        sums = {name: sum(getattr(part, name) or 0 for part in listed) for name in COUNTERS}
+        is_unknown = 0 < sums["calls"] == sums["unpriced_calls"]
+        fields = {name: round(value) for name, value in sums.items()} | dict(zip(DIMENSIONS, labels, strict=False))
+        return cls(**fields | {"cost_usd": None if is_unknown else round(sums["cost_usd"], 10)})

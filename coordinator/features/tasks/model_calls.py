@@ -1,0 +1,60 @@
+"""The record of a model call. It is the JSON value of a journal entry of kind "call"."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, field
+from typing import Self
+
+REPLY_STEP = "ctx.llm"
+"""The name of the steps that store replies for a replay. Callers see the record of the call instead."""
+
+
+@dataclass(frozen=True)
+class ModelMessage:
+    """A message of a prompt. Its text includes tool calls, and names attachments."""
+
+    role: str
+    text: str
+
+
+@dataclass(frozen=True)
+class ModelCall:
+    """One request to a model, whether it succeeded or not."""
+
+    number: int
+    """Its position among the calls of its attempt, from 1."""
+    operation: str
+    """Such as "chat" or "text_completion"."""
+    model: str
+    parameters: str = ""
+    """For display: "max_tokens=200 tools=search,send"."""
+    repeated_messages: int = 0
+    """How many of the first messages are the same as in call `repeated_from`. They are not stored again."""
+    repeated_from: int = 0
+    prompt: list[ModelMessage] = field(default_factory=list)
+    """The other messages. One with the role "omitted" stands for those that did not fit."""
+    reply: str = ""
+    """As much as arrived, with the tool calls."""
+    finish_reason: str = ""
+    error: str = ""
+    is_cached: bool = False
+    """Whether the reply came from the user's cache, so that nothing was used."""
+    input_tokens: float = 0
+    """Includes the cached ones."""
+    cached_tokens: float = 0
+    output_tokens: float = 0
+    cost_usd: float | None = 0
+    """None if the price is unknown."""
+    is_estimate: bool = False
+    """Whether the provider did not count the tokens."""
+
+    @classmethod
+    def from_json(cls, text: str) -> Self:
+        """Decode the value of a journal entry."""
+        fields = json.loads(text)
+        return cls(**fields | {"prompt": [ModelMessage(**each) for each in fields["prompt"]]})
+
+    def to_json(self) -> str:
+        """Encode it as the value of a journal entry."""
+        return json.dumps(asdict(self), ensure_ascii=False, separators=(",", ":"))

@@ -1,0 +1,84 @@
+"""Tokens and money by day, model, task and user."""
+
+from __future__ import annotations
+
+import html
+from collections import defaultdict
+from collections.abc import Sequence
+from datetime import UTC, date, datetime, timedelta
+
+from coordinator.features.quotas.cli.usage import notes, numbers
+from coordinator.features.quotas.usage import UsageTotal
+from coordinator.ui.cache import SLOW_REFRESH_S
+from coordinator.ui.charts import Figure
+from coordinator.ui.routing import Context, Page, View, gather
+
+PERIOD_MONTHS = {"month": 1, "quarter": 3, "year": 12}
+"""Whole months, for which the ledger has sums per user."""
+COLORS = ("--accent", "--good", "--warn", "--muted")
+USERS_REFRESH_S = 60.0
+
+
+async def _usage(view: View) -> Context:
+    today = datetime.fromtimestamp(view.now_ms / 1_000, UTC).date()
+    year, month = divmod(12 * today.year + today.month - PERIOD_MONTHS.get(view.text("period"), 1), 12)
+    since, until = view.text("since") or date(year, month + 1, 1).isoformat(), view.text("until")
+    history, query = view.cluster.quotas.history, {"since": since, "until": until, "user": view.text("user")}
+    context = await gather(
+        days=view.read(history, ("day", "model"), interval_s=SLOW_REFRESH_S, **query),
+        tasks=view.read(history, "task", interval_s=SLOW_REFRESH_S, **query),
+        users=view.read(history, "user", interval_s=SLOW_REFRESH_S if query["user"] else USERS_REFRESH_S, **query),
+    )
+    by_model = defaultdict(list)
+    for each in context["days"] or ():
+        by_model[each.model].append(each)
+    models = [UsageTotal.of(days, "", "", "", model) for model, days in by_model.items()]
+    models.sort(key=lambda each: (-(each.cost_usd or 0), -each.input_tokens - each.output_tokens))
+    context |= {"since": since, "periods": PERIOD_MONTHS, "models": models, "total": UsageTotal.of(models)}
+    if models:
+        first = max(date.fromisoformat(since), today - timedelta(400))
+        period = first, min(date.fromisoformat(until) if until else today, today)
+        priced = [each.model for each in models if each.cost_usd]
+        context["cost_figure"] = priced and daily_figure(context["days"], priced, *period, is_cost=True)
+        context["token_figure"] = daily_figure(context["days"], [each.model for each in models], *period, is_cost=False)
+    return context | {"numbers": numbers, "notes": notes}
+
+
+def daily_figure(days: Sequence[UsageTotal], models: Sequence[str], first: date, last: date, is_cost: bool) -> Figure:
+    """Draw one bar per day, stacked by model. The models after the first few share the last colour."""
+    own = models if len(models) <= len(COLORS) else models[: len(COLORS) - 1]
+    series: dict[str | None, defaultdict[str, float]] = {model: defaultdict(float) for model in (*own, None)}
+    for each in days:
+        if value := each.cost_usd if is_cost else each.input_tokens + each.output_tokens:
+            series.get(each.model, series[None])[each.day] += value
+    bars = [
+        {
+            "type": "bar",
+            # Plotly interprets some tags in labels.
+            "name": "Other models" if model is None else html.escape(model[:30], quote=False) or "No model",
+            "x": list(values),
+            "y": list(values.values()),
+            "width": 0.8 * 86_400_000,
+            "marker": {"color": color},
+            "hovertemplate": "%{x|%b %d}  " + ("%{y:$,.4~f}" if is_cost else "%{y:,} tokens"),
+        }
+        for (model, values), color in zip(series.items(), COLORS, strict=False)
+        if values
+    ]
+    edges = [f"{first - timedelta(1)} 12:00", f"{last} 12:00"]
+    x_axis = {"type": "date", "range": edges, "tickformat": "%b %d", "showgrid": False, "automargin": True}
+    y_axis = {"gridcolor": "--line", "zerolinecolor": "--line", "tickprefix": "$" * is_cost, "automargin": True}
+    return {
+        "data": bars,
+        "layout": {
+            "barmode": "stack",
+            "showlegend": True,
+            "margin": {"l": 44, "r": 8, "t": 8, "b": 36},
+            "legend": {"orientation": "h", "y": 1.02, "yanchor": "bottom", "traceorder": "normal"},
+            "xaxis": x_axis | ({"dtick": 86_400_000} if (last - first).days < 7 else {}),
+            "yaxis": y_axis | {"exponentformat": "none" if is_cost else "B"},
+        },
+    }
+
+
+PAGES = [Page("/usage", "QuotaService/GetUsageHistory", "usage.html", _usage)]

@@ -1,0 +1,39 @@
+"""How a model client describes a call to the meter."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from coordinator.features.quotas.usage import Usage
+
+
+@dataclass(frozen=True)
+class ModelRequest:
+    """What is known before a call is sent."""
+
+    operation: str
+    """As in the GenAI conventions of OpenTelemetry: "chat", "text_completion" and so on."""
+    url: str
+    model: str
+    messages: Sequence[Mapping[str, Any]]
+    """In the format of the Chat Completions API."""
+    parameters: Mapping[str, Any]
+    input_tokens: int
+    """The best estimate, which is charged if nothing more becomes known."""
+    input_tokens_max: int
+    output_tokens_max: int
+
+
+@dataclass(frozen=True)
+class ModelResponse:
+    """What has arrived so far. The default stands for a call that the provider has not worked on."""
+
+    usage: Usage = Usage()  # noqa: RUF009  # Immutable.
+    """The meter fills in the cost."""
+    message: Mapping[str, Any] | None = None
+    finish_reason: str = ""
+    id: str = ""
+    model: str = ""
+    service_tier: str = ""

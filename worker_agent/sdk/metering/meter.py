@@ -1,0 +1,136 @@
+"""The meter of one attempt. A call is charged what it used, once, however it ends.
+
+It reserves the most that it can use. While it runs, the executor and then the ledger learn what it has used so far.
+The first of these that is still alive closes the reservation: this process, the executor, or the ledger by expiry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, nullcontext, suppress
+from dataclasses import replace
+from functools import cached_property
+
+from coordinator.common.model.errors import TaskCancelled
+from coordinator.features.quotas.usage import Usage, check_model
+from coordinator.features.tasks.model import ERROR_CHARS_MAX
+from coordinator.features.tasks.model_calls import ModelCall
+from worker_agent.sdk.errors import Throttled
+from worker_agent.sdk.metering.call import ModelRequest, ModelResponse
+from worker_agent.sdk.metering.prices import Prices
+from worker_agent.sdk.metering.spans import model_span
+from worker_agent.sdk.metering.transcript import Transcript, cut, message_text
+from worker_agent.sdk.quota import open_reservation
+from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.resources import Resources
+from worker_agent.sdk.runtime import ReportUsage, ReserveTokens, Runtime, SettleTokens
+
+REPORT_INTERVAL_S = 0.25
+REPLY_CHARS_MAX = 100_000
+
+
+class Meter:
+    """Charges, prices, records and traces model calls."""
+
+    def __init__(self, runtime: Runtime, replay: Replay, resources: Resources) -> None:
+        self._runtime = runtime
+        self._replay = replay
+        self._resources = resources
+        self._open: dict[asyncio.Timeout, asyncio.Event] = {}
+        """For each call in progress: what stops it, and whether it is settled."""
+
+    @cached_property
+    def _prices(self) -> Prices:
+        return self._resources.get(Prices)
+
+    @cached_property
+    def _transcript(self) -> Transcript:
+        return Transcript(self._resources.settings.llm.recorded_prompt_chars_max)
+
+    @asynccontextmanager
+    async def call(self, request: ModelRequest, observe: Callable[[], ModelResponse]) -> AsyncIterator[None]:
+        """Meter the request that the block sends. `observe` returns what has arrived, at any time and without raising.
+
+        Raises:
+            InvalidRequest: The model's name is invalid.
+            Throttled: A limit is reached.
+            QuotaTooSmall: A limit can never allow the call, or a budget in money applies and the price is unknown.
+            TaskCancelled: The attempt has ended.
+        """
+        check_model(request.model)
+        await self._prices.load()
+        most = self._prices.price(request, ModelResponse(Usage(request.input_tokens_max, 0, request.output_tokens_max)))
+        least = self._prices.price(request, ModelResponse(Usage(request.input_tokens, is_estimate=True)))
+        record, prefixes = self._transcript.describe(request)
+        reservation_id = await open_reservation(
+            self._runtime, self._replay, ReserveTokens(most.tokens, most.cost_usd, least, request.model, record)
+        )
+        is_traced, failure = "opentelemetry.trace" in sys.modules, None
+        reporting = asyncio.create_task(self._report(reservation_id, request, observe))
+        self._open[stop := asyncio.timeout(None)] = settled = asyncio.Event()
+        try:
+            with model_span(request, self._prices.provider(request.url), observe) if is_traced else nullcontext():
+                async with stop:
+                    yield
+        except BaseException as error:
+            if isinstance(failure := error, TimeoutError) and stop.expired():
+                raise (failure := TaskCancelled("the attempt has ended")) from None
+            raise
+        finally:
+            reporting.cancel()
+            del self._open[stop]
+            response = observe()
+            # A throttled task can ask thousands of times, and its attempts already say why.
+            is_recorded = bool(response.usage.tokens) or not isinstance(failure, Throttled)
+            if is_recorded:
+                self._transcript.remember(record.number, prefixes)
+            ended = _ended(record, response, failure) if is_recorded else None
+            try:
+                await self._settle(SettleTokens(reservation_id, self._prices.price(request, response), ended))
+            finally:
+                settled.set()
+
+    async def record_cached(self, request: ModelRequest, response: ModelResponse) -> None:
+        """Record a call that a cache has answered. It is free."""
+        record, prefixes = self._transcript.describe(request)
+        self._transcript.remember(record.number, prefixes)
+        await self._settle(SettleTokens("", Usage(), replace(_ended(record, response, None), is_cached=True)))
+
+    def stop(self) -> None:
+        """Make the calls in progress raise TaskCancelled, so that the provider does no work that nobody is charged."""
+        for stop in self._open:
+            with suppress(RuntimeError):  # It is stopping already.
+                stop.reschedule(0)
+
+    async def close(self) -> None:
+        """Stop the calls that the handler has left behind, and wait until they are settled."""
+        self.stop()
+        for settled in list(self._open.values()):
+            await settled.wait()
+
+    async def _report(self, reservation_id: str, request: ModelRequest, observe: Callable[[], ModelResponse]) -> None:
+        reported = Usage()
+        with suppress(Exception):  # The attempt or the executor has ended.
+            while True:
+                await asyncio.sleep(REPORT_INTERVAL_S)
+                if (response := observe()).usage != reported:
+                    reported = response.usage
+                    await self._runtime.call(ReportUsage(reservation_id, self._prices.price(request, response)))
+
+    async def _settle(self, request: SettleTokens) -> None:
+        with suppress(TaskCancelled):  # The executor has charged the last report.
+            await self._runtime.call(request)
+
+
+def _ended(record: ModelCall, response: ModelResponse, failure: BaseException | None) -> ModelCall:
+    error = "" if failure is None else f"{type(failure).__name__}: {failure}".removesuffix(": ")
+    return replace(
+        record,
+        reply=cut(message_text(response.message or {}), REPLY_CHARS_MAX),
+        finish_reason=cut(response.finish_reason, 40),
+        error="cancelled"
+        if isinstance(failure, asyncio.CancelledError | TaskCancelled)
+        else cut(error, ERROR_CHARS_MAX),
+    )

@@ -1,0 +1,75 @@
+"""Price model calls from `[[llm.prices]]`, or else from the table in genai-prices. Nothing is downloaded."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache
+from typing import TYPE_CHECKING
+
+from coordinator.features.quotas.usage import Usage
+from worker_agent.sdk.metering.call import ModelRequest, ModelResponse
+from worker_agent.sdk.resources import SdkSettings
+
+if TYPE_CHECKING:
+    from genai_prices.data_snapshot import DataSnapshot
+
+
+@cache
+def _table() -> DataSnapshot:
+    from genai_prices.data_snapshot import get_snapshot
+
+    return get_snapshot()
+
+
+class Prices:
+    """The prices of one process. Call `load` before the other methods."""
+
+    def __init__(self, settings: SdkSettings) -> None:
+        self._overrides = {price.model: price for price in settings.llm.prices}
+
+    async def load(self) -> None:
+        """Import the table in a thread, because that can take a second."""
+        if not _table.cache_info().currsize:
+            await asyncio.to_thread(_table)
+
+    async def close(self) -> None:
+        """Do nothing."""
+
+    def provider(self, url: str) -> str:
+        """Return the id of the provider at a URL, or "" for a proxy or a private server."""
+        try:
+            return _table().find_provider(None, None, url).id
+        except LookupError:
+            return ""
+
+    def price(self, request: ModelRequest, response: ModelResponse) -> Usage:
+        """Return a response's usage with its cost. The name in the response counts if the requested one is unknown."""
+        usage = response.usage
+        return replace(usage, cost_usd=self._cost_usd(request, response)) if usage.tokens else usage
+
+    def _cost_usd(self, request: ModelRequest, response: ModelResponse) -> float | None:
+        import genai_prices
+
+        usage, models = response.usage, [name for name in (request.model, response.model) if name]
+        for price in filter(None, map(self._overrides.get, models)):
+            cached = price.input_usd_per_million if price.cached_usd_per_million < 0 else price.cached_usd_per_million
+            return (
+                (usage.input_tokens - usage.cached_tokens) * price.input_usd_per_million
+                + usage.cached_tokens * cached
+                + usage.output_tokens * price.output_usd_per_million
+            ) / 1e6
+        tokens = genai_prices.Usage(
+            input_tokens=int(usage.input_tokens),
+            cache_read_tokens=int(usage.cached_tokens),
+            output_tokens=int(usage.output_tokens),
+        )
+        tier = response.service_tier or request.parameters.get("service_tier")
+        context = {"service_tier": tier} if isinstance(tier, str) else None
+        # Without a provider, as behind a proxy, the table takes the model's maker.
+        provider = self.provider(request.url) or None
+        for model in models:
+            with suppress(LookupError, ValueError):
+                return float(_table().calc(tokens, model, provider, None, None, context).total_price)
+        return None
