@@ -69,8 +69,10 @@ from coordinator.common.rpc.state.types import (
 )
 from coordinator.common.tls.credentials import load_credentials
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
+from coordinator.features.quotas.usage import UsageTotal
 from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks.history import LogLine, Retraction, Step
+from coordinator.features.tasks.model_calls import ModelCall
 
 __all__ = [
     "LINEARIZABLE",
@@ -97,6 +99,7 @@ __all__ = [
     "InvalidSchedule",
     "LogLine",
     "LogPage",
+    "ModelCall",
     "NoLeader",
     "NotLeader",
     "NotPrimary",
@@ -130,6 +133,7 @@ __all__ = [
     "Unauthenticated",
     "UnknownTask",
     "Unreachable",
+    "UsageTotal",
     "UserDescription",
     "UserErased",
     "VersionConflict",

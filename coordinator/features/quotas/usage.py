@@ -59,7 +59,7 @@ class Usage:
             input_tokens=self.input_tokens,
             cached_tokens=self.cached_tokens,
             output_tokens=self.output_tokens,
-            cost_usd=self.cost_usd,
+            cost_usd=self.cost_usd or 0,
             unpriced_calls=self.cost_usd is None,
             estimated_calls=self.is_estimate,
         )

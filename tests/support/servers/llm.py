@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from collections import deque
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -14,9 +15,13 @@ from aiohttp import web
 
 from coordinator.dev.ports import free_ports
 from worker_agent import App, BlockingContext, Context
+from worker_agent.sdk.metering.meter import REPORT_INTERVAL_S
 
 USAGE = {"prompt_tokens": 30, "completion_tokens": 12}
 TOKENS = 42
+STALLED_WORDS = ["one ", "two ", "and ", "ten "]
+STALLED_TOKENS = 11
+"""The estimate of the prompt "stall", and those words."""
 EMAIL = b"From: Ann <ann@example.com>\nSubject: Trip\nMessage-ID: <1@example.com>\n\nWhat is the capital of France?\n"
 
 app = App()
@@ -44,6 +49,25 @@ async def announce_and_ask(ctx: Context) -> None:
 @app.task(pool="gpt")
 def ask_blocking(ctx: BlockingContext) -> str:
     return ctx.llm.chat("a").text + ctx.llm.complete("b").text
+
+
+@app.task(pool="gpt", attempts_max=1)
+async def stall(ctx: Context, then: str = "wait") -> None:
+    """Get four words of a stream that never ends. Then wait, or fail, or crash the process."""
+    call = asyncio.ensure_future(ctx.llm.chat("stall", stream=True, max_tokens=16_000))
+    if then == "wait":
+        await call
+    call.add_done_callback(lambda _: call.cancelled() or call.exception())
+    await ctx.wait_for("now")
+    if then == "crash":
+        await asyncio.sleep(2 * REPORT_INTERVAL_S)  # The report's timer is on this loop, so it comes first.
+        os._exit(1)
+    raise RuntimeError("failed during the call")
+
+
+@app.task(pool="gpt", attempts_max=1)
+def stall_blocking(ctx: BlockingContext) -> None:
+    ctx.llm.chat("stall", stream=True, max_tokens=16_000)
 
 
 def events(*deltas: dict[str, Any], finish_reason: str = "stop") -> web.Response:
@@ -85,7 +109,7 @@ class Provider:
         finally:
             await runner.cleanup()
 
-    async def _respond(self, request: web.BaseRequest) -> web.Response:
+    async def _respond(self, request: web.BaseRequest) -> web.StreamResponse:
         self.requests.append(body := await request.json())
         self.connections.add(request.transport)
         self.authorization = request.headers["Authorization"]
@@ -97,6 +121,12 @@ class Provider:
             choices = [{"index": index, "text": prompt.upper()} for index, prompt in enumerate(prompts)]
             return failure(400) if "bad" in prompts else web.json_response({"choices": choices[::-1], "usage": USAGE})
         text = body["messages"][-1]["content"].upper()
+        if text == "STALL":
+            await (response := web.StreamResponse(headers={"Content-Type": "text/event-stream"})).prepare(request)
+            await response.write(
+                str(events(*({"content": each} for each in STALLED_WORDS), finish_reason="").text).encode()
+            )
+            await asyncio.Event().wait()
         if body.get("stream"):
             return events(*({"content": letter} for letter in text))
         return web.json_response(

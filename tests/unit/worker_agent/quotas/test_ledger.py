@@ -46,7 +46,8 @@ class Driver:
         self.ledger.supply([self.rows.get(key) for key in self.ledger.begin(self.policy, self.now_ms, requests)])
 
     def commit(self) -> None:
-        self.rows = {key: row for key, row in {**self.rows, **self.ledger.take_rows()}.items() if row}
+        history = self.ledger.history.rows([self.rows.get(key) for key in self.ledger.history.added])
+        self.rows = {key: row for key, row in {**self.rows, **self.ledger.take_rows(), **history}.items() if row}
 
     def apply(self, reservation_id: str, **kind: Any) -> QuotaDecision:
         self.begin(operation := QuotaOperation(reservation_id=reservation_id, **kind))

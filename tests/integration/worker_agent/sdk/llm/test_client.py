@@ -10,6 +10,10 @@ from typing import Any
 
 import pytest
 from aiohttp import web
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
@@ -194,6 +198,49 @@ async def test_a_broken_stream_is_charged_but_not_stored(tester: AppTester, prov
         await ask(tester, task_id="t", stream=True, cache_ttl_s=600)
     assert 100 < tester.tokens_used["ann"] < 120
     assert (await ask(tester, task_id="t", stream=True, cache_ttl_s=600))["text"] == "HI"
+
+
+async def test_broken_off_reasoning_is_charged(tester: AppTester, provider: Provider) -> None:
+    provider.script.append(events({"reasoning_content": "word" * 100}, finish_reason=""))
+    with pytest.raises(ModelError):
+        await ask(tester, stream=True)
+    assert [(call.output_tokens, call.is_estimate) for call in tester.model_calls] == [(100, True)]
+
+
+async def test_each_call_is_recorded_once_however_it_ends(tester: AppTester, provider: Provider) -> None:
+    provider.script.append(failure(500))
+    with pytest.raises(ModelError):
+        await ask(tester, task_id="t", cache_ttl_s=600)
+    for task_id in ("t", "t", "other"):
+        await ask(tester, task_id=task_id, cache_ttl_s=600)
+    failed, answered, cached = tester.model_calls
+    assert ("HTTP 500" in failed.error, failed.cost_usd, failed.prompt[0].text) == (True, 0, "hi")
+    assert (answered.reply, answered.cost_usd) == ("HI", pytest.approx((30 * 1.75 + 12 * 14) / 1e6))
+    assert (cached.reply, cached.cost_usd, cached.is_cached) == ("HI", 0, True)
+
+
+async def test_a_call_is_a_span(tester: AppTester, provider: Provider, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tracing := TracerProvider()).add_span_processor(SimpleSpanProcessor(exporter := InMemorySpanExporter()))
+    monkeypatch.setattr(trace, "get_tracer", tracing.get_tracer)
+    usage = {"prompt_tokens": 30, "completion_tokens": 12, "prompt_tokens_details": {"cached_tokens": 20}}
+    choices = [{"message": {"content": "x"}, "finish_reason": "stop"}]
+    provider.script.append(web.json_response({"id": "r1", "model": "gpt-5.2-x", "choices": choices, "usage": usage}))
+    await ask(tester, temperature=0.5)
+    call, task, *_ = exporter.get_finished_spans()
+    assert (call.name, call.kind, call.parent) == ("chat gpt-5.2", trace.SpanKind.CLIENT, task.context)
+    assert {key[7:]: value for key, value in (call.attributes or {}).items() if key.startswith("gen_ai.")} == {
+        "operation.name": "chat",
+        "provider.name": "openai",
+        "request.model": "gpt-5.2",
+        "request.max_tokens": 1024,
+        "request.temperature": 0.5,
+        "response.id": "r1",
+        "response.model": "gpt-5.2-x",
+        "response.finish_reasons": ("stop",),
+        "usage.input_tokens": 30,
+        "usage.cache_read.input_tokens": 20,
+        "usage.output_tokens": 12,
+    }
 
 
 async def test_invalid_responses(tester: AppTester, provider: Provider) -> None:

@@ -1,15 +1,23 @@
 """ctx.llm with a real cluster's checkpoints, quotas and metrics, and a scripted provider."""
 
+import csv
+import gzip
+import json
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import islice
+from pathlib import Path
 
 import pytest
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
-from coordinator.client import ClusterClient
+from coordinator.client import ClusterClient, TaskFailed
+from coordinator.common.config.sdk import PriceSettings
 from coordinator.common.config.settings import ClusterConfig
-from tests.support.app_cluster import app_cluster
-from tests.support.servers.llm import TOKENS, Provider, failure
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.access import clusterctl
+from tests.support.app_cluster import app_cluster, wait_for_instances
+from tests.support.servers.llm import STALLED_TOKENS, STALLED_WORDS, TOKENS, Provider, failure
 from tests.support.waiting import WAIT_S, wait_until
 
 HI = {"request": {"messages": "hi"}}
@@ -28,15 +36,20 @@ def provider(portal: BlockingPortal) -> Iterator[Provider]:
 
 
 @pytest.fixture(scope="module")
-def client(provider: Provider, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterClient]:
+def cluster(provider: Provider, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     def configure(config: ClusterConfig) -> ClusterConfig:
-        llm, monitoring = replace(config.llm, base_url=provider.url), replace(config.monitoring, interval_s=0.5)
-        return replace(config, llm=llm, monitoring=monitoring)
+        llm = replace(config.llm, base_url=provider.url, prices=(PriceSettings("own", 1_000, 10_000),))
+        return replace(config, llm=llm, monitoring=replace(config.monitoring, interval_s=0.5))
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("CLUSTER__LLM__API_KEY", "sk-secret")
         with app_cluster(tmp_path_factory.mktemp("llm"), "tests.support.servers.llm:app", change=configure) as cluster:
-            yield cluster.client()
+            yield cluster
+
+
+@pytest.fixture(scope="module")
+def client(cluster: LocalCluster) -> ClusterClient:
+    return cluster.client()
 
 
 def settled_tokens(client: ClusterClient, user: str) -> float:
@@ -78,3 +91,80 @@ def test_throttling_does_not_repeat_output(client: ClusterClient, provider: Prov
     assert next(output) == "asking"
     portal.call(provider.is_open.set)
     assert list(output) == ["H", "I"]
+
+
+@pytest.mark.parametrize(
+    ("name", "ending"),
+    [
+        ("stall", "cancel"),
+        *(pytest.param("stall", each, marks=pytest.mark.full) for each in ("fail", "crash")),
+        pytest.param("stall_blocking", "cancel", marks=pytest.mark.full),
+    ],
+)
+def test_an_interrupted_stream_is_charged_what_it_used(client: ClusterClient, name: str, ending: str) -> None:
+    user = f"{name}-{ending}"
+    task = client.tasks.submit(name, {} if ending == "cancel" else {"then": ending}, user=user)
+    assert list(islice(task.stream(WAIT_S), 4)) == STALLED_WORDS
+    if ending == "cancel":
+        task.cancel()
+    else:
+        task.signal("now")
+    assert task.wait(WAIT_S).attempts[0].tokens == settled_tokens(client, user) == STALLED_TOKENS
+    (total,) = client.quotas.history(("task", "model"), user=user)
+    assert (total.task, total.model, total.output_tokens, total.calls, total.estimated_calls) == (
+        name,
+        "gpt-5.2",
+        4,
+        1,
+        1,
+    )
+    (call,) = (step.model_call for step in task.steps() if step.model_call)
+    assert (call.prompt[0].text, call.cost_usd, bool(call.error)) == ("stall", pytest.approx(total.cost_usd), True)
+
+
+@pytest.mark.full
+def test_cost_is_shown_exported_and_erased(cluster: LocalCluster, client: ClusterClient, tmp_path: Path) -> None:
+    for model in ("nameless", "own"):
+        task = client.tasks.submit("ask", {"request": {"messages": "hi", "model": model}, "failures": 1}, user="=a/b")
+        task.result(WAIT_S)
+    settled_tokens(client, "=a/b")
+    shown = clusterctl(cluster, f"tasks show {task.id}")
+    assert "chat own (call 1): 30 input and 12 output tokens, $0.15\n      user: hi\n      reply: HI\n" in shown
+    assert ("42 tokens, cost $0.15" in shown, "ctx.llm" in shown) == (True, False)
+    assert json.loads(clusterctl(cluster, f"tasks steps {task.id} -o json"))["model_call"]["reply"] == "HI"
+    assert "$0.15 + unknown" in clusterctl(cluster, "usage --user =a/b --since 1d")
+    assert "2, with 84 tokens, cost $0.15 + unknown" in clusterctl(cluster, "users show =a/b")
+    text = clusterctl(cluster, "usage --by user --by model --user =a/b --since 1d --csv")
+    rows = [(row["user"], row["model"], row["cost_usd"]) for row in csv.DictReader(text.splitlines())]
+    assert rows == [("'=a/b", "own", "0.1500000000"), ("'=a/b", "nameless", "unknown")]
+
+    client.users.export("=a/b", path := tmp_path / "user.gz")
+    assert gzip.decompress(path.read_bytes()).count(b'"type": "usage"') == 2
+    client.users.import_("copy", path)
+    before = client.quotas.history("model")
+    client.users.erase("=a/b")
+    by_user = {total.user: total.calls for total in client.quotas.history("user")}
+    assert (by_user["(erased)"], by_user.keys() & {"=a/b", "copy"}) == (2, set())
+    assert (client.quotas.history("model"), client.users.show("=a/b").usage.calls) == (before, 0)
+
+
+@pytest.mark.full
+def test_a_budget_in_money_refuses_dear_and_unpriced_calls(client: ClusterClient, provider: Provider) -> None:
+    client.quotas.set("user", "eve", limits={"usd_per_day": 1})
+    wait_until(lambda: client.quotas.usage("eve").accounts[0].limits.get("usd_per_day"), "the limit applies")
+    provider.requests.clear()
+    for model, message in (("own", "usd_per_day of user 'eve' is 1, so 10.2"), ("nameless", "'nameless' is unknown")):
+        with pytest.raises(TaskFailed, match=message):
+            client.tasks.submit("ask", {"request": {"messages": "hi", "model": model}}, user="eve").result(WAIT_S)
+    assert not provider.requests
+
+
+@pytest.mark.campaign
+def test_the_stream_of_a_killed_worker_is_charged_what_it_used(cluster: LocalCluster, client: ClusterClient) -> None:
+    task = client.tasks.submit("stall", user="kim")
+    assert list(islice(task.stream(WAIT_S), 4)) == STALLED_WORDS
+    cluster.kill(worker := task.get().attempts[0].instance_id)
+    cluster.restart(worker)
+    wait_for_instances(cluster)
+    assert STALLED_TOKENS - 4 <= settled_tokens(client, "kim") <= STALLED_TOKENS
+    assert [total.calls for total in client.quotas.history(user="kim")] == [1]
