@@ -353,6 +353,8 @@ class TaskAttempt(_message.Message):
     TOKENS_FIELD_NUMBER: _builtins.int
     IS_RATE_LIMITED_FIELD_NUMBER: _builtins.int
     IS_OVER_QUOTA_FIELD_NUMBER: _builtins.int
+    COST_USD_FIELD_NUMBER: _builtins.int
+    UNPRICED_CALLS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Starts at 1, and continues after a replay."""
     instance_id: _builtins.str
@@ -373,6 +375,10 @@ class TaskAttempt(_message.Message):
     """It ended to wait for a provider's rate limit."""
     is_over_quota: _builtins.bool
     """It ended to wait for a quota, or for a limit that concerns only its user."""
+    cost_usd: _builtins.float
+    """Their cost in US dollars, without the unpriced calls."""
+    unpriced_calls: _builtins.int
+    """Model calls whose price is unknown."""
     def __init__(
         self,
         *,
@@ -386,10 +392,12 @@ class TaskAttempt(_message.Message):
         tokens: _builtins.float = ...,
         is_rate_limited: _builtins.bool = ...,
         is_over_quota: _builtins.bool = ...,
+        cost_usd: _builtins.float = ...,
+        unpriced_calls: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "is_over_quota", b"is_over_quota", "is_rate_limited", b"is_rate_limited", "number", b"number", "outcome", b"outcome", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cost_usd", b"cost_usd", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "is_over_quota", b"is_over_quota", "is_rate_limited", b"is_rate_limited", "number", b"number", "outcome", b"outcome", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -411,7 +419,7 @@ class JournalEntry(_message.Message):
     FINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """In the output log: output or retraction. In the line log: line. In the step log: step, failure, wake (the end of
-    a wait), and others that only a replay needs.
+    a wait), call (a model call), and others that only a replay needs.
     """
     index: _builtins.int
     """Position within its log, starting at 1."""
