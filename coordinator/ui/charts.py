@@ -10,36 +10,41 @@ from datetime import UTC, datetime
 from itertools import pairwise
 from typing import Any
 
-from coordinator.api.v1.metrics_pb2 import CapacityIndicator
+from coordinator.api.v1.metrics_pb2 import CapacityIndicator, Percentiles
 from coordinator.api.v1.scaling_types_pb2 import ScalingDecision
 from coordinator.client import AsyncClusterClient
 from coordinator.common.console.session import now_unix_ms
 from coordinator.features.scaling.autoscaling.model import Decision
 from coordinator.ui.cache import SLOW_REFRESH_S
+from coordinator.ui.period import Period, read_period
 from coordinator.ui.routing import View
 
-RANGES_S = {"15m": 900, "1h": 3_600, "6h": 21_600, "1d": 86_400, "7d": 604_800}
 FORECAST_AHEAD_MS = 900_000
 GAP_MS_MIN = 60_000
+_VALUE_AXIS: dict[str, Any] = {
+    "gridcolor": "--line",
+    "zerolinecolor": "--line",
+    "rangemode": "tozero",
+    "automargin": True,
+}
 
 Points = Sequence[tuple[int, float]]
 Figure = dict[str, Any]
 
 
-def range_ms(view: View, default: str = "15m") -> int:
-    """Return the length of the period that the URL selects."""
-    return RANGES_S.get(view.text("range"), RANGES_S[default]) * 1_000
+async def read_history(view: View, metric: str, pool: str = "", *, ahead_ms: int = 0) -> Points:
+    """Return a metric of a pool or the cluster for the selected period. Its samples are about `ahead_ms` later."""
+    return (
+        await view.read(_query, view.cluster, metric, pool, read_period(view), ahead_ms, interval_s=SLOW_REFRESH_S)
+        or ()
+    )
 
 
-async def read_history(view: View, metric: str, pool: str = "", *, extra_ms: int = 0) -> Points:
-    """Return a metric of a pool or the cluster over the selected period, and `extra_ms` before it."""
-    period_ms = range_ms(view) + extra_ms
-    return await view.read(_query, view.cluster, metric, pool, period_ms, interval_s=SLOW_REFRESH_S) or ()
-
-
-async def _query(cluster: AsyncClusterClient, metric: str, pool: str, period_ms: int) -> Points:
-    scope, start_ms = "pool" if pool else "cluster", now_unix_ms() - period_ms
-    return (await cluster.metrics.query(metric, scope=scope, name=pool, start_ms=start_ms)).get(pool, ())
+async def _query(cluster: AsyncClusterClient, metric: str, pool: str, period: Period, ahead_ms: int) -> Points:
+    scope, (start_ms, end_ms) = "pool" if pool else "cluster", period.bounds(now_unix_ms())
+    end_ms -= ahead_ms if period.until_ms else 0
+    found = await cluster.metrics.query(metric, scope=scope, name=pool, start_ms=start_ms - ahead_ms, end_ms=end_ms)
+    return found.get(pool, ())
 
 
 def indicator_figure(indicator: CapacityIndicator, points: Points) -> Figure:
@@ -58,8 +63,32 @@ def indicator_figure(indicator: CapacityIndicator, points: Points) -> Figure:
     }
 
 
-def scaling_figure(load: Points, forecast: Points, instances: Points, decisions: Sequence[ScalingDecision]) -> Figure:
-    """Draw a pool's load and size, with each decision. A forecast is drawn at the time that it predicts."""
+def percentile_figure(points: Sequence[tuple[int, Percentiles]], bounds_ms: tuple[int, int]) -> Figure:
+    """Draw p50, p95 and p99 over a period, in milliseconds or seconds."""
+    scale, unit = (1, " ms") if max(each.p99_ms for _, each in points) < 2_000 else (1_000, " s")
+    # Markers show a step that has no neighbours.
+    style = {"mode": "lines+markers", "marker": {"size": 4}}
+    lines = [
+        _line(name, [(at_ms, getattr(each, f"{name}_ms") / scale) for at_ms, each in points], color) | style
+        for name, color in (("p99", "--bad"), ("p95", "--warn"), ("p50", "--accent"))
+    ]
+    start_ms, end_ms = min(bounds_ms[0], points[0][0]), bounds_ms[1]
+    return {
+        "data": lines,
+        "layout": {
+            "margin": {"l": 44, "r": 8, "t": 8, "b": 36},
+            "legend": {"orientation": "h", "y": 1.02, "yanchor": "bottom", "traceorder": "reversed"},
+            "hovermode": "x unified",
+            "xaxis": {"type": "date", "range": [_date(start_ms), _date(end_ms)], "showgrid": False, "automargin": True},
+            "yaxis": _VALUE_AXIS | {"ticksuffix": unit},
+        },
+    }
+
+
+def scaling_figure(
+    load: Points, forecast: Points, instances: Points, decisions: Sequence[ScalingDecision], backlog: Points
+) -> Figure:
+    """Draw a pool's load, backlog and size, with each decision. A forecast is drawn at the time that it predicts."""
     texts = (Decision.from_proto(each).describe() for each in decisions)
     symbols = [
         "circle" if each.after == each.before else "triangle-up" if each.after > each.before else "triangle-down"
@@ -78,8 +107,8 @@ def scaling_figure(load: Points, forecast: Points, instances: Points, decisions:
         ],
         "hoverinfo": "text",
     }
-    axis = {"gridcolor": "--line", "zerolinecolor": "--line", "rangemode": "tozero", "automargin": True}
     size_max = max([1, *(value for _, value in instances), *(each.after for each in decisions)])
+    backlog_max = max([1, *(value for _, value in backlog)])
     size_axis = {
         "overlaying": "y",
         "side": "right",
@@ -96,13 +125,17 @@ def scaling_figure(load: Points, forecast: Points, instances: Points, decisions:
             _line("Instances", [(at_ms, round(mean)) for at_ms, mean in instances], "--good", shape="hv")
             | {"yaxis": "y2"},
             markers,
+            # It can be a hundred times the load, so it has a panel of its own.
+            _line("Backlog", backlog, "--bad") | {"yaxis": "y3"},
         ],
         "layout": {
             "margin": {"l": 44, "r": 40, "t": 8, "b": 36},
             "legend": {"orientation": "h", "y": 1.02, "yanchor": "bottom"},
-            "xaxis": {"type": "date", "showgrid": False, "automargin": True},
-            "yaxis": axis | {"title": {"text": "Busy slots"}},
-            "yaxis2": axis | size_axis | {"title": {"text": "Instances"}},
+            "xaxis": {"type": "date", "showgrid": False, "automargin": True, "anchor": "y3"},
+            "yaxis": _VALUE_AXIS | {"title": {"text": "Busy slots"}, "domain": [0.36, 1]},
+            "yaxis2": _VALUE_AXIS | size_axis | {"title": {"text": "Instances"}},
+            "yaxis3": _VALUE_AXIS
+            | {"title": {"text": "Backlog"}, "domain": [0, 0.28], "range": [0, 1.1 * backlog_max]},
         },
     }
 
@@ -114,7 +147,7 @@ def _line(name: str, points: Points, color: str, **style: str) -> Figure:
     for at_ms, value in points:
         if rows and at_ms - rows[-1][0] > max(3 * step_ms, GAP_MS_MIN):
             rows.append((at_ms, None))
-        rows.append((at_ms, round(value, 2)))
+        rows.append((at_ms, round(value, 3)))
     x, y = [_date(row[0]) for row in rows], [row[1] for row in rows]
     return {"name": name, "x": x, "y": y, "mode": "lines", "line": {"color": color, "width": 2, **style}}
 

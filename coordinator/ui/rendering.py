@@ -12,9 +12,9 @@ from google.protobuf.message import Message
 
 from coordinator.api.v1.task_pb2 import TaskOutput
 from coordinator.common.console import formatting
-from coordinator.features.monitoring.cli.formatting import format_value
+from coordinator.features.monitoring.cli.formatting import format_share, format_value
 from coordinator.features.tasks.model import CLASSES
-from coordinator.ui.charts import RANGES_S
+from coordinator.ui.period import RANGES_S
 
 _WORDS_BY_TONE = {
     "good": "ok, healthy, active, succeeded, done, leader, safe",
@@ -86,6 +86,7 @@ def create_environment() -> jinja2.Environment:
         metric=format_value,
         money=formatting.money,
         percent=formatting.percent,
+        share=format_share,
         split_problem=split_problem,
         tone=lambda word: TONES.get(word, "idle"),
         utc=_utc,

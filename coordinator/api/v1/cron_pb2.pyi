@@ -489,6 +489,7 @@ class ListLaunchesRequest(_message.Message):
     MISSED_FIELD_NUMBER: _builtins.int
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     OMIT_OUTPUT_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
     consistency: _cluster_pb2.Consistency.ValueType
     """Read consistency."""
     job_id: _builtins.str
@@ -501,6 +502,8 @@ class ListLaunchesRequest(_message.Message):
     """Only launches scheduled at this time or later; 0 for all."""
     omit_output: _builtins.bool
     """Leave out the output of every launch."""
+    until_unix_ms: _builtins.int
+    """Only launches scheduled at this time or earlier; 0 for all."""
     def __init__(
         self,
         *,
@@ -510,10 +513,11 @@ class ListLaunchesRequest(_message.Message):
         missed: _builtins.bool = ...,
         since_unix_ms: _builtins.int = ...,
         omit_output: _builtins.bool = ...,
+        until_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "job_id", b"job_id", "latest", b"latest", "missed", b"missed", "omit_output", b"omit_output", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "job_id", b"job_id", "latest", b"latest", "missed", b"missed", "omit_output", b"omit_output", "since_unix_ms", b"since_unix_ms", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

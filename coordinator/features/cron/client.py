@@ -86,6 +86,7 @@ class AsyncCronClient(Namespace):
         latest: int = 0,
         missed: bool = False,
         since_unix_ms: int = 0,
+        until_unix_ms: int = 0,
         omit_output: bool = False,
         consistency: Consistency = LINEARIZABLE,
     ) -> cron_pb2.ListLaunchesResponse:
@@ -96,6 +97,7 @@ class AsyncCronClient(Namespace):
             latest=latest,
             missed=missed,
             since_unix_ms=since_unix_ms,
+            until_unix_ms=until_unix_ms,
             omit_output=omit_output,
         )
         return await self._masters.call(lambda link: link.stub(CronServiceStub).ListLaunches, request)

@@ -205,7 +205,8 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         for number, launch in enumerate(latest_first, start=1):
             if len(response.launches) == (request.latest or LATEST_DEFAULT):
                 break
-            if not request.missed or _did_not_run(launch):
+            is_in_period = not request.until_unix_ms or launch.scheduled_at_ms <= request.until_unix_ms
+            if is_in_period and (not request.missed or _did_not_run(launch)):
                 if response.output_redacted or request.omit_output:
                     launch = replace(launch, output=b"")
                 outputs_bytes += len(launch.output)

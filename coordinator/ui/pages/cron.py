@@ -7,7 +7,7 @@ from collections import defaultdict
 from coordinator.api.v1.types_pb2 import Launch
 from coordinator.client import AsyncClusterClient
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
-from coordinator.ui.charts import range_ms
+from coordinator.ui.period import read_period
 from coordinator.ui.routing import Action, Context, Done, Page, View, gather
 
 LAUNCHES_READ = 500
@@ -16,18 +16,28 @@ OUTPUT_BYTES_MAX = 64 << 10
 
 async def _jobs(view: View) -> Context:
     cron, job_id, missed = view.cluster.cron, view.text("job"), bool(view.text("missed"))
+    period = read_period(view, "1h")
+    start_ms, end_ms = period.bounds(view.now_ms)
     context = await gather(
         jobs=view.read(cron.list, job_id=job_id),
-        history=view.read(cron.history, job_id=job_id, latest=LAUNCHES_READ, missed=missed, omit_output=True),
+        history=view.read(
+            cron.history,
+            job_id=job_id,
+            latest=LAUNCHES_READ,
+            missed=missed,
+            since_unix_ms=period.since_ms,
+            until_unix_ms=period.until_ms,
+            omit_output=True,
+        ),
     )
-    launches, start_ms = context["history"].launches if context["history"] else [], view.now_ms - range_ms(view, "1h")
+    launches = context["history"].launches if context["history"] else []
     if len(launches) == LAUNCHES_READ:  # Do not draw the unread period as if nothing had run.
-        start_ms = min(view.now_ms - 1_000, max(start_ms, launches[-1].scheduled_at_unix_ms))
+        start_ms = max(start_ms, launches[-1].scheduled_at_unix_ms)
     timelines = defaultdict(list)
     for launch in reversed(launches):
-        if start_ms <= launch.scheduled_at_unix_ms <= view.now_ms:
+        if start_ms <= launch.scheduled_at_unix_ms <= end_ms:
             timelines[launch.job_id].append(launch)
-    return context | {"timelines": timelines, "start_ms": start_ms}
+    return context | {"timelines": timelines, "start_ms": min(start_ms, end_ms - 1_000), "end_ms": end_ms}
 
 
 async def _read_run(cluster: AsyncClusterClient, job_id: str, at_ms: int) -> tuple[Launch, str, str]:

@@ -9,8 +9,11 @@ from itertools import chain
 from coordinator.api.v1.types_pb2 import Event
 from coordinator.client import STALE
 from coordinator.features.monitoring.capacity import ALTERNATIVES, INDICATORS
+from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.charts import indicator_figure, read_history
 from coordinator.ui.pages.events import EVENTS_READ, latest_events
+from coordinator.ui.pages.latency import read_latency
+from coordinator.ui.period import read_period
 from coordinator.ui.routing import Context, Page, View, gather
 from coordinator.ui.security import STATUS
 
@@ -41,7 +44,8 @@ async def _overview(view: View) -> Context:
         pools=view.read(cluster.pools.list),
         bottlenecks=view.read(cluster.bottlenecks.list),
         capacity=view.read(cluster.metrics.capacity),
-        by_class=view.read(cluster.metrics.current, "class"),
+        by_class=view.read(read_latency, cluster, read_period(view), ("class",), interval_s=SLOW_REFRESH_S),
+        availability=view.read(cluster.metrics.availability, interval_s=SLOW_REFRESH_S),
         events=view.read(latest_events, cluster, ""),
         history=gather(**{metric: read_history(view, metric) for metric in CHARTED}),
     )
@@ -52,7 +56,7 @@ async def _overview(view: View) -> Context:
     return context | {
         "status": status,
         "problems": status.problems if status else (),
-        # The response time includes what a task sleeps or waits for, so a long one is no sign of strain.
+        # A task may rightly run for long, so a long response time is no sign of strain.
         "strained": [
             each
             for each in (capacity.indicators if capacity else ())

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from coordinator.features.monitoring.capacity import PEAK_FACTOR
-from coordinator.ui.charts import FORECAST_AHEAD_MS, range_ms, read_history, scaling_figure
+from coordinator.ui.charts import FORECAST_AHEAD_MS, read_history, scaling_figure
+from coordinator.ui.period import read_period
 from coordinator.ui.routing import Action, Context, Done, Page, View, gather
 
 PLAN_REFRESH_S = 60.0
@@ -27,18 +28,21 @@ async def _pool(view: View, name: str) -> Context:
         history=view.read(view.cluster.scaling.history, name),
         current=view.read(view.cluster.metrics.current, "pool"),
         load=read_history(view, "busy_slots", name),
-        forecast=read_history(view, "demand_forecast", name, extra_ms=FORECAST_AHEAD_MS),
+        backlog=read_history(view, "queue_depth", name),
+        forecast=read_history(view, "demand_forecast", name, ahead_ms=FORECAST_AHEAD_MS),
         instances=read_history(view, "healthy_instances", name),
     )
     history, current = series.pop("history"), (series.pop("current") or {}).get(name, {})
+    period = read_period(view)
+    start_ms, end_ms = period.bounds(view.now_ms)
     # Stored samples trail the decisions, so extend the lines to the present.
-    for key, metric in (("load", "busy_slots"), ("instances", "healthy_instances")):
-        if metric in current and not view.failures:
+    for key, metric in (("load", "busy_slots"), ("backlog", "queue_depth"), ("instances", "healthy_instances")):
+        if metric in current and not view.failures and start_ms <= view.now_ms <= end_ms:
             series[key] = [*series[key], (view.now_ms, current[metric])]
     decisions = [each for pool in history.pools for each in pool.decisions] if history else []
-    recent = [each for each in decisions if each.at_unix_ms >= view.now_ms - range_ms(view)]
+    recent = [each for each in decisions if start_ms <= each.at_unix_ms <= end_ms]
     return {
-        "decisions": decisions[::-1],
+        "decisions": (recent if period.since_ms or period.until_ms else decisions)[::-1],
         "figure": len(series["load"]) > 1 and scaling_figure(**series, decisions=recent),
     }
 

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 
+from coordinator.api.v1.task_pb2 import TASK_STATE_FAILED
 from coordinator.common.model.errors import InvalidArguments, RefusalReason, Refused
 from coordinator.dev.app import example_arguments
 from coordinator.features.tasks.history import Overview
 from coordinator.features.tasks.model import find_definition, state_name
 from coordinator.features.tasks.summary import QueueSummary
 from coordinator.features.tasks.waits import parse_value
+from coordinator.ui.cache import SLOW_REFRESH_S
+from coordinator.ui.period import read_period
 from coordinator.ui.routing import Action, Context, Done, Page, View, gather
 
 SUBMIT = "TaskService/SubmitTasks"
@@ -18,16 +21,30 @@ TASKS_READ = 100
 
 async def _tasks(view: View) -> Context:
     cluster, states = view.cluster, (view.text("state"),) if view.text("state") else ()
+    since_ms, until_ms, _ = read_period(view)
     context = await gather(
         queues=view.read(cluster.queues.list),
         catalog=view.read(cluster.tasks.catalog),
         stages=view.read(cluster.metrics.current, "stage"),
         dead=view.read(cluster.queues.dead, limit=5),
         tasks=view.read(
-            cluster.tasks.list, name=view.text("name"), user=view.text("user"), states=states, limit=TASKS_READ
+            cluster.tasks.list,
+            name=view.text("name"),
+            user=view.text("user"),
+            states=states,
+            since_ms=since_ms,
+            until_ms=until_ms,
+            limit=TASKS_READ,
         ),
     )
-    return context | {"used_queues": list(filter(_is_used, context["queues"] or ()))}
+    errors = {}
+    if view.user.may("TaskService/GetTask"):  # An error can quote a payload.
+        letters = [context["dead"]]
+        if context["tasks"] and any(task.state == TASK_STATE_FAILED for task in context["tasks"].tasks):
+            period = {"since_ms": since_ms, "until_ms": until_ms}
+            letters.append(await view.read(cluster.queues.dead, limit=TASKS_READ, interval_s=SLOW_REFRESH_S, **period))
+        errors = {task.id: task.error for page in letters if page for task in page.tasks}
+    return context | {"used_queues": list(filter(_is_used, context["queues"] or ())), "errors": errors}
 
 
 def _is_used(queue: QueueSummary) -> bool:

@@ -8,7 +8,7 @@ from copy import copy
 from functools import partial
 from typing import Any, TypeVar
 
-from coordinator.api.v1.dispatch_pb2 import ExecutorFrame, TaskAssignment
+from coordinator.api.v1.dispatch_pb2 import AttemptTiming, ExecutorFrame, TaskAssignment
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, Task
 from coordinator.common.model.clock import ManualClock
@@ -94,8 +94,10 @@ class MachineDriver:
     def start(self, **timing: int) -> None:
         """Report that the handlers of all assignments start now, unless they have."""
         for each in self.assigned:
-            fields = {"task_id": each.task_id, "attempt": each.attempt, "started_unix_ms": self.clock.wall_ms()}
-            self.send(self.holder(each.task_id), ExecutorFrame(timings=[fields | timing]))
+            report = AttemptTiming(
+                task_id=each.task_id, attempt=each.attempt, started_unix_ms=self.clock.wall_ms(), **timing
+            )
+            self.send(self.holder(each.task_id), ExecutorFrame(timings=[report]))
 
     def finish(self, outcome: str = "SUCCEEDED", **fields: Any) -> str:
         """End the oldest assignment and return its task id."""

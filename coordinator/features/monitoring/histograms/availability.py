@@ -26,8 +26,8 @@ WATCHED, DOWN = "watched", "down"
 TICK_GAP_MS_MAX = 2_000
 """A master that was busy for this long between two checks still vouches for the time between them."""
 SETTLED_MS = 2_000
-UNSTAFFED_MS_MAX = 60_000
-"""How long a task may wait for a pool's first instance: the time that autoscaling is allowed."""
+STUCK_S_MAX = 60.0
+"""How long a pool may lack its first instance, or be refused by its provider: the time that autoscaling is allowed."""
 
 
 class Marks:
@@ -70,10 +70,11 @@ class OutageDetector:
         """When each primary and dispatcher last reported, or was first expected to."""
 
     def on_heartbeat(self, node_id: str, heartbeat: Heartbeat, now_s: float) -> None:
-        """Note that a worker and its dispatchers are alive."""
+        """Note that a worker and its dispatchers are alive, except for those that have lost a broker."""
         self._heard_at_s["node", node_id] = now_s
         for each in heartbeat.partition_samples:
-            self._heard_at_s["partition", each.partition] = now_s
+            if not each.problem:
+                self._heard_at_s["partition", each.partition] = now_s
 
     def outage_s(self, state: State, pools: Mapping[str, Mapping[str, float]], now_s: float) -> float | None:
         """Return how far back to mark an outage that lasts until now, or None if there is none."""
@@ -83,8 +84,10 @@ class OutageDetector:
         self._heard_at_s = {each: self._heard_at_s.get(each, now_s) for each in expected}
         if (silence_s := now_s - min(self._heard_at_s.values(), default=now_s)) > self._silence_s_max:
             return min(silence_s, 2 * self._silence_s_max)  # Earlier checks have marked the rest.
-        waits_ms = (values.get("oldest_wait_time", 0) for values in pools.values() if values.get("slots") == 0)
-        return 0 if max(waits_ms, default=0) > UNSTAFFED_MS_MAX else None
+        stuck_ms = [values.get("oldest_wait_time", 0) for values in pools.values() if values.get("slots") == 0]
+        stuck_s = max([0, *stuck_ms, *(values.get("throttled_time", 0) for values in pools.values())]) / 1000
+        # Once the limit is passed, the time before it counts too.
+        return min(stuck_s, STUCK_S_MAX + self._silence_s_max) if stuck_s > STUCK_S_MAX else None
 
 
 def measure(history: History, start_ms: int, end_ms: int, now_ms: int) -> GetAvailabilityResponse:

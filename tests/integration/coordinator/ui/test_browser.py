@@ -30,7 +30,7 @@ from tests.support.waiting import WAIT_S, wait_until
 pytestmark = [pytest.mark.full, pytest.mark.asyncio(loop_scope="module")]
 APP = "tests.integration.coordinator.ui.app:app"
 MARKUP = "\"'><img src=x onerror=alert(1)>"
-SECTIONS = ("Workers", "Tasks", "Cron", "Scaling", "Quotas", "Usage", "Alerts", "Events", "Overview")
+SECTIONS = ("Workers", "Tasks", "Latency", "Cron", "Scaling", "Quotas", "Usage", "Alerts", "Events", "Overview")
 
 
 def configure(config: ClusterConfig) -> ClusterConfig:

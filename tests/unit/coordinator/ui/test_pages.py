@@ -49,10 +49,11 @@ async def test_every_page_renders_without_a_cluster() -> None:
 def test_scaling_figure() -> None:
     """Missing samples leave a gap, a forecast is drawn where it applies, and a reason cannot inject a link."""
     load = [(at_s * 1_000, 1.0) for at_s in (0, 10, 20, 30, 600)]
-    traces = scaling_figure(load, [(0, 5)], (), [ScalingDecision(reason="<a href='x'>")])["data"]
+    traces = scaling_figure(load, [(0, 5)], (), [ScalingDecision(reason="<a href='x'>")], [(0, 70)])["data"]
     assert traces[0]["y"] == [1, 1, 1, 1, None, 1]
     assert traces[1]["x"] == ["1970-01-01 00:15:00"]
     assert "<a" not in traces[3]["hovertext"][0]
+    assert (traces[4]["name"], traces[4]["y"]) == ("Backlog", [70])
 
 
 @pytest.mark.parametrize(("shards", "arcs"), [(0, 0), (1, 2), (4, 4), (4_096, SEGMENTS)])
@@ -91,13 +92,14 @@ async def test_a_copy_in_progress_and_a_forecast() -> None:
 def quiet_cluster(log: list[Event]) -> AsyncMock:
     """Return a client that has an event log and no other data for the overview."""
 
-    async def events(latest: int, kind: str) -> AsyncIterator[Event]:
+    async def events(latest: int, kind: str, **period: int) -> AsyncIterator[Event]:
         for event in [each for each in log if kind in ("", each.kind)][-latest:]:
             yield event
 
     cluster = AsyncMock(events=events)
     for read in (cluster.status, cluster.pools.list, cluster.bottlenecks.list, cluster.metrics.capacity):
         read.return_value = None
+    cluster.metrics.latency.return_value = cluster.metrics.availability.return_value = None
     cluster.alerts.list.return_value = cluster.alerts.rules.return_value = None
     cluster.metrics.current.return_value = cluster.metrics.query.return_value = {}
     return cluster
