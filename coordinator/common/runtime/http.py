@@ -131,10 +131,10 @@ class HttpServer:
         """Render once for all waiting callers, after a pause that keeps rendering within its share of the time."""
         async with self._rendering:
             await asyncio.sleep(self._render_at_s - time.monotonic())
-            self._next_metrics, started_s = None, time.thread_time()
+            self._next_metrics, started_s = None, time.monotonic()
             try:
                 own = generate_latest(self._registry)
                 return own + "".join([await render() for render in self._expositions]).encode()
             finally:
-                pause_s = (time.thread_time() - started_s) / METRICS_TIME_SHARE
+                pause_s = (time.monotonic() - started_s) / METRICS_TIME_SHARE
                 self._render_at_s = time.monotonic() + min(pause_s, METRICS_PAUSE_S_MAX)

@@ -15,6 +15,8 @@ from collections.abc import Callable
 
 ACCEPT_INTERVAL_S = 0.01
 ACCEPT_RETRY_S = 1.0
+LATE_S = 0.05
+"""A loop that ends a sleep this late is short of CPU time."""
 
 _log = logging.getLogger(__name__)
 
@@ -47,9 +49,11 @@ async def accept_forever(
     """Pass each new socket and its remote address to `on_accept`, until cancelled or the listener is shut down.
 
     The rate bounds the CPU time that a flood can take. It also gives each connection time to authenticate before newer
-    ones displace it. Other clients wait in the kernel's backlog.
+    ones displace it. Other clients wait in the kernel's backlog. The rate falls while the loop is late, because a
+    fixed one would take all the time of a process that gets only a part of a core.
     """
-    loop, batch_size = asyncio.get_running_loop(), round(accepts_per_s * ACCEPT_INTERVAL_S)
+    loop, batch_size_max = asyncio.get_running_loop(), round(accepts_per_s * ACCEPT_INTERVAL_S)
+    batch_size = batch_size_max
     while True:
         accepted = 0
         try:
@@ -64,7 +68,9 @@ async def accept_forever(
                 return
             _log.warning("cannot accept connections: %s", error.strerror or error)  # Probably out of descriptors.
             await asyncio.sleep(ACCEPT_RETRY_S)
-        await asyncio.sleep(accepted / accepts_per_s)
+        late_at_s = loop.time() + ACCEPT_INTERVAL_S + LATE_S
+        await asyncio.sleep(accepted / accepts_per_s if batch_size == batch_size_max else ACCEPT_INTERVAL_S)
+        batch_size = max(1, batch_size // 4) if loop.time() > late_at_s else min(batch_size + 1, batch_size_max)
 
 
 def disconnect(connection: socket.socket) -> None:

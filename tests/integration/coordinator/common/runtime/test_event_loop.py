@@ -1,11 +1,14 @@
 """Bulk work yields the event loop, and stalls are logged with their cause."""
 
 import asyncio
+import socket
 import time
+from contextlib import ExitStack
 
 import pytest
 
 from coordinator.common.runtime.loop_budget import BUDGET_S, LoopBudget
+from coordinator.common.runtime.sockets import LATE_S, accept_forever
 from coordinator.common.runtime.stalls import StallMonitor
 
 
@@ -42,3 +45,21 @@ async def test_timers_run_between_tasks_that_became_ready_together() -> None:
         task.cancel()
     await asyncio.wait(tasks)
     assert order == ["work", "timer", "work", "work", "work"]
+
+
+async def test_a_late_loop_accepts_few_connections() -> None:
+    """A flood stays in the kernel's backlog while the process is short of CPU time."""
+    accepted = list[socket.socket]()
+    with ExitStack() as stack:
+        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=128))
+        listener.setblocking(False)
+        for _ in range(100):
+            stack.enter_context(socket.create_connection(listener.getsockname()))
+        accepting = accept_forever(listener, lambda each, _: accepted.append(stack.enter_context(each)), 1_600)
+        task = asyncio.create_task(accepting)
+        for _ in range(12):
+            block(1.5 * LATE_S)
+            await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait([task])
+    assert 16 < len(accepted) < 32
