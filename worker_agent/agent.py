@@ -253,6 +253,7 @@ class WorkerAgent:
         registry = make_registry(self._status)
         registry.register(ConsulCollector(discovery))
         registry.register(self._dispatchers.metrics)
+        registry.register(self._histograms)
         parts = health_parts(self._status) | {"ready": readiness.respond}
         http = HttpServer(self._endpoints["http"].bind, self._health, registry, parts, on_refusal=audit.refused)
         http_bound = await http.start()
@@ -403,13 +404,15 @@ class WorkerAgent:
             self._guard,
         )
         recorded = self._executor.recorded if self._executor else RecordedMetrics(self._clock.monotonic())
+        observations = recorded.observations, self._dispatchers.metrics.observations
+        self._histograms = HistogramReporter(self._cluster_clock, observations)
         self._reporter = MetricsReporter(
             self._clock,
             recorded,
             self._dispatchers.samples,
             lambda: self._certificate_expires_ms,
             lambda: self._upkeep.users_near_limit,
-            HistogramReporter(self._cluster_clock, [recorded.observations, self._dispatchers.metrics.observations]),
+            self._histograms,
         )
         self._driver = SessionDriver(
             session=self._session,

@@ -80,7 +80,7 @@ def percentile_figure(points: Sequence[tuple[int, Percentiles]], bounds_ms: tupl
             "legend": {"orientation": "h", "y": 1.02, "yanchor": "bottom", "traceorder": "reversed"},
             "hovermode": "x unified",
             "xaxis": {"type": "date", "range": [_date(start_ms), _date(end_ms)], "showgrid": False, "automargin": True},
-            "yaxis": _VALUE_AXIS | {"ticksuffix": unit},
+            "yaxis": _VALUE_AXIS | {"ticksuffix": unit, "ticklabelposition": "outside top"},
         },
     }
 

@@ -75,20 +75,20 @@ class MetricsService(metrics_pb2_grpc.MetricsServiceServicer):
                 response.series.add(name=name, times_unix_ms=times, values=values)
             return response
 
-        return await self._histograms.use(query)
+        return await (self._histograms.query if metric.name in PERCENTILES else self._monitor.use_history)(query)
 
     async def GetLatency(self, request: metrics_pb2.GetLatencyRequest, context: Call) -> metrics_pb2.GetLatencyResponse:
         now_ms, step_ms = self._master.clock.wall_ms(), queries.whole_slices_ms(_step_ms(request.step_s))
         start_ms, end_ms = _period(request.start_unix_ms, request.end_unix_ms or now_ms, HOUR_MS)
         end_ms = min(end_ms, now_ms + DAY_MS)
-        return await self._histograms.use(queries.latency, request, start_ms, end_ms, step_ms, now_ms)
+        return await self._histograms.query(queries.latency, request, start_ms, end_ms, step_ms, now_ms)
 
     async def GetAvailability(
         self, request: metrics_pb2.GetAvailabilityRequest, context: Call
     ) -> metrics_pb2.GetAvailabilityResponse:
         now_ms = self._master.clock.wall_ms()
         period = _period(request.start_unix_ms, request.end_unix_ms or now_ms, availability.PERIOD_MS)
-        return await self._histograms.use(availability.measure, *period, now_ms)
+        return await self._histograms.query(availability.measure, *period, now_ms)
 
     async def GetHistogramChanges(
         self, request: metrics_pb2.GetHistogramChangesRequest, context: Call

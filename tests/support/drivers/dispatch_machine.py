@@ -91,11 +91,11 @@ class MachineDriver:
     def holder(self, task_id: str) -> str:
         return self.stored[task_id].attempts[-1].instance_id
 
-    def start(self, **timing: int) -> None:
-        """Report that the handlers of all assignments start now, unless they have."""
+    def start(self, ago_ms: int = 0, **timing: Any) -> None:
+        """Report that the handlers of all assignments have started."""
         for each in self.assigned:
             report = AttemptTiming(
-                task_id=each.task_id, attempt=each.attempt, started_unix_ms=self.clock.wall_ms(), **timing
+                task_id=each.task_id, attempt=each.attempt, started_unix_ms=self.clock.wall_ms() - ago_ms, **timing
             )
             self.send(self.holder(each.task_id), ExecutorFrame(timings=[report]))
 

@@ -160,7 +160,7 @@ services:
   prometheus:
     image: prom/prometheus:v3.5.0
     restart: unless-stopped
-    command: [--config.file=/prometheus.yml, --storage.tsdb.path=/prometheus]
+    command: [--config.file=/prometheus.yml, --storage.tsdb.path=/prometheus, --storage.tsdb.retention.time=90d]
     configs: [prometheus.yml]
     volumes: ["prometheus_data:/prometheus", "monitoring:/monitoring:ro"]
     depends_on: *after-init

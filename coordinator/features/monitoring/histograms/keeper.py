@@ -25,6 +25,7 @@ from coordinator.features.monitoring.registry import CLUSTER, PERCENTILES, Subje
 T = TypeVar("T")
 
 CHECK_S = 0.5
+CATCH_UP_S = 1.0
 SAVE_S = 2.0
 """If all masters die at once, this much more time counts as down."""
 
@@ -93,6 +94,13 @@ class Histograms:
         """Save what is in memory, and call a function like `Monitor.use_history`."""
         await self._save()
         return await self._monitor.use_history(function, *arguments)
+
+    async def query(self, function: Callable[..., T], *arguments: object) -> T:
+        """Like `use`, but first catch up with the leader if it answers promptly."""
+        if (leader_id := self._master.leader_id) not in ("", self._master.self_id):
+            with suppress(CoordinatorError, TimeoutError):
+                await asyncio.wait_for(self._copy_from(leader_id), CATCH_UP_S)
+        return await self.use(function, *arguments)
 
     async def _save(self) -> None:
         if unsaved := self._marks.take_unsaved() + self._collector.take_unsaved():

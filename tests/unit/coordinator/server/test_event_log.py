@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
-from typing import cast
+from typing import Any, cast
 
 import pytest
 from immutables import Map
 
 from coordinator.common.model import LogRecord, WallMs
-from coordinator.common.model.errors import Overloaded
+from coordinator.common.model.errors import InvalidRequest, Overloaded
 from coordinator.core.machine.state import State
 from coordinator.core.raft.node import RaftNode
 from coordinator.server.telemetry.event_log import EventLog
@@ -18,7 +18,7 @@ from coordinator.server.telemetry.event_log import EventLog
 
 def kept(first: int, last: int) -> State:
     """Return a state that retains the events `first` to `last`."""
-    records = {number: LogRecord(number, number, WallMs(0), "node", "w1", "") for number in range(first, last + 1)}
+    records = {number: LogRecord(number, number, WallMs(number), "node", "w1", "") for number in range(first, last + 1)}
     return State(events=Map(records), next_event_sequence=last + 1)
 
 
@@ -41,3 +41,18 @@ async def test_pruned_events_fail_only_a_resuming_reader() -> None:
     assert await told(kept(5, 6), 5, continues=True) == [[5, 6]]
     with pytest.raises(Overloaded, match="it needs event 4, but the oldest retained event is 5"):
         await told(kept(5, 6), 4, continues=True)
+
+
+async def test_a_period_is_applied_before_the_count() -> None:
+    """A start without a count gives all events of the period."""
+    log = EventLog(cast(RaftNode, SimpleNamespace(state=kept(1, 900), on_transition=id)), asyncio.Event())
+
+    async def read(latest: int, follow: bool = False, **period: Any) -> list[int]:
+        return [each.sequence async for batch in log.read(0, latest, follow, "", **period) for each in batch]
+
+    assert await read(2, until_ms=50) == [49, 50]
+    assert await read(0, since_ms=10, until_ms=700) == list(range(10, 701))
+    with pytest.raises(InvalidRequest, match="the start must come first"):
+        await read(0, since_ms=2, until_ms=1)
+    with pytest.raises(InvalidRequest, match="cannot follow"):
+        await read(0, follow=True, until_ms=1)

@@ -37,6 +37,23 @@ async def listed(pool: LocalPool, **filters: Any) -> list[str]:
     return [task.id for task in response.tasks]
 
 
+async def test_a_period_finds_tasks_behind_any_number_of_newer_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It goes by the time of submission, also for a task that finished after the period or is still waiting."""
+    monkeypatch.setattr("coordinator.features.tasks.model.LIST_TASKS_MAX", 3)
+    clock = ManualClock()
+    async with LocalPool(clock=clock) as pool:
+        executor, ids, start_ms = pool.executor(), [], clock.wall_ms()
+        for number in range(8):
+            ids.append((await pool.submit(submission(delay_s=999 * (number == 2)))).id)
+            clock.advance(0.5)
+            if number != 2:
+                executor.finish(await executor.take())
+                await pool.wait(ids[-1])
+            clock.advance(0.5)
+        assert await listed(pool, limit=3, since_unix_ms=start_ms + 1, until_unix_ms=start_ms + 3_000) == ids[3:0:-1]
+        assert await listed(pool, limit=3, since_unix_ms=start_ms + 6_001) == ids[7:]
+
+
 async def test_an_idempotency_key_lives_exactly_as_long_as_its_task() -> None:
     """It returns the kept result after an outage, and runs again once the record is gone."""
     clock = ManualClock()

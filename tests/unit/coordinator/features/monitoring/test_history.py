@@ -6,6 +6,7 @@ import os
 from array import array
 from collections.abc import Iterator, Mapping
 from contextlib import closing
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ import pytest
 from coordinator.api.v1.metrics_pb2 import MetricFrame
 from coordinator.common.model.errors import BackendUnavailable
 from coordinator.features.monitoring.frames import pack
-from coordinator.features.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, RAW, History
+from coordinator.features.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, RAW, STEPS_MS, History
 from coordinator.features.monitoring.registry import Scope
 
 START_MS = 20_000 * DAY_MS
@@ -68,7 +69,35 @@ def test_retention(history: History, scope: Scope, days: int, metrics: str) -> N
         history.append(pack(scope, START_MS + day * DAY_MS, values) for day in range(first, last + 1))
         for metric in metrics.split():
             assert history.query(metric, scope, "", START_MS, START_MS + HOUR_MS, MINUTE_MS) == expected
-    assert len(history.page(scope, RAW, 0)) <= 3
+    assert len(history.page(scope, RAW, 0)) <= 91
+
+
+@pytest.mark.parametrize("scope", ["cluster", "pool"])
+@pytest.mark.parametrize(
+    ("step_ms", "days", "metrics"),
+    [
+        (
+            10_000,
+            30,
+            "cpu_percent memory_percent disk_read_rate disk_write_rate network_receive_rate network_send_rate",
+        ),
+        (10_000, 90, "request_rate response_time error_rate queue_depth"),
+        (MINUTE_MS, 365, "gpt_tokens_per_min gpt_response_time gpt_thinking_time active_users tasks_completed"),
+    ],
+)
+def test_key_metrics_keep_their_resolution(
+    history: History, tmp_path: Path, scope: Scope, step_ms: int, days: int, metrics: str
+) -> None:
+    """So they do on a master that copies them. Other metrics fall back to coarser data."""
+    times_ms = (0, step_ms, 3 * DAY_MS, 4 * DAY_MS, days * DAY_MS - 2 * MINUTE_MS, days * DAY_MS)
+    for value, at_ms in enumerate(times_ms):
+        history.append([pack(scope, START_MS + at_ms, {"": dict.fromkeys([*metrics.split(), "demand"], value)})])
+    with closing(History(tmp_path / "copy")) as other:
+        for each in STEPS_MS:
+            other.restore(scope, each, history.page(scope, each, 0))
+        for source, metric in product((history, other), [*metrics.split(), "demand"]):
+            expected = [(START_MS, 0.5)] if metric == "demand" else [(START_MS, 0), (START_MS + step_ms, 1)]
+            assert source.query(metric, scope, "", START_MS, START_MS + HOUR_MS, step_ms) == {"": expected}
 
 
 def test_a_brief_clock_jump_neither_erases_nor_stops_the_history(history: History) -> None:
