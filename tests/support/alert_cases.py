@@ -4,7 +4,8 @@ from typing import NamedTuple
 
 WARN = ("email", "slack")
 PAGE = ("email", "pagerduty", "slack")
-CONSTANTS = {"desired_instances": 14, "pending_instances": 4}
+FLEET = (("desired_instances", 14), ("pending_instances", 4))
+STEADY = (("pending_instances", 0),)
 
 
 class Case(NamedTuple):
@@ -15,27 +16,72 @@ class Case(NamedTuple):
     metric: str
     good: float
     bad: float
-    minutes: int
+    minutes: float
     severity: str
     channels: tuple[str, ...]
+    others: tuple[tuple[str, float], ...] = ()
+    """The other metrics of its condition."""
 
 
 CASES = [
-    Case("high_cpu_usage", "node/w1", "cpu_percent", 85, 86, 5, "warning", WARN),
-    Case("critical_cpu_usage", "node/w1", "cpu_percent", 95, 96, 2, "critical", PAGE),
-    Case("high_memory_usage", "node/w1", "memory_percent", 90, 91, 5, "warning", WARN),
-    Case("critical_memory_usage", "node/w1", "memory_percent", 95, 96, 2, "critical", PAGE),
+    Case("high_cpu_usage", "node/w1", "cpu_percent", 85, 86, 5, "warning", WARN, (("host_cpu_percent", 0),)),
+    Case("high_cpu_usage", "node/w1", "host_cpu_percent", 85, 86, 5, "warning", WARN, (("cpu_percent", 0),)),
+    Case("critical_cpu_usage", "node/w1", "cpu_percent", 95, 96, 2, "critical", PAGE, (("host_cpu_percent", 0),)),
+    Case("critical_cpu_usage", "node/w1", "host_cpu_percent", 95, 96, 2, "critical", PAGE, (("cpu_percent", 0),)),
+    Case("high_memory_usage", "node/w1", "memory_percent", 90, 91, 5, "warning", WARN, (("host_memory_percent", 0),)),
+    Case("high_memory_usage", "node/w1", "host_memory_percent", 90, 91, 5, "warning", WARN, (("memory_percent", 0),)),
+    Case(
+        "critical_memory_usage", "node/w1", "memory_percent", 95, 96, 2, "critical", PAGE, (("host_memory_percent", 0),)
+    ),
+    Case(
+        "critical_memory_usage", "node/w1", "host_memory_percent", 95, 96, 2, "critical", PAGE, (("memory_percent", 0),)
+    ),
     Case("high_disk_usage", "node/w1", "disk_percent", 90, 91, 5, "warning", WARN),
     Case("critical_disk_usage", "node/w1", "disk_percent", 95, 96, 2, "critical", PAGE),
     Case("gpt_52_latency_high", "pool/gpt", "gpt_response_time", 5000, 5001, 10, "warning", ("slack",)),
     Case("queue_backlog", "pool/gpt", "queue_depth", 100, 101, 5, "warning", WARN),
     Case("error_rate_spike", "pool/gpt", "error_rate", 5, 5.1, 5, "critical", PAGE),
-    Case("instance_unhealthy", "pool/gpt", "healthy_instances", 8, 7, 1, "critical", PAGE),
-    Case("instance_unhealthy", "pool/gpt", "healthy_instances", 10, 0, 1, "critical", PAGE),
+    Case("instance_unhealthy", "pool/gpt", "healthy_instances", 8, 7, 1, "critical", PAGE, FLEET),
+    Case("instance_unhealthy", "pool/gpt", "healthy_instances", 10, 0, 1, "critical", PAGE, FLEET),
     Case("instance_starts_failing", "pool/gpt", "start_failures", 1, 2, 0, "warning", WARN),
     Case("shards_unavailable", "cluster", "shards_unavailable", 0, 1, 1, "critical", PAGE),
     Case("cron_runs_missed", "cluster", "cron_missed", 0, 1, 0, "warning", WARN),
     Case("cron_jobs_stalled", "cluster", "cron_stalled", 0, 1, 5, "warning", WARN),
     Case("users_near_limit", "cluster", "users_near_limit", 0, 1, 5, "warning", WARN),
     Case("certificate_expiring", "cluster", "certificate_days_left", 30, 29, 0, "warning", WARN),
+    Case("broker_unavailable", "pool/gpt", "partitions_offline", 0, 1, 0.5, "critical", PAGE),
+    Case("dispatcher_unavailable", "pool/gpt", "partitions_silent", 0, 1, 1, "critical", PAGE),
+    Case(
+        "pool_without_instances",
+        "pool/gpt",
+        "healthy_instances",
+        1,
+        0,
+        1,
+        "critical",
+        PAGE,
+        (*STEADY, ("oldest_wait_time", 5001)),
+    ),
+    Case("provider_rate_limited", "pool/gpt", "throttled_time", 20_000, 20_001, 1, "critical", PAGE),
+    Case(
+        "provider_failing",
+        "pool/gpt",
+        "gpt_failure_percent",
+        50,
+        51,
+        0.5,
+        "critical",
+        PAGE,
+        (("gpt_errors_per_min", 4),),
+    ),
+    Case(
+        "provider_hanging", "pool/gpt", "gpt_calls_unanswered", 2, 3, 1, "critical", PAGE, (("gpt_replies_per_min", 0),)
+    ),
+    Case("tasks_failing", "pool/gpt", "handler_error_rate", 50, 51, 0.75, "critical", PAGE),
+    Case("tasks_stalled", "pool/gpt", "stalled_time", 60_000, 60_001, 1, "critical", PAGE, STEADY),
+    Case("tasks_late", "pool/gpt", "overdue_time", 30_000, 30_001, 5, "warning", WARN, STEADY),
+    Case("tasks_over_quota", "pool/gpt", "tasks_over_quota", 9, 10, 5, "warning", WARN, (("tasks_completed", 0),)),
+    Case("shards_under_replicated", "cluster", "shards_under_replicated", 0, 1, 5, "critical", PAGE),
+    Case("masters_unavailable", "cluster", "masters_unavailable", 0, 1, 1, "critical", PAGE),
+    Case("master_disk_usage", "cluster", "master_disk_percent", 95, 96, 2, "critical", PAGE),
 ]

@@ -10,26 +10,23 @@ from dataclasses import replace
 
 from coordinator.api.v1.alert_types_pb2 import AlertRule
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.monitoring import samples
-from coordinator.features.monitoring.alerts import evaluation
 from coordinator.features.monitoring.alerts.rules import BUILT_IN
-from worker_agent.sdk.llm import health
 
 
 def site_module(factor: int) -> str:
     """Return a sitecustomize.py that speeds up the constants in every daemon and handler process."""
     return f"""
-import sys
-if any(each.startswith(("coordinator.server", "worker_agent.")) for each in sys.orig_argv):
-    from tests.support.speed_up import speed_up_constants
-    speed_up_constants({factor})
+import os, sys
+programs = [os.path.basename(each) for each in sys.orig_argv]
+if "coordinator" in programs:
+    from coordinator.features.monitoring.alerts import evaluation
+    evaluation.NO_DATA_MS //= {factor}
+elif any(each.startswith(("worker-agent", "worker_agent.")) for each in programs):
+    from coordinator.features.monitoring import samples
+    from worker_agent.sdk.llm import health
+    samples.EVENT_WINDOW_S /= {factor}
+    health.UNANSWERED_S /= {factor}
 """
-
-
-def speed_up_constants(factor: int) -> None:
-    samples.EVENT_WINDOW_S /= factor
-    health.UNANSWERED_S /= factor
-    evaluation.NO_DATA_MS //= factor
 
 
 def fast_config(config: ClusterConfig, factor: int) -> ClusterConfig:

@@ -117,17 +117,22 @@ class Operator:
         def is_first(text: str, before: str, after: str) -> bool:
             meanwhile()
             print(text[:600])  # noqa: T201 - shown if the drill fails
-            return bool(found := re.match(rf"{before}(.*?)(?:{after}|$)", text)) and cause in found[1]  # type: ignore[index]
+            found = re.match(rf"{before}(.*?)(?:{after}|$)", text)
+            return found is not None and cause in found[1]
 
         wait_until(lambda: is_first(self.clusterctl("status"), "critical: ", " critical: | warning: "), cause)
         wait_until(lambda: is_first(self.overview("Health"), r".*? attention .*?✕ critical ", " Next: "), cause)
-        if directory := os.environ.get("DRILL_PAGES"):
-            import subprocess
-
-            subprocess.run(["python", directory, self.visitor.url, self.visitor.headers["Cookie"], cause], check=True)
 
     def wait_until_well(self) -> None:
-        wait_until(lambda: not own_problems(self.client), "the status shows no problem")
+        """Wait until no problem is left. Successful work is the evidence that ends an alert about errors."""
+
+        def is_well() -> bool:
+            if problems := own_problems(self.client):
+                print(problems)  # noqa: T201
+                self.client.tasks.submit("ask", {}).wait(WAIT_S)
+            return not problems
+
+        wait_until(is_well, "the status shows no problem")
 
 
 @contextmanager
@@ -135,11 +140,10 @@ def operate(directory: Path, factor: int, *, masters: int = 1, background: str =
     """Start two workers that serve the pool "gpt", and the autoscaled pool "batch". Time runs `factor` times faster."""
 
     def configure(config: ClusterConfig) -> ClusterConfig:
+        config = speed_up.fast_config(config, factor)
         return replace(
-            speed_up.fast_config(config, factor),
-            alerts=replace(
-                speed_up.fast_config(config, factor).alerts, channels=(ChannelSettings("pagerduty", pager.url),)
-            ),
+            config,
+            alerts=replace(config.alerts, channels=(ChannelSettings("pagerduty", pager.url),)),
             llm=replace(config.llm, base_url=f"http://127.0.0.1:{provider.server_port}/v1"),
             placement=replace(config.placement, shards=4),
             provisioner=ProvisionerSettings(app=f"{APPS}:batch"),

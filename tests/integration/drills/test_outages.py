@@ -1,4 +1,4 @@
-"""Real causes, and what an operator sees of them, with time running faster. Each drill repairs what it broke."""
+"""Real causes, and what an operator sees of them, with time running faster. The last two break the cluster."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.full
 FACTOR = 20
 ENDPOINT = "the model endpoint at 127.0.0.1"
 DEPEND_ON_THE_HOST = {"swap_usage", "bandwidth_utilization", "disk_queue_depth", "disk_utilization"}
-"""A host may have no swap, no link speed and no disk statistics. test_resource_metrics.py covers the sampler."""
+"""A host may have no swap, no link speed and no disk statistics."""
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +49,8 @@ def shared(tmp_path_factory: pytest.TempPathFactory, broker: RedisServer) -> Ite
     ):
         for rule in ("*_cpu_usage", "*_memory_usage", "master_disk_usage"):  # Other tests load this host.
             operator.client.alerts.silence(rule, duration_s=3_600)
-        operator.client.alerts.silence("*_disk_usage", subject="node/[!w]*", duration_s=3_600)
+        for subject in ("node/w1", "node/batch-*"):
+            operator.client.alerts.silence("*_disk_usage", subject=subject, duration_s=3_600)
         yield operator
 
 
@@ -94,7 +95,7 @@ def test_every_metric_that_the_product_reads_is_emitted(operator: Operator) -> N
     for path in (ROOT / "coordinator/features/scaling").rglob("*.py"):  # Policies read metrics by name.
         constants = (node.value for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Constant))
         missing |= METRICS.keys() & set(constants)
-    missing -= DEPEND_ON_THE_HOST
+    missing -= {*DEPEND_ON_THE_HOST, "demand_forecast"}  # A forecast needs hours of history.
     assert "throttled_slots" in missing
 
     def has_seen_all() -> bool:
@@ -144,6 +145,7 @@ def test_a_handler_that_always_fails(operator: Operator) -> None:
     assert "secret" not in str(operator.client.status()) + str(operator.pager.received)
 
 
+@pytest.mark.campaign
 def test_tasks_that_starve_and_tasks_that_only_wait(operator: Operator, tmp_path: Path) -> None:
     """More tasks sleep than there are slots, and only those that lack a slot are a problem."""
     tasks, release = operator.client.tasks, tmp_path / "release"
@@ -178,20 +180,28 @@ def test_a_broker_that_is_down(operator: Operator, broker: RedisServer) -> None:
         broker.start()
 
 
-def test_a_full_disk_and_then_a_dead_worker_and_a_dead_leader(operator: Operator) -> None:
-    """The alert of the dead worker outlasts its metrics and the leader, until the worker is removed."""
-    cluster, client, disk = operator.cluster, operator.client, operator.cluster.directory / "data" / "w2"
+def fill_the_disk(operator: Operator) -> None:
+    disk = operator.cluster.directory / "data" / "w2"
     if shutil.disk_usage(disk).total > 1 << 30:
         pytest.skip("may not mount a small disk")
     fill(disk)
+    operator.wait_for_page("critical_disk_usage", "node/w2")
 
+
+def test_a_full_disk(operator: Operator) -> None:
     def write() -> None:
         with suppress(CoordinatorError):
-            client.state.put(f"user-{time.monotonic_ns()}", "key", bytes(20_000))
+            operator.client.state.put(f"user-{time.monotonic_ns()}", "key", bytes(20_000))
 
-    operator.wait_for_page("critical_disk_usage", "node/w2", write)
+    fill_the_disk(operator)
     operator.wait_for_first_problem("its disk is full", write)
 
+
+@pytest.mark.campaign
+def test_a_dead_worker_and_a_dead_leader(shared: Operator) -> None:
+    """Lost redundancy pages. The worker's own alert outlasts its metrics and the leader, until it is removed."""
+    operator, cluster, client = shared, shared.cluster, shared.client
+    fill_the_disk(operator)
     cluster.kill("w2")
     cluster.kill(leader := cluster.wait_leader())
     operator.wait_for_page("masters_unavailable", f"master {leader} does not respond")

@@ -5,7 +5,7 @@ import gc
 import sys
 
 from worker_agent import App, Context
-from worker_agent.sdk.metrics import in_progress, record
+from worker_agent.sdk.metrics import record
 
 app = App()
 
@@ -15,12 +15,6 @@ async def ask(ctx: Context) -> None:
     record("gpt_tokens_per_min", 500)
     record("gpt_response_time", 6_000)
     gc.collect()
-
-
-@app.task(pool="gpt")
-async def throttled(ctx: Context) -> None:
-    with in_progress("throttled_slots"):
-        await asyncio.Event().wait()
 
 
 @app.task(pool="tools")

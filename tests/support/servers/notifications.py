@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import ssl
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from email.message import Message
@@ -35,6 +36,7 @@ class _Handler(BaseHTTPRequestHandler):
         body, status = json.loads(self.rfile.read(int(self.headers["Content-Length"]))), self.server.status
         if status == 200:
             self.server.received.append(body | {"url": self.headers["Host"] + self.path})
+        time.sleep(self.server.delay_s)
         self.send_response(status)
         self.send_header("Content-Length", "2")
         self.end_headers()
@@ -51,6 +53,7 @@ class Webhook(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"json://127.0.0.1:{self.server_port}/{SECRET}"
         self.status = 200
+        self.delay_s = 0.0
         self.received: list[dict[str, Any]] = []
         ensure(directory, "webhook", [(Role.WORKER, "webhook")])
         files = leaf_files(directory, Role.WORKER, "webhook")

@@ -35,7 +35,8 @@ _open: set[OpenRequest] = set()
 def watch_request(host: str) -> Iterator[OpenRequest]:
     """Record how the request in the block ends. Rate limits are measured by the dispatcher."""
     _open.add(request := OpenRequest(current_pool.get(), time.monotonic()))
-    record("gpt_replies_per_min", 0)
+    for rate in ("gpt_replies_per_min", "gpt_errors_per_min", "gpt_throttled_per_min"):
+        record(rate, 0)  # Otherwise a rule would see no data instead of zero.
     note("gpt_calls_unanswered", f"the model endpoint at {host} does not answer")
     try:
         yield request

@@ -48,7 +48,7 @@ def alert_problems(state: State, monitor: Monitor, settings: AlertSettings, now_
         if alerts or name in CAUSES:
             for subject, seen in observe(monitor, state, rules[name], None if name in CAUSES else alerts).items():
                 if seen.holds:
-                    alerts[subject] = seen
+                    alerts[subject] = seen._replace(cause=seen.cause or alerts.get(subject, seen).cause)
                 elif seen.holds is not None:
                     alerts.pop(subject, None)
     for name, alerts in shown.items():
@@ -67,7 +67,10 @@ def alert_problems(state: State, monitor: Monitor, settings: AlertSettings, now_
 def _describe(rule: AlertRule, cause: str, values_by_subject: Mapping[str, str], is_silenced: bool) -> str:
     """Write "SUBJECTS: WHAT: CAUSE (EVIDENCE); ADVICE". The first sentence of a summary says what, the rest advises."""
     what, _, advice = (rule.summary or rule.condition).removesuffix(".").partition(". ")
-    subjects = format_names([each.replace("node/", "worker ").replace("/", " ", 1) for each in values_by_subject])
+    kind = "worker" if rule.scope == "node" else rule.scope
+    if len(values_by_subject) > 1:
+        kind += "es" if kind == "class" else "s"
+    subjects = f"{kind} {format_names([each.partition('/')[2] for each in values_by_subject])}".strip()
     evidence = [f"{'silenced ' if is_silenced else ''}alert {rule.name}", next(iter(values_by_subject.values()))]
     text = ": ".join(filter(None, (subjects, _continue(what), cause)))
     return f"{text} ({', '.join(filter(None, evidence))}); {_continue(advice) or 'see `clusterctl alerts list`'}"

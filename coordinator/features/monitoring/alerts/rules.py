@@ -176,7 +176,7 @@ _BUILT_IN = (
     _rule(
         "high_disk_usage", "disk_percent > 90", "node", 5, "Disk space is low.", inhibited_by=["critical_disk_usage"]
     ),
-    _rule("critical_disk_usage", "disk_percent > 95", "node", 2, "The disk is almost full.", pages=True),
+    _rule("critical_disk_usage", "disk_percent > 95", "node", 2, "The disk is almost full. Add space.", pages=True),
     _rule("gpt_52_latency_high", "gpt_response_time > 5000", "pool", 10, "Model calls are slow.", channels=["slack"]),
     _rule("queue_backlog", "queue_depth > 100", "pool", 5, "Tasks are waiting. See `clusterctl scale status`."),
     _rule(

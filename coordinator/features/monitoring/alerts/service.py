@@ -47,7 +47,7 @@ class AlertService(alert_pb2_grpc.AlertServiceServicer):
                 view = response.alerts.add(alert=alert, severity=rule.severity, summary=rule.summary)
                 view.state, view.muted_by = evaluation.status(alert)
                 if subject in current and current[subject].holds:
-                    view.alert.values, view.alert.cause = current[subject].values, current[subject].cause
+                    view.alert.values, view.alert.cause = current[subject].values, current[subject].cause or alert.cause
             await asyncio.sleep(0)  # Let Raft run between rules.
         return response
 

@@ -14,6 +14,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster
+from tests.support.problems import own_problems
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full
@@ -76,7 +77,7 @@ def test_a_full_user_pays_once_and_recovers(client: ClusterClient, tmp_path: Pat
     tasks[0].result(WAIT_S)
     assert len(calls.read_text().splitlines()) == 1
     client.tasks.submit("chat", {"message": "hi", "path": str(calls)}, user="full").result(WAIT_S)
-    wait_until(lambda: not client.status().problems, "the warning ends")
+    wait_until(lambda: not own_problems(client), "the warning ends")
 
 
 def test_the_command_line(cluster: LocalCluster) -> None:

@@ -81,8 +81,8 @@ def test_recorded_rates_fall_to_zero_and_means_to_no_data() -> None:
         metrics.record("gpt_thinking_time", value)
     recorded = RecordedMetrics(0)
     recorded.add([*metrics.drain(), ("gpt", "gpt_tokens_per_min", 50, 1)])
-    recorded.set_gauges("crashing", [("gpt", "throttled_slots", 2)])
-    assert recorded.samples(30)[Subject("pool", "gpt")].values == {"gpt_tokens_per_min": 100, "throttled_slots": 2}
+    recorded.set_gauges("crashing", [("gpt", "gpt_calls_unanswered", 2)])
+    assert recorded.samples(30)[Subject("pool", "gpt")].values == {"gpt_tokens_per_min": 100, "gpt_calls_unanswered": 2}
     assert recorded.thinking_ms == 200
     recorded.set_gauges("crashing", [])
     assert recorded.samples(91)[THIS_NODE].values == {"gpt_tokens_per_min": 0}

@@ -12,6 +12,7 @@ from coordinator.common.model import ClusterSettings, Node, NodeState, Shard, Wa
 from coordinator.core.control.shards.stats import CorruptCopy
 from coordinator.core.machine.state import State
 from coordinator.core.placement.planner import Planner
+from coordinator.core.serving import Problem
 from coordinator.features.cron.machine.tables import JOBS
 from coordinator.features.cron.model import CronJob, CronJobSpec
 from coordinator.server.telemetry.status import StatusInputs, fill_status, problems
@@ -168,9 +169,9 @@ def test_under_replication_is_reported_with_its_cause() -> None:
     alone = replace(state.shards[1], primary="w2", in_sync=("w2",))
     state = replace(with_node(state, node("w1", NodeState.DOWN)), shards=state.shards.set(1, alone))
     assert problems(state, ALL_WELL) == [
-        "1 shard has fewer than 2 in-sync replicas: 1; 2 active workers are required, found 1",
         "worker w1 has been down for 60 s and shards depend on it; start it again, or recover the shards in "
         "`clusterctl shards list --node w1`",
+        "1 shard has fewer than 2 in-sync replicas: 1; 2 active workers are required, found 1",
     ]
 
 
@@ -322,3 +323,37 @@ def test_a_down_worker_and_its_missing_replicas_are_one_problem() -> None:
     ]
     unrelated = "shard 1 needs 1 more copy: no worker can receive it (w10 is draining)"
     assert unrelated in problems(state, replace(ALL_WELL, refusals=[unrelated]))
+
+
+def test_a_clean_stop_is_progress_for_a_minute() -> None:
+    """The same absence is a problem after a crash, after the minute, or beside another failure."""
+
+    def status(stopped_ms: int, *others: Node) -> cluster_pb2.GetStatusResponse:
+        state = whole_cluster()
+        for each in (node("w1", NodeState.DOWN, stopped_ms=stopped_ms), *others):
+            state = with_node(state, each)
+        shards = {shard.id: replace(shard, primary="w2", in_sync=("w2",)) for shard in state.shards.values()}
+        state, masters = replace(state, shards=Map(shards)), [master("m1"), master("m2"), master("m3", "x")]
+        masters[2].stopped_unix_ms = stopped_ms
+        inputs = replace(ALL_WELL, masters=masters, plan=Planner(PlacementSettings()).plan(state, NOW))
+        fill_status(response := cluster_pb2.GetStatusResponse(), state, inputs)
+        return response
+
+    routine = status(NOW - 59_000, node("w3", NodeState.JOINING, state_since_ms=NOW))
+    assert not routine.problems
+    assert routine.progress[:2] == ["waiting for m3, w1 to return from a clean stop", "admitting w3"]
+    for stopped_ms in (0, NOW - 60_000):
+        assert [each[:9] for each in status(stopped_ms).problems] == ["master m3", "worker w1"]
+    assert "fewer than 2 in-sync replicas" in str(status(NOW, node("w3", NodeState.DOWN)).problems)
+
+
+def test_problems_are_sorted_by_severity() -> None:
+    """A full disk comes before the critical problems that it may cause, and those before any warning."""
+    inputs = replace(
+        ALL_WELL,
+        metrics={"w1": session_pb2.NodeMetrics(unwritable_shards=1, disk_percent=100)},
+        diagnosed=[Problem("late", is_critical=False), Problem("failing", is_critical=True)],
+    )
+    fill_status(response := cluster_pb2.GetStatusResponse(), whole_cluster(), inputs)
+    assert "its disk is full (100%)" in response.problems[0]
+    assert (response.problems[1:], response.critical_problems) == (["failing", "late"], 2)

@@ -129,10 +129,9 @@ async def test_a_capacity_emergency_has_a_cause_and_a_next_step() -> None:
     assert "Next: run" in text
 
 
-@pytest.mark.parametrize("path", ["/", "/alerts"])
-async def test_commands_in_an_alert_are_shown_as_code(path: str) -> None:
+async def test_commands_in_an_alert_are_shown_as_code() -> None:
     """The built-in rules quote commands with backticks."""
     cluster = quiet_cluster([])
     cluster.alerts.list.return_value = alerts = ListAlertsResponse()
     alerts.alerts.add(state="firing", summary="See `clusterctl <health>`.")
-    assert "<code>clusterctl &lt;health&gt;</code>" in await render_path(path, cluster)
+    assert "<code>clusterctl &lt;health&gt;</code>" in await render_path("/alerts", cluster)

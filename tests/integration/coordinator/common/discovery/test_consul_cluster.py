@@ -22,6 +22,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.ports import free_ports
 from coordinator.features.cron.model import CronJobSpec, OverlapPolicy
 from tests.support.cluster import Cluster
+from tests.support.problems import own_problems
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.full
@@ -134,7 +135,7 @@ def test_consul_restart_moves_no_shards(cluster: LocalCluster, agent: ConsulAgen
     wait_launches(client, STILL_LAUNCHES)
     assert [event.message for event in event_log(client, last) if event.kind in MOVEMENTS] == []
     assert shard_map(client) == before
-    wait_until(lambda: not client.status().problems, "nothing is wrong")
+    wait_until(lambda: not own_problems(client), "nothing is wrong")
     cluster.raise_if_dead()
 
 

@@ -17,6 +17,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
+from tests.support.problems import own_problems
 from tests.support.waiting import WAIT_S, wait_until
 
 
@@ -93,7 +94,7 @@ class Scenario:
         return wait_until(lambda: found if text in (found := "\n".join(self.client.status().problems)) else None, text)
 
     def wait_until_healthy(self) -> None:
-        wait_until(lambda: not self.client.status().problems, "status reports no problem")
+        wait_until(lambda: not own_problems(self.client), "status reports no problem")
 
 
 Start = Callable[..., Scenario]

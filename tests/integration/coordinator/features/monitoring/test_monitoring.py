@@ -110,14 +110,6 @@ def test_resources_include_the_children_of_handlers(client: ClusterClient) -> No
 
 
 @pytest.mark.full
-def test_throttled_work_is_not_demand(client: ClusterClient) -> None:
-    task = client.tasks.submit("throttled", {})
-    wait_for(client, "busy_slots == 1 and throttled_slots == 1 and demand == 0", "pool", "gpt")
-    task.cancel()
-    wait_for(client, "throttled_slots == 0", "pool", "gpt")
-
-
-@pytest.mark.full
 def test_demand_without_instances_and_history_survive_a_failover(
     cluster: LocalCluster, client: ClusterClient, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -148,7 +148,7 @@ def test_dead_letters_are_listed_replayed_and_dropped(cli: Cli, client: ClusterC
 
 @pytest.mark.full
 def test_draining_a_stateless_instance_waits_for_its_task(cli: Cli, client: ClusterClient, tmp_path: Path) -> None:
-    """The task finishes in place. New tasks wait, and the status says why."""
+    """The task finishes in place. New tasks wait, and the pool says why."""
     (view,) = client.nodes.list(node_id="w3").nodes
     assert (view.node.is_stateless, view.replicas, view.jobs) == (True, 0, 0)
     task = client.tasks.submit("hold", {"path": str(tmp_path / "go")})
@@ -158,7 +158,7 @@ def test_draining_a_stateless_instance_waits_for_its_task(cli: Cli, client: Clus
     cli("nodes drain w3 --wait")
     assert [attempt.outcome for attempt in task.get().attempts] == [task_pb2.ATTEMPT_OUTCOME_SUCCEEDED]
     waiting = client.tasks.submit("hold", {"path": str(tmp_path / "go")})
-    assert "pool default: no instance accepts tasks (1 ready)" in cli("status")
+    assert "pool default: no instance accepts tasks (1 ready)" in cli("pools list")
     assert "draining" in cli("pools show default")
     cli("nodes undrain w3")
     waiting.result(WAIT_S)

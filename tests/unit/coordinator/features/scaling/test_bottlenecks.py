@@ -47,6 +47,7 @@ EXCEEDED = {
     for signature, values in THRESHOLDS.items()
 }
 GPT, MEMORY, CPU, NETWORK, DISK = EXCEEDED.values()
+QUIET_HOST = {"host_cpu_percent": 0, "host_memory_percent": 0}
 
 
 class Fleet(MachineDriver):
@@ -110,6 +111,9 @@ class Fleet(MachineDriver):
     def inputs(self, expression: Expression, subject: Subject) -> dict[str, float | None]:
         return expression.inputs(self.values(subject))
 
+    def cause(self, expression: Expression, subject: Subject) -> str:
+        return ""
+
 
 @pytest.mark.parametrize(
     ("signature", "severity"), list(zip(THRESHOLDS, ("critical", "critical", "high", "high", "medium"), strict=True))
@@ -120,7 +124,7 @@ def test_any_two_indicators_match(signature: str, severity: str) -> None:
         for exceeded in map(dict, combinations(EXCEEDED[signature].items(), count)):
             for others in (THRESHOLDS[signature], {}):
                 fleet = Fleet()
-                fleet.data[POOL if "gpt" in signature else W1] |= others | exceeded
+                fleet.data[POOL if "gpt" in signature else W1] |= others | exceeded | (QUIET_HOST if others else {})
                 fleet.wait(5)
                 assert [(each.signature, each.severity) for each in fleet.found] == [(signature, severity)] * (
                     count > 1
@@ -262,3 +266,18 @@ def test_invalid_indicators_are_refused(indicators: list[str], error: str) -> No
     """The error names the line and the mistake."""
     with pytest.raises(ConfigError, match=f"cluster.toml:2: .*{error}"):
         parse(f"[bottlenecks]\ndisk_io = {indicators}\n{render(make_config(1, 0))}", "cluster.toml")
+
+
+@pytest.mark.parametrize(
+    ("signature", "values"),
+    [
+        ("cpu_saturation", {"cpu_percent": 0.5, "host_cpu_percent": 100, "load_avg": 29}),
+        ("memory_pressure", {"memory_percent": 2, "host_memory_percent": 97}),
+    ],
+)
+def test_a_host_that_others_saturate_is_detected_but_not_acted_on(signature: str, values: dict[str, float]) -> None:
+    fleet = Fleet()
+    fleet.data[W1] |= values
+    assert fleet.wait(60) == []
+    assert [(each.signature, each.state) for each in fleet.found] == [(signature, "active")]
+    assert "other processes" in fleet.found[0].withheld[0]

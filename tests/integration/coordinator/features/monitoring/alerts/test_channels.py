@@ -76,6 +76,13 @@ async def test_errors_have_no_secret(
     assert SECRET not in f"{error} {capfd.readouterr()}"
 
 
+@pytest.mark.full
+async def test_a_slow_webhook_is_a_success(webhook: Webhook) -> None:
+    """Apprise alone would give up after 4 s, and the retry would be a duplicate."""
+    webhook.delay_s = 4.5
+    assert await send(webhook.url, "prod", FIRING) == ""
+
+
 async def test_a_hung_sender_is_killed() -> None:
     """A timeout or the end of a leader's term ends the attempt and closes its connection."""
     loop = asyncio.get_running_loop()

@@ -33,7 +33,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, webhook: Webhook) -> Itera
         channels = (ChannelSettings("hung", hung_url), ChannelSettings("ops", webhook.url))
         return replace(
             config,
-            alerts=AlertSettings(interval_s=0.2, group_wait_s=0, channels=channels),
+            alerts=AlertSettings(interval_s=0.2, group_wait_s=0, group_interval_s=0, channels=channels),
             monitoring=replace(config.monitoring, interval_s=0.5),
             placement=replace(config.placement, shards=2, replicas=1),
         )

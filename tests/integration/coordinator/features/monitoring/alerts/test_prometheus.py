@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import subprocess
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +18,7 @@ from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.ports import free_ports
 from coordinator.features.monitoring.alerts.prometheus import rule_groups
-from tests.support.alert_cases import CASES, CONSTANTS
+from tests.support.alert_cases import CASES
 from tests.support.app_cluster import app_cluster
 from tests.support.servers.programs import PROMETHEUS, require_program
 from tests.support.waiting import WAIT_S, wait_until
@@ -55,12 +56,12 @@ def test_rules_fire_on_time(tmp_path: Path, capsys: pytest.CaptureFixture[str]) 
     rules = {rule["alert"]: rule for group in yaml.safe_load(text)["groups"] for rule in group["rules"]}
     tests: list[dict[str, Any]] = []
 
-    def expect(name: str, minutes: int, inputs: list[dict[str, str]], **labels: str) -> None:
+    def expect(name: str, minutes: float, inputs: list[dict[str, str]], **labels: str) -> None:
         """Add a test whose condition becomes true at minute one."""
         alert = {"exp_labels": {"job": "coordinator", **labels}, "exp_annotations": rules[name]["annotations"]}
         checks = [
-            {"alertname": name, "eval_time": f"{minutes}m", "exp_alerts": []},
-            {"alertname": name, "eval_time": f"{minutes + 1}m", "exp_alerts": [alert]},
+            {"alertname": name, "eval_time": f"{math.ceil(minutes)}m", "exp_alerts": []},
+            {"alertname": name, "eval_time": f"{math.ceil(minutes) + 1}m", "exp_alerts": [alert]},
         ]
         tests.append({"name": name, "interval": "1m", "input_series": inputs, "alert_rule_test": checks})
 
@@ -71,7 +72,7 @@ def test_rules_fire_on_time(tmp_path: Path, capsys: pytest.CaptureFixture[str]) 
             series(metric, f"{case.good} {case.bad} stale", **labels),
             series(metric, f"_ _ {case.bad}+0x12", instance="m2", **labels),
             series(metric, f"{case.bad}+0x12", job="other", **labels),
-            *(series(f"coordinator_{scope}_{name}", f"{value}+0x12", **labels) for name, value in CONSTANTS.items()),
+            *(series(f"coordinator_{scope}_{name}", f"{value}+0x12", **labels) for name, value in case.others),
         ]
         expect(case.rule, case.minutes, inputs, severity=case.severity, **labels)
     for values in ("1 0 0", "1 stale"):

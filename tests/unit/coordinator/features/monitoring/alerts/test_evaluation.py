@@ -15,7 +15,7 @@ from coordinator.features.monitoring.alerts.machine import ALERTS, GROUPS, OUTBO
 from coordinator.features.monitoring.alerts.rules import BUILT_IN, validate_change
 from coordinator.features.monitoring.alerts.settings import AlertSettings, ChannelSettings
 from coordinator.features.monitoring.expression import parse
-from tests.support.alert_cases import CASES, CONSTANTS, PAGE, Case
+from tests.support.alert_cases import CASES, PAGE, Case
 from tests.support.drivers.machine import START_MS, MachineDriver
 
 HIGH, CRITICAL = "high_cpu_usage", "critical_cpu_usage"
@@ -29,20 +29,22 @@ class Fleet(MachineDriver):
         super().__init__()
         self.bootstrap()
         self.accept(set_cluster_version={"version": 2})
+        for name in ("w1", "w2"):
+            self.add_worker(name)
         self.settings = AlertSettings(channels=tuple(ChannelSettings(name, "json://host") for name in PAGE))
         self.now_ms: int = START_MS
         self.values: dict[str, dict[str, float]] = {}
         self.set_cpu(**cpu_percent)
 
     def set_cpu(self, **percent: float) -> None:
-        self.values = {f"node/{node}": {"cpu_percent": value} for node, value in percent.items()}
+        self.values = {f"node/{node}": {"cpu_percent": value, "host_cpu_percent": 0} for node, value in percent.items()}
         self.advance(0)
 
     def observe(self, rule: AlertRule) -> dict[str, Observation]:
         return {
-            subject: Observation(holds)
+            subject: Observation(parse(rule.condition).evaluate(values))
             for subject, values in self.values.items()
-            if subject.startswith(rule.scope) and (holds := parse(rule.condition).evaluate(values)) is not None
+            if subject.startswith(rule.scope)
         }
 
     def advance(self, *steps_s: int, commands_max: int | None = None) -> None:
@@ -91,16 +93,16 @@ def notified() -> Fleet:
 def test_built_in_rule(case: Case) -> None:
     """Each rule has its documented threshold, duration, severity and channels."""
     fleet = Fleet()
-    fleet.values = {case.subject: {**CONSTANTS, case.metric: case.bad}}
+    fleet.values = {case.subject: {**dict(case.others), case.metric: case.bad}}
     if case.minutes:
-        fleet.advance(0, case.minutes * 60 - 1)
+        fleet.advance(0, round(case.minutes * 60) - 1)
         assert fleet.states(case.rule) == ["pending"]
     fleet.advance(1)
     assert fleet.states(case.rule) == ["firing"]
     fleet.advance(10)
     assert [(each.channel, each.severity) for each in fleet.deliver()] == [(to, case.severity) for to in case.channels]
     fleet.values[case.subject][case.metric] = case.good
-    fleet.advance(1)
+    fleet.advance(300)
     assert fleet.titles() == [f"RESOLVED: {case.rule}"]
     assert not GROUPS.of(fleet.state)
 
@@ -138,20 +140,57 @@ def test_an_interruption_restarts_the_wait() -> None:
 
 def test_a_resolved_message_outlasts_an_outage(notified: Fleet) -> None:
     """An alert that clears while its channel is down is reported after recovery."""
+    notified.advance(300)
     notified.set_cpu(w1=10)
     notified.deliver(error="connection refused")
     notified.advance(30 * 86_400)
     assert notified.titles() == [RESOLVED]
 
 
-def test_missing_data_holds_the_state_for_five_minutes(notified: Fleet) -> None:
-    """A gap neither fires nor resolves, and the alert of a removed worker ends with a reason."""
+def test_the_alert_of_a_silent_worker_fires_until_it_is_removed(notified: Fleet) -> None:
+    """A pending alert is dropped, and a firing one sends reminders."""
     notified.set_cpu(w1=90, w2=90)
     notified.values = {}
     notified.advance(100, 299)
     assert (notified.states(), notified.titles()) == (["firing", "pending"], [])
-    notified.advance(1)
-    assert notified.deliver()[0].body == "node/w1: resolved (no data for 5 minutes)"
+    notified.advance(14_400)
+    assert notified.states() == ["firing"]
+    assert notified.deliver()[0].body.endswith("no data now")
+    notified.accept(expire_node={"node_id": "w1"})
+    notified.advance(10)
+    assert notified.states() == ["firing"]
+    notified.accept(remove_node={"node_id": "w1"})
+    notified.advance(10)
+    assert notified.deliver()[0].body == "node/w1: resolved (the worker was removed)"
+
+
+def test_an_alert_ends_when_its_sources_have_nothing_to_measure() -> None:
+    """An idle pool has no error rate, and must not page for ever."""
+    fleet = Fleet()
+    fleet.values = {"pool/gpt": {"error_rate": 100}}
+    fleet.advance(0, 300, 10)
+    assert fleet.titles() == ["CRITICAL: error_rate_spike (1 firing)"]
+    fleet.values = {"pool/gpt": {}}
+    fleet.advance(10, 299)
+    assert not fleet.titles()
+    fleet.advance(1)
+    assert fleet.deliver()[0].body == "pool/gpt: resolved (no activity for 5 minutes)"
+
+
+def test_a_flapping_rule_is_one_incident() -> None:
+    """It is resolved no earlier than group_interval_s after the page, and a new incident is not delayed."""
+    fleet, titles = Fleet(), []
+    fleet.apply(AlertRule(name="flaps", condition="cpu_percent > 50", channels=["slack"]))
+    for percent in [60, 10] * 5:
+        fleet.set_cpu(w1=percent)
+        fleet.advance(10, 10)
+        titles += fleet.titles()
+    assert titles == ["WARNING: flaps (1 firing)"]
+    fleet.advance(110)
+    assert fleet.titles() == ["RESOLVED: flaps"]
+    fleet.set_cpu(w1=60)
+    fleet.advance(10)
+    assert fleet.titles() == ["WARNING: flaps (1 firing)"]
 
 
 def test_grouping_and_reminders() -> None:
@@ -211,6 +250,7 @@ def test_disabling_a_rule_resolves_it(notified: Fleet) -> None:
 
 def test_a_removed_channel_is_forgotten_after_a_day(notified: Fleet) -> None:
     """One leader without the channel loses no message, but the outbox does not stay forever."""
+    notified.advance(300)
     notified.settings = AlertSettings()
     notified.set_cpu(w1=10)
     notified.advance(86_399)
@@ -225,10 +265,11 @@ def test_every_incident_is_closed(steps: list[tuple[int, int, bool]]) -> None:
     """Wherever leaders stop and channels fail, each channel's last message about a cleared alert is resolved."""
     fleet, delivered = Fleet(), []
     for cpu_percent, commands_max, is_up in steps:
-        fleet.values = {"node/w1": {"cpu_percent": cpu_percent}}
+        fleet.values = {"node/w1": {"cpu_percent": cpu_percent, "host_cpu_percent": 0}}
         fleet.advance(0, 300, 10, commands_max=commands_max)
         delivered += fleet.deliver() if is_up else []
     fleet.set_cpu(w1=10)
+    fleet.advance(300)
     last = {(each.channel, each.rule): each.severity for each in delivered + fleet.deliver()}
     assert set(last.values()) <= {"resolved"}
     assert not GROUPS.of(fleet.state)
@@ -241,4 +282,5 @@ def test_the_outbox_is_bounded() -> None:
         fleet.set_cpu(w1=90)
         fleet.advance(300, 10)
         fleet.set_cpu(w1=10)
+        fleet.advance(300)
     assert fleet.titles() == [WARNING, RESOLVED] * (OUTBOX_MAX // 2)
