@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
+from inspect import iscoroutinefunction
 from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import CoordinatorError, QuotaTooSmall
@@ -55,8 +56,9 @@ class Runner:
         }
         self._decoder = ArgumentDecoder()
         self._inboxes: WeakValueDictionary[tuple[str, int], Inbox] = WeakValueDictionary()
+        self._plain_handlers = {name for name, each in app.handlers.items() if not iscoroutinefunction(each.function)}
         self._meters: dict[object, Meter] = {}
-        """By the asyncio task that runs the attempt."""
+        """Those of plain handlers, by the asyncio task that runs the attempt."""
         self._checks: dict[str, asyncio.Task[str]] = {}
 
     async def start(self) -> None:
@@ -88,7 +90,9 @@ class Runner:
         Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
         """
         replay, task = Replay(runtime, invocation.may_resume), asyncio.current_task()
-        meter = self._meters[task] = Meter(runtime, replay, self._resources)
+        meter = Meter(runtime, replay, self._resources)
+        if invocation.name in self._plain_handlers:
+            self._meters[task] = meter
         try:
             return await self._run(invocation, runtime, replay, meter)
         finally:
@@ -96,7 +100,7 @@ class Runner:
             await meter.close()
 
     def stop_model_calls(self, task: object) -> None:
-        """Stop the model calls of the attempt that an asyncio task runs. Cancelling it does not reach a thread's."""
+        """Stop the model calls of a plain handler, which cancelling its attempt's asyncio task does not reach."""
         if meter := self._meters.get(task):
             meter.stop()
 

@@ -117,7 +117,7 @@ class LlmSettings:
     """Longest wait for a reply, or for the next piece of a streamed one."""
     batch_size: Annotated[int, Range(1, 1_000)] = 16
     """Most prompts that ctx.llm.complete sends in one request; 1 disables batching."""
-    recorded_prompt_chars_max: Annotated[int, Range(0, 200_000)] = 64_000
+    recorded_prompt_chars_max: Annotated[int, Range(0, 128_000)] = 64_000
     """How much of each call's prompt the task's journal keeps for debugging; 0 for none."""
     prices: tuple[PriceSettings, ...] = ()
 

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import cached_property
+from typing import Any
 
 from coordinator.common.model.errors import TaskCancelled
 from coordinator.features.quotas.usage import Usage, check_model
@@ -28,7 +29,8 @@ from worker_agent.sdk.resources import Resources
 from worker_agent.sdk.runtime import ReportUsage, ReserveTokens, Runtime, SettleTokens
 
 REPORT_INTERVAL_S = 0.25
-REPLY_CHARS_MAX = 100_000
+REPLY_CHARS_MAX = 40_000
+"""With the longest prompt, and six bytes of JSON for each character, a record still fits one row of 1 MiB."""
 
 
 class Meter:
@@ -38,8 +40,8 @@ class Meter:
         self._runtime = runtime
         self._replay = replay
         self._resources = resources
-        self._open: dict[asyncio.Timeout, asyncio.Event] = {}
-        """For each call in progress: what stops it, and whether it is settled."""
+        self._open: dict[asyncio.Timeout, tuple[asyncio.Task[Any] | None, asyncio.Event]] = {}
+        """For each call in progress: what stops it, who makes it, and whether it is settled."""
 
     @cached_property
     def _prices(self) -> Prices:
@@ -69,7 +71,8 @@ class Meter:
         )
         is_traced, failure = "opentelemetry.trace" in sys.modules, None
         reporting = asyncio.create_task(self._report(reservation_id, request, observe))
-        self._open[stop := asyncio.timeout(None)] = settled = asyncio.Event()
+        stop, settled = asyncio.timeout(None), asyncio.Event()
+        self._open[stop] = asyncio.current_task(), settled
         try:
             with model_span(request, self._prices.provider(request.url), observe) if is_traced else nullcontext():
                 async with stop:
@@ -100,14 +103,15 @@ class Meter:
 
     def stop(self) -> None:
         """Make the calls in progress raise TaskCancelled, so that the provider does no work that nobody is charged."""
-        for stop in self._open:
-            with suppress(RuntimeError):  # It is stopping already.
+        for stop, (task, _) in self._open.items():
+            # A second cancellation would interrupt the closing of its connection.
+            if task and not task.cancelling() and not stop.expired():
                 stop.reschedule(0)
 
     async def close(self) -> None:
         """Stop the calls that the handler has left behind, and wait until they are settled."""
         self.stop()
-        for settled in list(self._open.values()):
+        for _, settled in list(self._open.values()):
             await settled.wait()
 
     async def _report(self, reservation_id: str, request: ModelRequest, observe: Callable[[], ModelResponse]) -> None:

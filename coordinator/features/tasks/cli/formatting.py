@@ -124,7 +124,8 @@ def _call_details(call: ModelCall) -> list[tuple[str, str]]:
 def _usage_text(attempts: Sequence[task_pb2.TaskAttempt]) -> str:
     tokens, cost_usd = sum(each.tokens for each in attempts), sum(each.cost_usd for each in attempts)
     cost = money(cost_usd, sum(each.unpriced_calls for each in attempts))
-    return f"{tokens:,.0f} tokens, cost {cost}" if tokens or cost_usd else ""
+    is_partial = bool(attempts) and attempts[0].number > 1  # A record keeps only its latest attempts.
+    return f"{tokens:,.0f} tokens, cost {cost}{' in the attempts below' * is_partial}" if tokens or cost_usd else ""
 
 
 def attempt_name(entry: Step | LogLine) -> str:
