@@ -198,6 +198,7 @@ class QuotasClient(BlockingNamespace[AsyncQuotasClient]):
     usage = blocking(AsyncQuotasClient.usage)
     top = blocking(AsyncQuotasClient.top)
     history = blocking(AsyncQuotasClient.history)
+    erase_history = blocking(AsyncQuotasClient.erase_history)
     reserve = blocking(AsyncQuotasClient.reserve)
     settle = blocking(AsyncQuotasClient.settle)
     renew = blocking(AsyncQuotasClient.renew)

@@ -9,5 +9,5 @@ ROLES = {
     "/coordinator.api.v1.QuotaService/ApplyQuota": SUBMITTERS | {Role.WORKER, Role.INSTANCE},
     "/coordinator.api.v1.QuotaService/GetQuotaUsage": READERS,
     "/coordinator.api.v1.QuotaService/GetUsageHistory": READERS,
-    "/coordinator.api.v1.QuotaService/EraseUsageHistory": SUBMITTERS,
+    "/coordinator.api.v1.QuotaService/EraseUsageHistory": SUBMITTERS | {Role.WORKER},
 }

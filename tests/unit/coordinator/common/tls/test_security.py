@@ -272,6 +272,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                 "CancelTask",
                 "SignalTask",
                 "ApplyQuota",
+                "EraseUsageHistory",
             ):
                 expected = role is not Role.READER
             elif name in ("ResolveDeadLetters", "SyncTokens"):
