@@ -80,7 +80,10 @@ class OutageDetector:
         """Return how far back to mark an outage that lasts until now, or None if there is none."""
         expected = [("node", name) for name in summarize_shards(state).primaries if name]
         for pool in catalog.POOLS.of(state).values():
-            expected += [("partition", name) for name in pool_partitions(pool.name, pool.partitions)]
+            values = pools.get(pool.name, {})
+            # Without instances, a dispatcher that has moved may not start for a while unless it gets a request.
+            if values.get("total_instances") != 0 or values.get("partitions_offline"):
+                expected += [("partition", name) for name in pool_partitions(pool.name, pool.partitions)]
         self._heard_at_s = {each: self._heard_at_s.get(each, now_s) for each in expected}
         if (silence_s := now_s - min(self._heard_at_s.values(), default=now_s)) > self._silence_s_max:
             return min(silence_s, 2 * self._silence_s_max)  # Earlier checks have marked the rest.

@@ -11,6 +11,7 @@ import pytest
 from coordinator.api.v1.dispatch_pb2 import THROTTLE_SCOPE_POOL, AttemptRef, ExecutorFrame
 from coordinator.api.v1.task_pb2 import WakeCondition
 from tests.support.drivers.dispatch_machine import MachineDriver
+from tests.support.drivers.dispatcher import hello
 
 T = TypeVar("T")
 
@@ -100,7 +101,9 @@ def test_a_new_dispatcher_observes_nothing_twice(pool: Pool) -> None:
     pool.start()
     pool.emit()
     pool.restart()
-    pool.attach(held=pool.assigned)
+    frame = hello("w1")
+    frame.hello.held.add(task_id=pool.assigned[0].task_id, attempt=1)
+    pool.send("w1", frame)
     pool.wait(1)
     pool.start(ago_ms=1_000)
     pool.emit()

@@ -26,6 +26,7 @@ from coordinator.dev.ports import free_ports
 from tests.integration.coordinator.features.tasks.test_task_api import Cli
 from tests.support.app_cluster import app_cluster
 from tests.support.dashboard import Visitor
+from tests.support.gateway import gateway_address
 from tests.support.servers.programs import PROMETHEUS, require_program
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
@@ -120,7 +121,15 @@ def test_time_filters_ids_and_errors(cluster: LocalCluster, capsys: pytest.Captu
     assert [task.error for task in client.queues.dead(since_ms=at_ms + 1).tasks] == ["ValueError: no such city"]
     assert re.findall(r"default\.\S+", cli(f"tasks list --name fail --since {iso(at_ms + 1)}")) == [second.id]
     assert "later than --until" in cli("tasks list --since 1h --until 2h", 2)
-    secrets = {role: client.tokens.create(role, role).secret for role in ("operator", "reader")}
+    secrets = {role: client.tokens.create(role, role=role) for role in ("operator", "reader")}
+    url, headers = f"http://{gateway_address(cluster, 'w1')}/v1/tasks", {"Authorization": f"Bearer {secrets['reader']}"}
+
+    def listed() -> list[str]:
+        page = requests.get(url, {"name": "fail", "until": iso(at_ms)}, headers=headers, timeout=WAIT_S).json()
+        return [each["id"] for each in page.get("tasks", ())]
+
+    assert wait_until(listed, "the gateway knows the token") == [first.id]
+    assert requests.get(url, {"since": "today"}, headers=headers, timeout=WAIT_S).status_code == 400
     (event,) = client.events(latest=1, kind="token")
     assert event.message in cli(f"events --since {iso(event.at_unix_ms)}")
     assert event.message not in cli(f"events --until {iso(event.at_unix_ms - 1)}")
@@ -162,8 +171,10 @@ def test_prometheus_keeps_the_samples_of_each_worker(cluster: LocalCluster, tmp_
     config = yaml.safe_load(re.findall(r"```yaml\n(.*?)```", guide, re.DOTALL)[0])
     examples = re.findall(r"```promql\n(.*?)```", guide, re.DOTALL)[0].splitlines()
     config["global"]["scrape_interval"] = "500ms"
-    for job, daemons in zip(config["scrape_configs"], (cluster.config.masters, cluster.config.workers), strict=True):
-        job["static_configs"] = [{"targets": [each.http_address for each in daemons]}]
+    masters = [each.http_address for each in cluster.config.masters]
+    workers = [each.node.http_address for each in cluster.client().nodes.list().nodes]
+    for job, targets in zip(config["scrape_configs"], (masters, workers), strict=True):
+        job["static_configs"] = [{"targets": targets}]
     (tmp_path / "prometheus.yml").write_text(json.dumps(config))
     names = "cpu_percent memory_percent disk_read_rate disk_write_rate network_receive_rate network_send_rate"
     stored = [f"count_over_time(coordinator_node_{name}[30d]) > 1" for name in names.split()]

@@ -135,7 +135,7 @@ def test_downsampling_keeps_percentiles_exact(files: list[History], days: int) -
         assert total(history, now_ms, START_MS, START_MS + 2 * SLICE_MS) == (1_000, 100, 10_000)
         assert total(history, now_ms)[0] == 1_001
         series = queries.percentile_series(history, "gpt_response_time_p50", "class", "", 0, now_ms, MINUTE_MS, now_ms)
-        assert series["P1"][0] == (START_MS, pytest.approx(100, rel=0.03))
+        assert dict(series["P1"])[START_MS] == pytest.approx(100, rel=0.03)
 
 
 def test_old_histograms_are_deleted(files: list[History]) -> None:
