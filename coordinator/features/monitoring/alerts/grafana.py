@@ -32,7 +32,6 @@ def dashboard() -> dict[str, Any]:
         _metrics("Request rate", "pool", "request_rate"),
         _metrics("Task latency", "pool", "response_time_p50", "response_time_p95", "response_time_p99"),
         _metrics("Waiting", "class", "wait_time_p50", "wait_time_p95", "wait_time_p99"),
-        _metrics("Availability over 30 days", "cluster", "availability_percent"),
         _metrics("Error rate", "pool", "error_rate"),
         _metrics("Tasks completed", "pool", "tasks_completed"),
         _metrics("Started within SLA", "class", "sla_percent"),
@@ -46,6 +45,7 @@ def dashboard() -> dict[str, Any]:
         _panel("Workers", {"{{state}}": "max by (state) (coordinator_nodes)"}),
         _metrics("Missed cron runs", "cluster", "cron_missed"),
         _metrics("Certificate expiry", "cluster", "certificate_days_left"),
+        _metrics("Availability over 30 days", "cluster", "availability_percent"),
     ]
     for index, panel in enumerate(panels):
         row, column = divmod(index, _COLUMNS)

@@ -88,7 +88,8 @@ def test_percentiles_of_all_instances(cluster: LocalCluster, capsys: pytest.Capt
     assert (found.p50_ms, found.p95_ms, found.p99_ms) == pytest.approx((100, 5_000, 20_000), rel=0.03)
     wait_for_row(cluster, "P4", "wait_time", 20)
     wait_until(
-        lambda: client.metrics.current("class")["P4"].get("gpt_response_time_p95") == found.p95_ms, "it is current"
+        lambda: client.metrics.current("class").get("P4", {}).get("gpt_response_time_p95") == found.p95_ms,
+        "it is current",
     )
     assert "gpt P4 gpt_response_time 20 101ms 5.0s 19s" in " ".join(cli("metrics latency").split())
     assert "No tasks" in cli("metrics latency --until 1h")
