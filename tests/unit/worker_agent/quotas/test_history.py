@@ -54,7 +54,7 @@ def test_an_expired_call_is_charged_its_last_report_until_it_is_settled() -> Non
     assert tokens(quota) == {"ann": (1, 11)}
     quota.restart()
     assert [finish(quota, call).allowed for _ in range(2)] == [True, False]
-    assert (quota.usage("tokens_per_day"), quota.usage("usd_per_day")) == (16, pytest.approx(0.16))
+    assert (quota.usage("tokens_per_day"), round(quota.usage("usd_per_day"), 9)) == (16, 0.16)
     assert tokens(quota, "model") == {"acme/1": (1, 16)}
 
 

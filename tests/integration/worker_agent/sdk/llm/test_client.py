@@ -215,7 +215,8 @@ async def test_each_call_is_recorded_once_however_it_ends(tester: AppTester, pro
         await ask(tester, task_id=task_id, cache_ttl_s=600)
     failed, answered, cached = tester.model_calls
     assert ("HTTP 500" in failed.error, failed.cost_usd, failed.prompt[0].text) == (True, 0, "hi")
-    assert (answered.reply, answered.cost_usd) == ("HI", pytest.approx((30 * 1.75 + 12 * 14) / 1e6))
+    assert answered.reply == "HI"
+    assert answered.cost_usd == pytest.approx((30 * 1.75 + 12 * 14) / 1e6)
     assert (cached.reply, cached.cost_usd, cached.is_cached) == ("HI", 0, True)
 
 

@@ -119,7 +119,8 @@ def test_an_interrupted_stream_is_charged_what_it_used(client: ClusterClient, na
         1,
     )
     (call,) = (step.model_call for step in task.steps() if step.model_call)
-    assert (call.prompt[0].text, call.cost_usd, bool(call.error)) == ("stall", pytest.approx(total.cost_usd), True)
+    assert (call.prompt[0].text, bool(call.error)) == ("stall", True)
+    assert call.cost_usd == pytest.approx(total.cost_usd)
 
 
 @pytest.mark.full
