@@ -60,7 +60,8 @@ async def stall(ctx: Context, then: str = "wait") -> None:
     call.add_done_callback(lambda _: call.cancelled() or call.exception())
     await ctx.wait_for("now")
     if then == "crash":
-        await asyncio.sleep(2 * REPORT_INTERVAL_S)  # The report's timer is on this loop, so it comes first.
+        for delay_s in (REPORT_INTERVAL_S, 0.01, 0.01, 0.01):  # The report's timer is on this loop, and fires first.
+            await asyncio.sleep(delay_s)
         os._exit(1)
     raise RuntimeError("failed during the call")
 
