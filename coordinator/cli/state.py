@@ -19,8 +19,7 @@ from coordinator.common.console.structure import Plain, hex_fields
 from coordinator.common.console.table import GAP, WIDTH, Column, facts, table
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.model.escaping import escape
-from coordinator.common.model.logs import LOG_MARKER
-from coordinator.common.rpc.state.types import Entry, Scan, UserDescription
+from coordinator.common.rpc.state.types import Entry, LogKey, Scan, UserDescription
 
 COLUMNS = (Column("KEY"), Column("VERSION", right=True), Column("BYTES", right=True), Column("VALUE", wrap=True))
 LOG_COLUMNS = (Column("POSITION", right=True), Column("BYTES", right=True), Column("VALUE", wrap=True))
@@ -39,7 +38,7 @@ expected_version = click.option(
 stale = click.option("--stale", is_flag=True, help="Read from any replica and report the maximum staleness.")
 
 
-def entry_structure(entry: Entry) -> dict[str, Plain]:
+def entry_structure(entry: Entry | LogKey) -> dict[str, Plain]:
     """Convert an entry for JSON or YAML. The value is in `value` if it is UTF-8, otherwise in `value_base64`."""
     found: dict[str, Plain] = {"key": entry.key, "version": entry.version}
     return found | ({"is_log": True} if entry.is_log else _value_structure(entry.value))
@@ -59,8 +58,6 @@ def age_text(age_s: float) -> str:
 
 def value_text(value: bytes, width: int = SHOWN_CHARACTERS) -> str:
     """Format a value on one line, truncated to `width`."""
-    if value == LOG_MARKER:
-        return "(log)"
     try:
         text = value.decode("utf-8")
     except UnicodeDecodeError:
@@ -71,7 +68,7 @@ def value_text(value: bytes, width: int = SHOWN_CHARACTERS) -> str:
     return shown or "(empty)"
 
 
-def entries_table(entries: list[Entry]) -> str:
+def entries_table(entries: list[Entry | LogKey]) -> str:
     """Format entries as a table. A single value may wrap; several are truncated to one line each."""
     if not entries:
         return "no keys"
@@ -82,7 +79,8 @@ def entries_table(entries: list[Entry]) -> str:
     if len(entries) > 1:
         used = sum(max(len(column.title), *(len(row[n]) for row in rows)) for n, column in enumerate(COLUMNS[:-1]))
         width = max(VALUE_WIDTH_MIN, WIDTH - used - len(GAP) * (len(COLUMNS) - 1) - len(MORE))
-    return table(COLUMNS, [[*row, value_text(entry.value, width)] for row, entry in zip(rows, entries, strict=True)])
+    values = ["(log)" if entry.is_log else value_text(entry.value, width) for entry in entries]
+    return table(COLUMNS, [[*row, value] for row, value in zip(rows, values, strict=True)])
 
 
 def description_text(user: str, about: UserDescription) -> str:
@@ -293,7 +291,7 @@ def scan_keys(session: Session, user: str, prefix: str, from_key: str, limit: in
       clusterctl state scan ann --prefix notes/ --limit 20
       clusterctl state scan ann -o json | jq -r '.entries[].key'
     """
-    entries: list[Entry] = []
+    entries: list[Entry | LogKey] = []
     ages_s: list[float] = []
     while not ages_s or (from_key and (limit is None or len(entries) < limit)):
         page_size = min(PAGE_ITEMS_MAX, limit - len(entries) if limit is not None else PAGE_ITEMS_MAX)

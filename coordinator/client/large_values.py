@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from coordinator.api.v1.state_pb2 import WriteRequest
 from coordinator.common.rpc.state.calls import StateCalls
@@ -27,14 +27,14 @@ async def store_values(calls: StateCalls, request: WriteRequest) -> None:
 
 async def load_values(calls: StateCalls, user: str, found: Found) -> Found:
     """Return entries with the content of their references. A page ends once it has PAGE_BYTES of large values."""
-    if not any(parse_reference(entry.value) for entry in found.entries):
+    if not any(not entry.is_log and parse_reference(entry.value) for entry in found.entries):
         return found
-    entries: list[Entry] = []
+    entries: list[Any] = []
     size_bytes = 0
     for entry in found.entries:
         if isinstance(found, Page) and size_bytes >= PAGE_BYTES:
             return replace(found, entries=tuple(entries), next_key=entry.key)
-        if reference := parse_reference(entry.value):
+        if isinstance(entry, Entry) and (reference := parse_reference(entry.value)):
             entry = replace(entry, value=await download_value(RemoteBlobs(calls, user), reference))
             size_bytes += reference.size_bytes
         entries.append(entry)

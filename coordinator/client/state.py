@@ -30,6 +30,7 @@ from coordinator.common.rpc.state.types import (
     Delete,
     Entries,
     Entry,
+    LogKey,
     Mutation,
     Page,
     Put,
@@ -106,10 +107,10 @@ class AsyncStateClient(Namespace):
         page_size: int = 0,
         stale: bool = False,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[Entry, None]:
+    ) -> AsyncGenerator[Entry | LogKey, None]:
         """Yield a user's entries in byte order of their keys. `timeout_s` applies to each page.
 
-        Each page is a consistent snapshot, but the scan as a whole is not.
+        Each page is a consistent snapshot, but the scan as a whole is not. A log has `is_log` and no `value`.
 
         >>> [entry.key async for entry in state.scan("ann", prefix="na")]
         ['name']

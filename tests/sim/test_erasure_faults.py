@@ -11,7 +11,8 @@ from collections.abc import Iterable
 
 import pytest
 
-from tests.sim.journal.erasure import ERASE_EVENTS, ErasureWorld, OutboxErasureWorld
+from tests.sim.journal.erasure import ERASE_EVENTS, ErasureWorld, MessageErasureWorld, OutboxErasureWorld
+from tests.sim.journal.messages import Conversation
 from tests.sim.journal.world import BROKER_EVENTS, DELAYS_S, PROCESS_EVENTS, Fault, Scenario
 
 Case = tuple[type[ErasureWorld], Scenario]
@@ -24,6 +25,7 @@ CASES: dict[str, Case] = {
     "dead letter": (ErasureWorld, Scenario(fails_once=True, attempts_max=1)),
     "redis": (ErasureWorld, Scenario(is_on_redis=True, fails_once=True)),
     "outbox": (OutboxErasureWorld, Scenario()),
+    "taken message": (MessageErasureWorld, Conversation(sleep_s=8)),
 }
 SAMPLED_RUNS = 2
 PAIRS = 300

@@ -45,7 +45,8 @@ class Quota:
         check_amount("tokens", tokens)
         if self._replay.reads.is_behind and not self._replay.step_name:  # It was charged before the wait.
             return Reservation(self._runtime, "")
-        reservation_id, delay_s, reason = await self._runtime.call(ReserveTokens(tokens))
+        request = ReserveTokens(tokens, self._replay.changes.frees_space)
+        reservation_id, delay_s, reason = await self._runtime.call(request)
         if not reservation_id:
             self._replay.note_throttle(error := Throttled(delay_s, reason))
             raise error

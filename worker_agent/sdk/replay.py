@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
@@ -25,6 +26,7 @@ from worker_agent.sdk.errors import NonDeterministic, StaleRead, StateChanged, S
 from worker_agent.sdk.failures import restore_failure, store_failure
 from worker_agent.sdk.identity import Identity, digest
 from worker_agent.sdk.invoke import current_caller
+from worker_agent.sdk.kept import KeptValues
 from worker_agent.sdk.logs import current_logs
 from worker_agent.sdk.order import CompletionOrder
 from worker_agent.sdk.output import Output, Position, to_ranges
@@ -99,7 +101,7 @@ _current: ContextVar[tuple[Replay, _Scope] | None] = ContextVar("scope", default
 class Replay:
     """The journal as one attempt sees it. Create it in the handler's asyncio task."""
 
-    def __init__(self, runtime: Runtime, may_resume: bool = False) -> None:
+    def __init__(self, runtime: Runtime, may_resume: bool = False, blob_bytes_max: float = math.inf) -> None:
         self.reads = Reads()
         self.waits = Waits(self, runtime)
         self.unsent: list[JournalEntry] = []
@@ -112,6 +114,7 @@ class Replay:
         self._stored_answers: dict[str, str] = {}
         """The references for the values of large `value` entries that are not written yet."""
         self._may_resume = may_resume
+        self._kept = KeptValues(blob_bytes_max)
         self._views: dict[object, str] = {}
         """The tag of each caller's reads; see reads.py."""
         self._logs = current_logs.get()
@@ -349,10 +352,12 @@ class Replay:
         with self._enter(self._root):
             self.check()
         await self._verify_writes()
+        self._kept.add_segment(self.reads.answers, self._changes.writes)
+        self._kept.check()
         changes, entries = self._changes, [*self._output.unsent, *self.unsent, *self._survival.end(self._root)]
         self._output.unsent, self.unsent = [], []
         *earlier, last = _split([*entries, *self._record_reads(JournalEntry("commit"))])
-        self.pass_commit()
+        self._start_segment()
         self._recorded_reads.clear()
         requests: list[Request[None]] = [*map(Append, earlier), Commit(changes, last)]
         self._committing = asyncio.gather(*map(self._runtime.call, requests))
@@ -360,8 +365,13 @@ class Replay:
         await asyncio.shield(self._committing)
 
     def pass_commit(self) -> None:
-        """Start a new segment. The changes so far are committed, now or by an earlier attempt."""
+        """Start a new segment. An earlier attempt has committed the changes so far."""
+        self._kept.add_segment(self.reads.answers, self._changes.writes)
+        self._start_segment()
+
+    def _start_segment(self) -> None:
         self.reads.pass_commit(self._changes.writes)
+        self._kept.pass_commit()
         self._changes, self._views, self._reads, self._unsent_reads = Changes(), {}, {}, []
         self._mute(self.reads.is_behind)
 
@@ -482,6 +492,7 @@ class Replay:
             text, value = result_type.store(value, f"the result of step {step.name!r}", VALUE_BYTES_MAX)
             if is_large(text, ROW_INLINE_BYTES_MAX):
                 text = await self._required(store_value(TaskBlobs(self._runtime), text))
+                self._kept.add_step(text)
         except (Exception, asyncio.CancelledError) as error:
             self._survival.fail(step.owner, scope, entry("failure", store_failure(error)))
             raise
@@ -572,6 +583,7 @@ class Replay:
         elif entry.kind in ("step", "failure"):
             self._saved_s += max(0, entry.finished_unix_ms - entry.started_unix_ms) / 1000
             path, is_main, output = json.loads(entry.key)
+            self._kept.add_step(entry.value)
             self._unused[path] = _Recorded(entry, number, output, self._saved_s)
             if is_main and path.count("/") == 1:
                 self._last_by_name[entry.name] = number

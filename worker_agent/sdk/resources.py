@@ -12,6 +12,7 @@ from typing import Protocol, Self, TypeVar, cast
 
 from coordinator.common.config.sdk import BrowserSettings, CacheSettings, LlmSettings
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.features.blobs.settings import BlobSettings
 
 
 @dataclass(frozen=True)
@@ -26,6 +27,7 @@ class SdkSettings:
     llm: LlmSettings
     cache: CacheSettings
     browser: BrowserSettings
+    blob_bytes_max: int = BlobSettings.user_bytes_max
     cache_key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)
     """Encrypts the disk tier of the cache. Processes share entries only if they have the same key."""
 
@@ -40,6 +42,7 @@ class SdkSettings:
             llm=config.llm,
             cache=config.cache,
             browser=config.browser,
+            blob_bytes_max=config.blobs.user_bytes_max,
         )
 
 

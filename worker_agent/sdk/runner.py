@@ -84,7 +84,8 @@ class Runner:
 
         Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
         """
-        handler, replay = self._app.handlers[invocation.name], Replay(runtime, invocation.may_resume)
+        handler = self._app.handlers[invocation.name]
+        replay = Replay(runtime, invocation.may_resume, self._resources.settings.blob_bytes_max)
         inbox = Inbox(invocation, handler.definition.serial, runtime, replay, partial(self._decoder.decode, handler))
         self._inboxes[invocation.task_id, invocation.attempt] = inbox
         context = replay.waits.ctx = Context(invocation, runtime, replay, self._resources, inbox)

@@ -259,6 +259,8 @@ class ReserveTokens(Request[tuple[str, float, str]]):
     """Return a reservation id. If throttled, return an empty id, the seconds to wait and the reason."""
 
     tokens: float
+    frees_space: bool = False
+    """As in `StartStep`."""
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,7 @@ from coordinator.api.v1 import catalog_pb2
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.common.model.keys import GENERATION_KEY
+from tests.sim.journal.messages import Conversation, MessageWorld
 from tests.sim.journal.outbox import OutboxWorld
 from tests.sim.journal.world import LONG_S, USER, Fault, Scenario, World
 from tests.support.drivers.dispatcher import POOL
@@ -120,3 +121,11 @@ class ErasureWorld(World):
 
 class OutboxErasureWorld(ErasureWorld, OutboxWorld):
     """The user also has a schedule and a delayed child."""
+
+
+class MessageErasureWorld(ErasureWorld, MessageWorld):
+    """The turn takes another message. None arrives later, because that would be a new task."""
+
+    def __init__(self, scenario: Conversation, faults: Iterable[Fault] = ()) -> None:
+        super().__init__(scenario, faults)
+        self._has_sent_last = True

@@ -46,3 +46,20 @@ async def notify(ctx: Context, text: str, to: str) -> str:
     except Exception as error:
         return type(error).__name__
     return "delivered"
+
+
+@app.task(serial=True)
+async def converse(ctx: Context, text: str) -> list[int]:
+    """Take the next message, and return the lengths of both after a signal."""
+    while not (taken := await ctx.take_pending()):  # noqa: ASYNC110
+        await asyncio.sleep(0.05)
+    await ctx.wait_for("go")
+    return [len(text), *(len(each.arguments["text"]) for each in taken)]
+
+
+@app.task
+async def echo(ctx: Context, text: str) -> str:
+    return text
+
+
+app.pipeline("stages", echo, wait)

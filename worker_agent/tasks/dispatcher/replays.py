@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.model.errors import RefusalReason, Refused, UserErased
 from coordinator.features.schedules.status import REPLAY_WITHIN_MS
 from coordinator.features.tasks.model import REPLAYABLE_STATES
 from worker_agent.tasks.dispatcher.driver import Dispatcher
@@ -31,7 +31,11 @@ async def replay(dispatcher: Dispatcher, queues: Queues, task_ids: Sequence[str]
 
     async def replay_run(task: Task) -> int:
         until_ms = dispatcher.clock.wall_ms() + REPLAY_WITHIN_MS
-        if not await claim_replay(dispatcher.journals, queues, task):
+        try:
+            if not await claim_replay(dispatcher.journals, queues, task):
+                return 0
+        except UserErased:  # The erasure has not deleted its record yet.
+            del runs[task.id]
             return 0
         del runs[task.id]
         return await dispatcher.replay_claimed(task.id, until_ms)

@@ -381,7 +381,9 @@ class Attempt:
             case SendSignal(task_id, signal):
                 await self._router.signal(task_id, task_pb2.TaskSignal(**vars(signal)))
                 return request.respond(None)
-            case ReserveTokens(tokens):
+            case ReserveTokens(tokens, frees_space):
+                if not frees_space:
+                    await self._check_room()
                 return request.respond(await self._reserve_tokens(tokens))
             case SettleTokens(reservation_id, tokens):
                 self.quotas.settle_tokens(reservation_id, tokens)
@@ -446,8 +448,8 @@ class Attempt:
             await self._journals.head(Address.of(self._assignment.task_id, user))  # Any read confirms or clears it.
             if full_users.is_suspected(user, name):
                 reason = (
-                    f"the state of user {user!r} is full, so task {name!r} stopped before its next step; delete some "
-                    "keys or trim a log, or raise the limit that `clusterctl state describe` shows"
+                    f"the state of user {user!r} is full, so task {name!r} stopped before its next step or model call; "
+                    "delete some keys or trim a log, or raise the limit that `clusterctl state describe` shows"
                 )
                 self.stop(task_pb2.ATTEMPT_OUTCOME_REJECTED, reason)
                 raise TaskCancelled(reason)

@@ -248,7 +248,9 @@ class Executor:
     def _attach(self) -> None:
         instance = self._registration.instance
         for pool, slots in instance.slots.items():
-            names = [task.name for task in self._registration.tasks if task.pool == pool]
+            # A task that a deployment has moved leaves its unfinished runs in the old pool. One with `cross_user`
+            # needs the permission of the pool that runs it.
+            names = [task.name for task in self._registration.tasks if task.pool == pool or not task.cross_user]
             count = self._catalog.current.partitions[pool]
             for index, partition in enumerate(model.pool_partitions(pool, count)):
                 hello = dispatch_pb2.ExecutorHello(

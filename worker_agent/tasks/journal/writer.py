@@ -37,6 +37,9 @@ BACKLOG_BYTES_MAX = 512 << 10
 """Unwritten entries at which `append` waits. The commit takes no more than this along."""
 WRITE_BYTES = 2 << 20
 """A write takes no further appends once it has this size."""
+WAITING_SHARE = 4
+"""A task that waits again may keep one part in this many of the budget. That is also the budget of its whole shard,
+so a loop that reached it would first keep its user from starting other tasks."""
 
 
 class Fenced(DefiniteError):
@@ -87,7 +90,7 @@ class JournalWriter:
         self._appended = self._written = 0
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._is_flush_due = self._is_closed = False
+        self._is_flush_due = self._is_closed = self._has_waited = False
 
     def close(self) -> None:
         """Abandon what is unwritten. The next attempt or the seal decides about a write that is in flight."""
@@ -157,6 +160,12 @@ class JournalWriter:
 
         async def write() -> None:
             await self._open()
+            if self._has_waited and self.head.bytes > (limit := self._bytes_max // WAITING_SHARE):
+                raise PayloadTooLarge(
+                    f"the task waits again with a journal of over {limit} bytes (tasks.history_bytes_max / "
+                    f"{WAITING_SHARE}); record less, or replace an endless loop with ctx.schedule"
+                )
+            self._has_waited = True
             self._add(entries[:-1])
             while self._backlog_bytes > BACKLOG_BYTES_MAX:
                 await self._write()

@@ -15,7 +15,14 @@ from coordinator.api.v1.schedule_pb2 import ScheduleStatus, ScheduleTiming
 from coordinator.api.v1.state_pb2 import Item, Mutation, ReadRequest, WriteRequest
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
 from coordinator.api.v1.user_pb2 import UserGeneration
-from coordinator.common.model.errors import CoordinatorError, InvalidRequest, TaskNotFound, UnknownTask, VersionConflict
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    InvalidRequest,
+    TaskNotFound,
+    UnknownTask,
+    UserErased,
+    VersionConflict,
+)
 from coordinator.common.model.keys import GENERATION_KEY
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.features.schedules import status as decide
@@ -72,10 +79,14 @@ async def read_rows(journals: Journals, user: str, name: str) -> Rows:
     return parse_rows(name, items)._replace(generation=generation.number)
 
 
-async def write_rows(journals: Journals, user: str, mutations: Sequence[Mutation], request_id: str = "") -> None:
+async def write_rows(
+    journals: Journals, user: str, mutations: Sequence[Mutation], request_id: str = "", *, generation: int | None = None
+) -> None:
     """Write hidden rows atomically. Raises VersionConflict and the other errors of the state client."""
     request_id = request_id or new_request_id()
-    await journals.send(WriteRequest(user=user, mutations=mutations, request_id=request_id, include_hidden=True))
+    await journals.send(
+        WriteRequest(user=user, mutations=mutations, request_id=request_id, include_hidden=True, generation=generation)
+    )
 
 
 class Scheduler:
@@ -193,14 +204,23 @@ async def final_record(journals: Journals, queues: Queues, user: str, status: Sc
 
 
 async def claim_replay(journals: Journals, queues: Queues, task: Task) -> bool:
-    """Make a dead run the open run of its schedule, even a deleted one. Return False if another is unfinished."""
+    """Make a dead run the open run of its schedule, even a deleted one. Return False if another is unfinished.
+
+    Raises:
+        UserErased: The run's generation has ended.
+    """
     while True:
         rows = await read_rows(journals, task.user, task.schedule)
+        if task.generation < rows.generation:
+            raise UserErased.of(task.user)
         if decide.has_open_run(status := rows.status):
             if not status.last_run.is_queued or not (ended := await final_record(journals, queues, task.user, status)):
                 return False
             await calculate(status.timing, decide.finish, task.user, rows, ended)
         decide.claim_replay(status, task, journals.clock.wall_ms())
         with suppress(VersionConflict):
-            await write_rows(journals, task.user, replace_rows(rows, rows.definition, status))
+            # A deleted schedule has no rows, so their versions do not show an erasure since the read.
+            await write_rows(
+                journals, task.user, replace_rows(rows, rows.definition, status), generation=task.generation
+            )
             return True

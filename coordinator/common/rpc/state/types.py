@@ -9,7 +9,7 @@ from typing import ParamSpec, TypeVar
 
 from coordinator.api.v1 import cluster_pb2, state_pb2
 from coordinator.common.model.errors import CoordinatorError, IndefiniteError, InvalidRequest
-from coordinator.common.model.logs import LOG_MARKER, check_trim
+from coordinator.common.model.logs import LOG_MARKER, check_trim, holds_log
 from coordinator.common.rpc.errors import error_of_detail, refusal_of
 
 # Requests
@@ -98,8 +98,26 @@ class Entry:
 
     @property
     def is_log(self) -> bool:
-        """Whether a scan found a log. `value` is then only a marker, and `version` is that of its creation."""
-        return self.value == LOG_MARKER
+        """False; see `LogKey`."""
+        return False
+
+
+@dataclass(frozen=True, slots=True)
+class LogKey:
+    """A log that a scan has found. `version` is that of its creation."""
+
+    key: str
+    version: int
+
+    @property
+    def is_log(self) -> bool:
+        """True; see `Entry`."""
+        return True
+
+    @property
+    def value(self) -> bytes:
+        """Raise InvalidRequest, like a `get` of the key."""
+        raise holds_log(self.key)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +143,7 @@ class Entries:
 class Page:
     """One page of a scan, in key order."""
 
-    entries: tuple[Entry, ...]
+    entries: tuple[Entry | LogKey, ...]
     next_key: str
     """`from_key` of the next page; empty when this is the last one."""
     age_s: float
@@ -236,7 +254,8 @@ def entries_of(response: state_pb2.ReadResponse) -> Entries:
 
 def page_of(response: state_pb2.ScanResponse) -> Page:
     """Decode a scan response."""
-    return Page(tuple(map(_entry, response.items)), response.next_key, response.age_s)
+    found = (LogKey(each.key, each.version) if each.value == LOG_MARKER else _entry(each) for each in response.items)
+    return Page(tuple(found), response.next_key, response.age_s)
 
 
 def _entry(item: state_pb2.Item) -> Entry:

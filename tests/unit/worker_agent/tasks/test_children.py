@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from copy import copy
 from unittest import mock
 
 import pytest
@@ -12,7 +13,7 @@ from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.task_pb2 import JournalEntry, TaskSubmission
 from coordinator.common.model.errors import Unreachable
 from coordinator.features.tasks.children import ENTRY_PREFIX, Child
-from tests.support.drivers.dispatcher import LocalPool, submission
+from tests.support.drivers.dispatcher import CATALOG, POOL, LocalPool, submission
 from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, SEALING, WAITING
 from worker_agent.tasks.journal.writer import AlreadyEnded
 
@@ -61,3 +62,21 @@ async def test_a_child_that_arrives_after_the_cancellation_cannot_run() -> None:
         await pool.submit(late)
         with pytest.raises(AlreadyEnded, match="cancelled"):
             await pool.writer(await executor.take()).open()
+
+
+async def test_a_child_is_cancelled_after_its_definition_has_moved() -> None:
+    """Its id names the old pool."""
+    async with LocalPool() as pool:
+        executor = pool.executor(names=("work",))
+        await pool.submit(submission(user="ann"))
+        parent = await executor.take()
+        (child,) = await record(pool, parent, Child("second", "ann", "k", False))
+        child_id = (await pool.submit(child)).id
+        moved = copy(CATALOG)
+        moved.partitions.update({POOL: 1, "new": 1})
+        moved.tasks["second"].pool = "new"
+        with mock.patch.object(pool.catalog, "get", mock.AsyncMock(return_value=moved)):
+            await pool.cancel(parent.task_id)
+            executor.finish(parent, "CANCELLED")
+            await pool.wait(parent.task_id)
+        assert (await pool.get(child_id)).state == CANCELLED

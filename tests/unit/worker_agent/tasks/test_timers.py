@@ -25,6 +25,7 @@ from coordinator.common.model.errors import (
     QueueFull,
     TaskNotFound,
     TooManySchedules,
+    UserErased,
 )
 from coordinator.common.model.keys import SCHEDULES_MAX, TIMER_PREFIX
 from coordinator.features.schedules.model import define, time_after
@@ -44,6 +45,7 @@ from worker_agent.tasks.timers.host import Timers
 from worker_agent.tasks.timers.layout import DEFINITION, turn_mutations
 from worker_agent.tasks.timers.outbox import forward
 from worker_agent.tasks.timers.scheduler import claim_replay, write_rows
+from worker_agent.users.rows import erase_step
 
 TASK_ID = f"{PARTITION}.{24 * '0'}"
 PARENT = TaskAssignment(task_id="parent")
@@ -207,6 +209,17 @@ def test_a_replayed_run_holds_back_its_schedule(primary: Primary, is_deleted: bo
     task.state, task.finished_unix_ms = task_pb2.TASK_STATE_SUCCEEDED, primary.clock.wall_ms()
     primary.run(30)
     assert len(primary.queued) > runs
+
+
+async def test_a_replay_does_not_bring_back_an_erased_schedule() -> None:
+    """The dispatcher still has the dead run."""
+    shard, clock = FakeShard(Rows()), SimpleNamespace(wall_ms=lambda: 1000)
+    journals = Journals(LocalState(FakeHost(shard)).send, cast(Any, clock))
+    while not await erase_step(journals, "ann", 0):
+        pass
+    with pytest.raises(UserErased):
+        await claim_replay(journals, cast(Any, None), Task(id=TASK_ID, user="ann", schedule="beat"))
+    assert not shard.rows.scan("ann", "", TIMER_PREFIX, 1)
 
 
 def test_a_replay_is_refused_beside_an_unfinished_run(primary: Primary) -> None:
