@@ -12,7 +12,6 @@ from typing import Protocol, Self, TypeVar, cast
 
 from coordinator.common.config.sdk import BrowserSettings, CacheSettings, LlmSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.blobs.settings import BlobSettings
 
 
 @dataclass(frozen=True)
@@ -27,7 +26,7 @@ class SdkSettings:
     llm: LlmSettings
     cache: CacheSettings
     browser: BrowserSettings
-    blob_bytes_max: int = BlobSettings.user_bytes_max
+    blob_bytes_max: int
     cache_key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)
     """Encrypts the disk tier of the cache. Processes share entries only if they have the same key."""
 
