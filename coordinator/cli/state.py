@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import sys
+from collections.abc import Sequence
 from contextlib import closing
 from itertools import islice
 from pathlib import Path
@@ -68,7 +69,7 @@ def value_text(value: bytes, width: int = SHOWN_CHARACTERS) -> str:
     return shown or "(empty)"
 
 
-def entries_table(entries: list[Entry | LogKey]) -> str:
+def entries_table(entries: Sequence[Entry | LogKey]) -> str:
     """Format entries as a table. A single value may wrap; several are truncated to one line each."""
     if not entries:
         return "no keys"

@@ -1,11 +1,13 @@
 """Waits, taken messages, large values, pipelines and erasure together, on every backend and across a split."""
 
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from coordinator.api.v1.state_pb2 import ScanRequest
+from coordinator.cli.main import run
 from coordinator.client import InvalidRequest
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.keys import GENERATION_KEY
@@ -53,3 +55,38 @@ def test_an_erasure_beside_waiting_turns(tmp_path: Path, redis: RedisServer, rab
             assert not client.users.show(user).exists
         for shard in client.shards.list().shards:
             assert not any(SECRET.encode() in each.SerializeToString() for each in client.state.export_shard(shard.lo))
+
+
+VERSION = """
+from worker_agent import App, Context
+app = App()
+
+@app.task(pool={pool!r})
+async def approve(ctx: Context) -> list:
+    return [await ctx.step("draft", str, "first"), await ctx.wait_for("go"), {pool!r}]
+
+@app.task
+async def other() -> None: ...
+"""
+
+
+@pytest.mark.campaign
+def test_a_wait_survives_a_restore_and_a_deployment_that_moves_its_task(tmp_path: Path) -> None:
+    """The new code continues it in the old pool."""
+    (module := tmp_path / "moving.py").write_text(VERSION.format(pool="default"))
+    with app_cluster(tmp_path, "moving:app", workers=1) as cluster:
+        command, backup = ["--config", str(cluster.config_path)], str(tmp_path / "backup")
+        task = cluster.client().tasks.submit("approve", user="ann")
+        wait_until(lambda: task.get().wait.signals, "the task waits")
+        assert run([*command, "backup", "create", backup]) == 0
+        for daemon_id in ("w1", "m1"):
+            cluster.kill(daemon_id)
+        shutil.rmtree(cluster.directory / "data")
+        module.write_text(VERSION.format(pool="new"))
+        assert run([*command, "restore", backup, "--all", "--user-state"]) == 0
+        cluster.start()
+        cluster.wait_leader()
+        assert run([*command, "restore", backup, "--load"]) == 0
+        task = cluster.client(timeout_s=WAIT_S).tasks.handle(task.id)
+        task.signal("go")
+        assert task.result(WAIT_S) == ["first", True, "new"]
