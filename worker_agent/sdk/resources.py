@@ -26,6 +26,7 @@ class SdkSettings:
     llm: LlmSettings
     cache: CacheSettings
     browser: BrowserSettings
+    blob_bytes_max: int
     cache_key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)
     """Encrypts the disk tier of the cache. Processes share entries only if they have the same key."""
 
@@ -40,6 +41,7 @@ class SdkSettings:
             llm=config.llm,
             cache=config.cache,
             browser=config.browser,
+            blob_bytes_max=config.blobs.user_bytes_max,
         )
 
 
