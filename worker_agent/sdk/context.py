@@ -144,7 +144,7 @@ class Context(_TaskInfo):
                 )
             return value
 
-        async with self._inbox.step(hides_inputs=identity.is_opaque and not args and not kwargs) as run:
+        async with self._inbox.step() as run:
             return await self._replay.step(identity, call, ResultType.of(function))
 
     async def take_pending(self, name: str = "") -> list[PendingMessage]:
@@ -232,6 +232,7 @@ class Context(_TaskInfo):
             signal_id = new_signal(name, None, digest([self.idempotency_key, self._replay.step_path])).id
             await self._runtime.call(SendSignal(task_id, Signal(signal_id, name, text, 0)))
 
+        self._inbox.note_effect()
         identity = Identity(f"ctx.signal {name}", digest([task_id, name, json.loads(text)]), is_checked=True)
         await self._replay.step(identity, send, ResultType())
 
@@ -277,6 +278,7 @@ class Context(_TaskInfo):
         identity = Identity(
             ENTRY_PREFIX + str(name), digest(["ctx.submit", name, user, json.loads(text)]), is_checked=True
         )
+        self._inbox.note_effect()
         asked_ms = None
         if user and user != self.user:
             recorded = await self._replay.peek(identity)

@@ -20,7 +20,7 @@ class NonDeterministic(PermanentError):
 
 
 class StaleRead(PermanentError):
-    """The handler wrote a key that has changed since it read it before a wait."""
+    """The handler wrote a key that has changed since it read it, and it cannot safely run again."""
 
 
 class Suspended(BaseException):

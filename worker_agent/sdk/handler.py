@@ -40,6 +40,19 @@ def _is_predictable(schema: Any) -> bool:
     return not backtracks and not expands_exponent and _is_predictable(parts)
 
 
+def _mixes_bytes_and_text(schema: Any) -> bool:
+    """Return whether a JSON string can mean either."""
+    if type(schema) in (list, tuple):
+        return any(map(_mixes_bytes_and_text, schema))
+    if type(schema) is not dict:
+        return False
+    if schema.get("type") == "union":
+        kinds = {(each[0] if type(each) is tuple else each)["type"] for each in schema["choices"]}
+        if kinds >= {"bytes", "str"}:
+            return True
+    return _mixes_bytes_and_text([part for key, part in schema.items() if key != "default"])
+
+
 class Handler:
     """A function registered as a task. In a batch handler, each parameter and the result have one item per task."""
 
@@ -88,6 +101,11 @@ class Handler:
         except pydantic.PydanticUserError as error:
             reason = error.message.partition(". ")[0]
             raise TypeError(f"task {definition.name!r} has a parameter with no JSON form: {reason}") from None
+        if _mixes_bytes_and_text(model.__pydantic_core_schema__):
+            raise TypeError(
+                f"task {definition.name!r} has a parameter that takes both bytes and str, which look the same in JSON; "
+                "use one parameter or field for each"
+            )
         with contextlib.suppress(pydantic.PydanticUserError):  # The result's schema is only documentation.
             result = pydantic.TypeAdapter(hints.get("return", Any))
             definition.result_schema = json.dumps(result.json_schema(mode="serialization", schema_generator=_Schemas))

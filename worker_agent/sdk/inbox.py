@@ -72,7 +72,7 @@ class Inbox:
         self._is_replaying = True
         """Whether its next calls may come from the journal, as far as the takes tell."""
         self._may_restart = True
-        """Whether every step since the last take would notice another message."""
+        """Whether nothing has had an effect since the last take. With another message, it might be repeated."""
         self._interruption: tuple[str, bool] | None = None
         self._stopping: asyncio.Future[None] | None = None
 
@@ -130,14 +130,11 @@ class Inbox:
         return taken
 
     @asynccontextmanager
-    async def step(self, hides_inputs: bool) -> AsyncIterator[Callable[[Function], Awaitable[Any]]]:
+    async def step(self) -> AsyncIterator[Callable[[Function], Awaitable[Any]]]:
         """Enclose a step, and yield what invokes its function.
 
         An interruption waits while a result is being recorded, and while a plain function runs, because a thread
         cannot be stopped. Otherwise the effect would happen twice.
-
-        Args:
-            hides_inputs: A replay would return the recorded result even if the messages had changed.
         """
         hold = object()
 
@@ -159,11 +156,15 @@ class Inbox:
 
         try:
             yield run
-            self._may_restart &= not hides_inputs
+            self.note_effect()
         finally:
             self._release(hold)
-        if self._stopping:
+        while self._stopping and not self._stopping.done():
             await asyncio.wait([self._stopping])
+
+    def note_effect(self) -> None:
+        """Make an interruption step aside instead of starting again, until the next take."""
+        self._may_restart = False
 
     def interrupt(self, message_id: str, may_take: bool) -> None:
         """Stop the attempt for a newer message as soon as that is safe, unless it takes the message first."""
@@ -188,6 +189,14 @@ class Inbox:
         is_starting = may_take and self._is_replaying and self._loop.time() < self._grace_until_s
         if message_id not in self._known_ids and not is_starting:
             request = StopForMessage(message_id, steps_aside=not (has_taken and may_take and self._may_restart))
-            self._stopping = asyncio.ensure_future(self._runtime.call(request))
+            self._stopping = asyncio.ensure_future(self._stop(request))
             # The attempt's end also fails this call.
             self._stopping.add_done_callback(lambda call: call.cancelled() or call.exception())
+
+    async def _stop(self, request: StopForMessage) -> None:
+        if request.steps_aside:
+            await self._replay.pin_finished(self._invocation.attempt)
+            if self._holds:  # A call has begun meanwhile. Its end tries again.
+                self._stopping = None
+                return
+        await self._runtime.call(request)

@@ -5,8 +5,9 @@ last commit point, which gives it a newer view than the other branches. A `value
 or 0 if that equals the previous answer for its key. The next `commit` or `pin` entry puts those answers into force.
 In the journal, a reference stands in for a large answer.
 
-A task that is suspended without a commit point, because it awaits a child, *pins* its answers. It then continues with
-what it had read, as if it had stayed in memory. An `unpin` entry makes the next attempt read again.
+A task *pins* its answers when it submits or awaits a child, or steps aside for a message. Those tasks write the same
+state, so a replay that read it again would plan anew and repeat finished effects. After a conflict, an `unpin` entry
+makes the next attempt read that one key again.
 """
 
 from __future__ import annotations
@@ -36,6 +37,8 @@ class Reads:
         self.answers: Answers = {}
         """What the handler has read since the last commit point that it passed."""
         self.pinned: Answers = {}
+        self.conflicts: list[str] = []
+        """The keys that were unpinned since the last commit point, oldest first."""
         self._committed: dict[int, Answers] = {}
         self._loaded: Answers = {}
         self._latest: Answers = {}
@@ -60,9 +63,14 @@ class Reads:
                 self._latest[key_of(entry.key)] = json.loads(entry.value)
             self._loaded[entry.key] = self._latest[key_of(entry.key)]
             return
-        self.pinned, self._loaded = {} if entry.kind == "unpin" else self.pinned | self._loaded, {}
+        if entry.kind == "unpin":
+            self.pinned = {question: text for question, text in self.pinned.items() if key_of(question) != entry.key}
+            self._loaded = {}
+            self.conflicts.append(entry.key)
+            return
+        self.pinned, self._loaded = self.pinned | self._loaded, {}
         if entry.kind == "commit":
-            self._committed[self.commits], self.pinned = self.pinned, {}
+            self._committed[self.commits], self.pinned, self.conflicts = self.pinned, {}, []
             self.commits += 1
 
     def set(self, question: str, text: str) -> None:

@@ -21,7 +21,7 @@ from weakref import WeakKeyDictionary
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, VALUE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import is_large, load_value, store_value
-from coordinator.features.tasks.children import Child
+from coordinator.features.tasks.children import ENTRY_PREFIX, Child
 from worker_agent.sdk.errors import NonDeterministic, StaleRead, StateChanged, Suspended, Throttled, current_throttles
 from worker_agent.sdk.failures import restore_failure, store_failure
 from worker_agent.sdk.identity import Identity, digest
@@ -53,6 +53,8 @@ APPEND_BYTES = 2 << 20
 """Entries beyond this size go into another request."""
 UNUSED_NAMES_MAX = 20
 CANCELLATION_MARGIN_S = 1.0
+CONFLICTS_MAX = 10
+"""After so many, a task that is not serial may no longer replace a child either."""
 
 
 class _Recorded(NamedTuple):
@@ -101,7 +103,10 @@ _current: ContextVar[tuple[Replay, _Scope] | None] = ContextVar("scope", default
 class Replay:
     """The journal as one attempt sees it. Create it in the handler's asyncio task."""
 
-    def __init__(self, runtime: Runtime, may_resume: bool = False, blob_bytes_max: float = math.inf) -> None:
+    def __init__(
+        self, runtime: Runtime, may_resume: bool = False, blob_bytes_max: float = math.inf, is_serial: bool = False
+    ) -> None:
+        self._is_serial = is_serial
         self.reads = Reads()
         self.waits = Waits(self, runtime)
         self.unsent: list[JournalEntry] = []
@@ -117,6 +122,12 @@ class Replay:
         self._kept = KeptValues(blob_bytes_max)
         self._views: dict[object, str] = {}
         """The tag of each caller's reads; see reads.py."""
+        self._default_view = ""
+        self._has_unpinned_reads = False
+        self._last_step = ""
+        """The path of the latest step in the journal since the last commit point."""
+        self._left_after: dict[str, str] = {}
+        """For each attempt that stepped aside, its `_last_step`. A replay reads the state again from there on."""
         self._logs = current_logs.get()
         self._runtime = runtime
         self._root = _Scope(current_caller())
@@ -173,8 +184,9 @@ class Replay:
             await self.request(ForgetReads())
             return await fetch()
 
-        view = self._views.get(current_caller(), "")
+        view = self._views.get(current_caller(), self._default_view)
         text = await self.recall(f"{view} {key}", fetch_again if view else fetch)
+        self._has_unpinned_reads |= not self.reads.is_behind and f"{view} {key}" not in self.reads.pinned
         if key not in self._reads and not self.reads.is_behind:
             self._reads[key] = digest(text)
             self._unsent_reads.append(key)
@@ -258,6 +270,8 @@ class Replay:
         if recorded := self._unused.pop(path, None):
             entry = await self._in_order(scope, recorded)
             self._last_used = max(self._last_used, recorded.number)
+            if path in self._left_after.values():
+                self._views, self._default_view = {}, path
             failure = restore_failure(entry.value) if entry.kind == "failure" else None
             if failure is not None or entry.kind == "step":
                 originals = [index for start, stop in recorded.output for index in range(start, stop)]
@@ -270,8 +284,10 @@ class Replay:
                 return self._decode(entry, result_type)
             # The handler cancelled this call and went on, as after a timeout. Let it do so again.
             await asyncio.sleep(recorded.saved_s + CANCELLATION_MARGIN_S)
-        elif identity.is_checked and caller is self._root.owner:
-            self._check_determinism(identity.name)
+        else:
+            self._check_repetition(identity.name)
+            if identity.is_checked and caller is self._root.owner:
+                self._check_determinism(identity.name)
         step = _Scope(caller, scope, identity.name, path, step=path)
         return await self._execute(step, survived, function, result_type)
 
@@ -296,6 +312,10 @@ class Replay:
         key = digest(self._scope.peek_path(identity.digest))
 
         async def describe() -> dict[str, Any]:
+            while self._has_unpinned_reads and await self._store_answers():
+                pass  # Another branch may have read a large value meanwhile.
+            if self._has_unpinned_reads:
+                self.unsent += self._record_reads(JournalEntry("pin"))
             return Child(name, user, key, is_detached)._asdict()
 
         await self.step(identity, describe, ResultType())
@@ -359,6 +379,7 @@ class Replay:
         *earlier, last = _split([*entries, *self._record_reads(JournalEntry("commit"))])
         self._start_segment()
         self._recorded_reads.clear()
+        self._last_step = ""
         requests: list[Request[None]] = [*map(Append, earlier), Commit(changes, last)]
         self._committing = asyncio.gather(*map(self._runtime.call, requests))
         self._committing.add_done_callback(self._on_appended)
@@ -373,6 +394,7 @@ class Replay:
         self.reads.pass_commit(self._changes.writes)
         self._kept.pass_commit()
         self._changes, self._views, self._reads, self._unsent_reads = Changes(), {}, {}, []
+        self._default_view = ""
         self._mute(self.reads.is_behind)
 
     async def pin(self) -> None:
@@ -380,11 +402,14 @@ class Replay:
         await self._store_answers()
         await self._append([*self._survival.end(self._root), *self._record_reads(JournalEntry("pin"))])
 
-    async def unpin(self) -> None:
-        """Let the next attempt read the state again."""
-        if self.reads.pinned:
-            self.reads.load(entry := JournalEntry("unpin"))
-            await self._runtime.call(Append([entry]))
+    async def pin_finished(self, attempt: int) -> None:
+        """Record the reads on which the finished steps rest, before the attempt steps aside for a message."""
+        pinned_step = ""
+        while self._reads and pinned_step != self._last_step:
+            if await self._store_answers():
+                continue
+            pinned_step = self._last_step
+            await self._append(self._record_reads(JournalEntry("pin", pinned_step, str(attempt))))
 
     async def append(self, entries: list[JournalEntry]) -> None:
         """Append entries of the step log, after the unsent ones, and wait until they are durable."""
@@ -422,18 +447,21 @@ class Replay:
         return bool(new)
 
     def _record_reads(self, last: JournalEntry) -> list[JournalEntry]:
-        stored, self._stored_answers = self._stored_answers, {}
+        stored, self._stored_answers, self._has_unpinned_reads = self._stored_answers, {}, False
         return [replace(each, value=stored.get(each.value, each.value)) for each in self.reads.record(last)]
 
     async def _verify_writes(self) -> None:
         """Check the reads that came from the journal. Fetching a key also makes the commit depend on its version."""
+        unpins = []
         for key, seen, is_pinned in self.reads.to_verify(self._changes.writes):
             if await is_same_value(self._runtime, await self._runtime.call(ReadState(key)), seen):
                 continue
-            if is_pinned:
-                await self.unpin()
-                raise StateChanged(f"another writer changed state key {key!r}")
-            raise StaleRead(f"state key {key!r} changed while the task was waiting; read it again after the wait")
+            if not is_pinned:
+                raise StaleRead(f"state key {key!r} changed while the task was waiting; read it again after the wait")
+            unpins.append(JournalEntry("unpin", key))
+        if unpins:
+            await self._runtime.call(Append(unpins))
+            raise StateChanged(f"another writer changed state key {unpins[0].key!r}")
 
     async def finish(self, is_retry: bool) -> list[str]:
         """Complete the journal after the handler has returned. Return the names of the steps that it did not use."""
@@ -499,6 +527,7 @@ class Replay:
         finally:
             self._survival.end(step)  # The step's own outcome stands for the failures inside it.
             self._survival.touch(step.owner)
+        self._last_step = step.path
         await self._append([*self._survival.take(survived), entry("step", text)])
         return value
 
@@ -516,6 +545,24 @@ class Replay:
         finally:
             current_throttles.reset(throttles_token)
             _current.reset(scope_token)
+
+    def _check_repetition(self, name: str) -> None:
+        """Refuse to replace a child, or a step that may rest on an approval, because of a conflict.
+
+        The other writer may be the child itself, and then every run would start another one.
+        """
+        keys = self.reads.conflicts
+        if not keys or (not self._is_serial and max(Counter(keys).values()) < CONFLICTS_MAX):
+            return
+        is_guarded = name.startswith(ENTRY_PREFIX) or self.reads.commits
+        if is_guarded and any(entry.name == name for entry in self.unused(name)):
+            self._fail(
+                StaleRead(
+                    f"a child or another task changed state key {keys[-1]!r}, which this task read and writes, and "
+                    f"running again would repeat {name!r} with other arguments; append to a log instead, or let "
+                    "only one of them write the key"
+                )
+            )
 
     def _check_determinism(self, name: str) -> None:
         # Unused entries before the last used one are from a path that an earlier attempt has already left.
@@ -585,6 +632,8 @@ class Replay:
             path, is_main, output = json.loads(entry.key)
             self._kept.add_step(entry.value)
             self._unused[path] = _Recorded(entry, number, output, self._saved_s)
+            if entry.kind == "step":
+                self._last_step = path
             if is_main and path.count("/") == 1:
                 self._last_by_name[entry.name] = number
         elif entry.kind in ("output", "retraction"):
@@ -595,6 +644,9 @@ class Replay:
             self.reads.load(entry)
             if entry.kind == "commit":
                 self._recorded_reads.clear()
+                self._last_step = ""
+            elif entry.kind == "pin" and entry.key:
+                self._left_after[entry.name] = entry.key
 
     async def _append(self, steps: list[JournalEntry]) -> None:
         """Append the unsent output, and steps or failures with the reads that came before them."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from weakref import WeakValueDictionary
 
-from coordinator.common.model.errors import CoordinatorError, QuotaTooSmall
+from coordinator.common.model.errors import QuotaTooSmall
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
@@ -85,8 +85,9 @@ class Runner:
         Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
         """
         handler = self._app.handlers[invocation.name]
-        replay = Replay(runtime, invocation.may_resume, self._resources.settings.blob_bytes_max)
-        inbox = Inbox(invocation, handler.definition.serial, runtime, replay, partial(self._decoder.decode, handler))
+        is_serial = handler.definition.serial
+        replay = Replay(runtime, invocation.may_resume, self._resources.settings.blob_bytes_max, is_serial)
+        inbox = Inbox(invocation, is_serial, runtime, replay, partial(self._decoder.decode, handler))
         self._inboxes[invocation.task_id, invocation.attempt] = inbox
         context = replay.waits.ctx = Context(invocation, runtime, replay, self._resources, inbox)
         span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
@@ -105,8 +106,6 @@ class Runner:
                 raise
             except (Exception, Throttled, Suspended, BaseExceptionGroup) as error:
                 replay.waits.raise_if_unwound()
-                with suppress(CoordinatorError):
-                    await replay.unpin()
                 causes = _leaves(error)
                 if all(isinstance(each, Throttled | QuotaTooSmall) for each in causes):
                     for cause in causes:

@@ -115,6 +115,10 @@ class _Interrupted(Exception):
         self.steps_aside = steps_aside
 
 
+class _Conflict(Exception):
+    """Another writer has changed a key that the attempt read and wrote."""
+
+
 @dataclass
 class _Item:
     """What the stages of a pipeline item share. A plain task has one too."""
@@ -128,7 +132,7 @@ class _Item:
 class AppTester:
     """Runs tasks with the same validation, encoding, steps and batching as a worker. `async with` runs the hooks.
 
-    There are no queues, so priorities, timeouts, serial order and write conflicts do not apply. A child task runs when
+    There are no queues, so priorities, timeouts and serial order do not apply. A child task runs when
     its result is asked for, or the test signals it or calls `advance`. Delayed children and schedules run when their
     time comes. `send` queues a message for a turn to take.
 
@@ -363,8 +367,12 @@ class AppTester:
             runtime = task.runtime = _MemoryRuntime(self, invocation, task, item_id)
             try:
                 result, changes, unused = await runtime.run()
-                break
-            except Suspended:
+                if self._replays and (task.steps or runtime.children) and not self._app.handlers[name].batch_size:
+                    await _Rehearsal(self, invocation, task, item_id, dict(runtime.reads)).compare(runtime, unused)
+                if not runtime.conflicts(changes):
+                    break
+                task.attempt += 1
+            except (Suspended, _Conflict):
                 task.attempt += 1
             except _Interrupted as interruption:
                 task.attempt += 1
@@ -372,8 +380,6 @@ class AppTester:
                 task.restarts += not interruption.steps_aside
                 if interruption.steps_aside:
                     await self._step_aside(task_id, name, user)
-        if self._replays and (task.steps or runtime.children) and not self._app.handlers[name].batch_size:
-            await _Rehearsal(self, runtime.invocation, task, item_id, dict(runtime.reads)).compare(runtime, unused)
         self.unused_steps = unused
         self._apply(user, changes)
         self._line.commit(task_id, changes.taken)
@@ -462,6 +468,8 @@ class _MemoryRuntime:
     task: _Task
     item_id: str
     reads: dict[str, Any] = field(default_factory=dict)
+    first_reads: dict[str, str | None] = field(default_factory=dict)
+    """The values that its next commit depends on."""
     estimates: dict[str, float] = field(default_factory=dict)
     children: set[str] = field(default_factory=set)
     unrecorded_steps: int = 0
@@ -486,6 +494,11 @@ class _MemoryRuntime:
             self.has_ended = True
             if self.stopped_by:  # Whatever the handler made of its cancellation.
                 raise self.stopped_by from None
+
+    def conflicts(self, changes: Changes) -> bool:
+        """Return whether a key that it read and writes has changed."""
+        keys, state = changes.writes.keys() & self.first_reads.keys(), self.tester.state
+        return any(memory_state.read_value(state[self.invocation.user], key) != self.first_reads[key] for key in keys)
 
     def stop(self, cause: Exception) -> None:
         """Cancel the handler, and make `run` raise `cause`."""
@@ -532,6 +545,7 @@ class _MemoryRuntime:
                     return request.respond(self.reads.setdefault(key, await tester._blobs.read_name(user, key)))
                 if key not in self.reads:
                     self.reads[key] = memory_state.read_value(tester.state[user], key)
+                self.first_reads.setdefault(key, self.reads[key])
                 return request.respond(self.reads[key])
             case ReadLog():
                 return request.respond(memory_state.read_log(tester.state[user], request, self.reads))
@@ -560,12 +574,15 @@ class _MemoryRuntime:
             case Now():
                 return request.respond(tester._clock.now_ms)
             case Commit(changes, entries):
+                if self.conflicts(changes):
+                    self.stop(_Conflict())
+                    raise TaskCancelled("the attempt has ended")
                 for entry in entries:
                     self._append(entry)
                 tester._apply(user, changes)
                 tester._line.commit(self.invocation.task_id, changes.taken)
                 self.task.interruptions = 0
-                self.reads, self.has_committed = {}, True
+                self.reads, self.first_reads, self.has_committed = {}, {}, True
                 return request.respond(None)
             case ForgetReads():
                 self.reads, self.has_polled = {}, True
@@ -590,6 +607,8 @@ class _MemoryRuntime:
                 return request.respond(None)
             case Submit(child):
                 self._scope.check(child.user)
+                if child.name in tester._app.handlers:
+                    tester._check_child(child)
                 task_id = self._child_id(child.idempotency_key)
                 tester._add_child(task_id, child)
                 return request.respond(task_id)

@@ -42,9 +42,8 @@ class Chat:
 
         @app.task(serial=True, **options)
         async def chat(ctx: Context, text: Annotated[str, AfterValidator(not_bad)]) -> str:
+            await ctx.step("charge", charge, text)
             texts = [text, *(each.arguments["text"] for each in (await ctx.take_pending() if takes else ()))]
-            for each in texts:
-                await ctx.step("charge", charge, each)
             if self.fails:
                 raise ConnectionError
             reply = await ctx.step("ask", ask, "".join(texts))
@@ -109,7 +108,7 @@ async def test_an_interrupted_turn_starts_again_with_the_new_message() -> None:
     chat.may_answer.set()
     assert await turn == texts
     assert [await chat.tester.result(each) for each in ids] == [texts] * INTERRUPTIONS_MAX + ["z"]
-    assert chat.charged == [*texts, "z"]
+    assert chat.charged == ["a", "z"]
 
 
 async def test_an_interrupted_turn_that_takes_nothing_continues_after_the_new_message() -> None:
@@ -135,8 +134,8 @@ async def test_an_interruption_lets_a_plain_step_finish() -> None:
 
     @app.task(serial=True, on_busy="interrupt")
     def plan(ctx: BlockingContext, day: date = date(2030, 1, 1)) -> list[int]:
-        days = [day, *(each.arguments["day"] for each in ctx.take_pending())]
         ctx.step("send", send_email, ctx.user)
+        days = [day, *(each.arguments["day"] for each in ctx.take_pending())]
         return [each.day for each in days]
 
     tester = AppTester(app)

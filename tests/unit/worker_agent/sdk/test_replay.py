@@ -52,7 +52,7 @@ class Plan:
 def serve(handler: Callable[..., Any], **options: Any) -> AppTester:
     app = App()
     app.task(handler, name="task")
-    app.task(lambda: secrets.token_hex(), name="draw")
+    app.task(lambda n="": secrets.token_hex(), name="draw")
     app.task(lambda: 1 / 0, name="broken")
     return AppTester(app, **options)
 
@@ -382,7 +382,7 @@ async def test_a_child_with_other_arguments_is_refused() -> None:
     """Otherwise a retry would pay a second time."""
 
     async def handler(ctx: Context) -> None:
-        await ctx.submit("draw", {"order": secrets.token_hex()})
+        await ctx.submit("draw", {"n": secrets.token_hex()})
         crash_once(ctx)
 
     tester = serve(handler)
