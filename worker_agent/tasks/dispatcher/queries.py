@@ -136,9 +136,13 @@ async def read_journal(
 
 async def task_states(dispatcher: Dispatcher, task_ids: Sequence[str]) -> dict[str, task_pb2.TaskState.ValueType]:
     """Return the states of the tasks that exist. Raises BackendUnavailable if one may be in an offline store."""
-    states: dict[str, task_pb2.TaskState.ValueType] = {}
-    for start in range(0, len(task_ids), PAGE_ROWS):
-        page = await _find(dispatcher, task_ids[start : start + PAGE_ROWS])
+    dispatcher.check_running()
+    entries = dispatcher.machine.table.entries
+    # Collectors keep asking about long waits. A stale answer only makes them keep something for another pass.
+    states = {each: lifecycle.WAITING for each in task_ids if each in entries and entries[each].record is None}
+    stored = [each for each in task_ids if each not in states]
+    for start in range(0, len(stored), PAGE_ROWS):
+        page = await _find(dispatcher, stored[start : start + PAGE_ROWS])
         states |= {task.id: task.state for task in page.values()}
         await asyncio.sleep(0)
     if dispatcher.machine.table.is_partial and (missing := set(task_ids) - states.keys()):

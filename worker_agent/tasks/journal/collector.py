@@ -167,12 +167,17 @@ class Collector:
         usage: dict[str, int] = {}
         after = ""
         while owners := _reader(shard).users(after, PAGE_ROWS):
+            opened: dict[str, list[str]] = {}
             for owner in owners:
                 if min(_reader(shard).keys(owner, 1, JOURNAL_PREFIX), default=TIMER_PREFIX) < TIMER_PREFIX:
-                    await self._reconcile(shard, owner)
-                    await self._collect_owner(shard, owner, 0)
-                    usage[owner] = _journal_bytes(shard, owner)
+                    opened[owner] = [key.removeprefix(OPEN) for key in _reader(shard).keys(owner, 1 << 31, OPEN)]
                     await asyncio.sleep(0)
+            # First, because a caller without a record would not keep the journals of its children.
+            await self._reconcile(shard, {task_id: owner for owner, ids in opened.items() for task_id in ids})
+            for owner in opened:
+                await self._collect_owner(shard, owner, 0)
+                usage[owner] = _journal_bytes(shard, owner)
+                await asyncio.sleep(0)
             after = owners[-1]
             await asyncio.sleep(0)
         self._passes[shard.shard_id].is_empty = not usage
@@ -226,15 +231,17 @@ class Collector:
                     WriteRequest(user=owner, mutations=mutations, request_id=new_request_id(), include_hidden=True)
                 )
 
-    async def _reconcile(self, shard: HostedShard, owner: str) -> None:
-        """Bring a user's open journals and their records together again after a restore or a broker's data loss."""
-        task_ids = [key.removeprefix(OPEN) for key in _reader(shard).keys(owner, 1 << 31, OPEN)]
-        self._passes[shard.shard_id].add(task_ids)
-        for task_id, state in (await self._queues.states(task_ids)).items() if task_ids else ():
+    async def _reconcile(self, shard: HostedShard, owners: Mapping[str, str]) -> None:
+        """Bring open journals and their records together again after a restore or a broker's data loss.
+
+        `owners` is by task id. It covers many users, so that those who wait for months do not cost a call each.
+        """
+        self._passes[shard.shard_id].add(owners)
+        for task_id, state in (await self._queues.states(owners)).items() if owners else ():
             if state != NO_RECORD and state not in FINAL_STATES:
                 continue
             # Read it only now: a task that finished in the ordinary way has closed its journal by this time.
-            if not (item := await self._journals.read_key(owner, OPEN + task_id)).version:
+            if not (item := await self._journals.read_key(owners[task_id], OPEN + task_id)).version:
                 continue
             assignment = TaskAssignment.FromString(item.value)
             error = "its queue record ended without it"

@@ -335,3 +335,13 @@ async def test_an_idle_shard_checks_only_a_sample_of_its_waiting_tasks(shard: Sh
     shard.records.clear()
     await shard.collect()
     assert len(shard.requeued) == 200
+
+
+async def test_the_waiting_tasks_of_many_users_are_checked_in_one_call(shard: Shard) -> None:
+    for number in range(5):
+        await shard.start(f"t{number}", f"user{number}", size=1)
+    del shard.records["t3"]
+    with mock.patch.object(shard, "states", wraps=shard.states) as states:
+        await shard.collect()
+    assert states.call_count == 1
+    assert [(each.id, each.user) for each in shard.requeued] == [("t3", "user3")]
