@@ -464,7 +464,8 @@ class Attempt:
             )
             for each in found
         ]
-        return entries, f"{log}/{found[-1].index}" if found else ""
+        is_last = not found or self._journal.is_last(log, found[-1].index)
+        return entries, "" if is_last else f"{log}/{found[-1].index}"
 
     def _check_lease(self) -> None:
         """Refuse new work once the lease has ended. After a freeze, this can come before the lease's own timer."""

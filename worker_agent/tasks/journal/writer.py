@@ -116,6 +116,10 @@ class JournalWriter:
             raise Fenced("the journal was collected while this attempt was reading it")
         return [entry for entry in page if entry.index <= count]
 
+    def is_last(self, log: str, index: int) -> bool:
+        """Return whether a replay, which reads the steps and then the outputs, ends with this entry."""
+        return index >= getattr(self._earlier, log) and not (log == STEPS and self._earlier.outputs)
+
     async def append(self, entries: Sequence[JournalEntry]) -> None:
         """Add entries atomically. Wait until they are durable if they include a step, or if the backlog is full."""
         self._add(entries)
