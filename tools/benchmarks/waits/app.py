@@ -1,5 +1,6 @@
 """The app that our workers run in `tools/bench waits`."""
 
+import asyncio
 import time
 
 from tools.benchmarks.turn.work import CLIENTS
@@ -20,3 +21,9 @@ async def wait(ctx: Context) -> tuple[float, float]:
 @app.task
 async def beat() -> None:
     """Be the task of a schedule."""
+
+
+@app.task
+async def plan(ctx: Context, count: int, every_s: float) -> None:
+    """Give the user this many schedules."""
+    await asyncio.gather(*(ctx.schedule(f"beat{number}", beat, every_s=every_s) for number in range(count)))

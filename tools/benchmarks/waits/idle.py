@@ -6,12 +6,13 @@ import random
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import TypeVar
 
 import psutil
 
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster, WaitTimeout, wait_until
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.turn.systems import TurnError
 
@@ -61,9 +62,10 @@ class Fleet:
 
     def _add_schedules(self, count: int) -> None:
         def create(number: int) -> None:
-            self._client.schedules.create(f"beat{number % PER_USER}", "beat", user=_user(number), every_s=YEAR_S)
+            arguments = {"count": PER_USER, "every_s": YEAR_S}
+            self._client.tasks.submit("plan", arguments, user=_user(number)).result(TIMEOUT_S)
 
-        _each(create, range(self._schedules, self._schedules + count))
+        _each(create, range(self._schedules, self._schedules + count, PER_USER))
         self._schedules += count
 
     def _rest(self, emit: Emit, params: Params, rest_s: float) -> None:
@@ -100,6 +102,8 @@ class Fleet:
 
         found = _each(count_schedules, [_user(number) for number in range(0, self._schedules, PER_USER)])
         emit(OURS, "lost", self._schedules - sum(found), "of them", {"schedules": count})
+        with suppress(WaitTimeout):  # A dispatcher that a repair has just moved reports nothing while it loads.
+            wait_until(lambda: self._parked() >= len(self._task_ids), TIMEOUT_S, "all tasks are parked")
         emit(OURS, "lost", len(self._task_ids) - self._parked(), "of them", {"waiting tasks": count})
         _each(wakes, random.sample(self._task_ids, min(count // 10, WOKEN_MAX)))
 
