@@ -102,6 +102,7 @@ class Context(_TaskInfo):
         self._runtime = runtime
         self._payload_bytes_max = resources.settings.payload_bytes_max
         self._resources = resources
+        self._user_key = invocation.user_key
         self._replay = replay
         self._outbox = Outbox(invocation.user, runtime, replay)
         self._children: dict[str, Submission] = {}
@@ -372,7 +373,8 @@ class Context(_TaskInfo):
         """The tiered cache."""
         self._replay.note_unrecorded_input()
         tiers = self._resources.get(TieredCache)
-        return Cache(tiers, _CacheVersions(self._runtime), self._resources.settings, self.user, self._run_loader)
+        versions, settings = _CacheVersions(self._runtime), self._resources.settings
+        return Cache(tiers, versions, settings, self.user, self._user_key, self._run_loader)
 
     @property
     def browser(self) -> Browser:

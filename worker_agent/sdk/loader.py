@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
+import os
+import sys
 import sysconfig
 import traceback
 from operator import attrgetter
@@ -15,6 +17,17 @@ from worker_agent.sdk.runner import describe_error
 
 _SDK = Path(__file__).parent
 _FRAMEWORK = ("<", str(_SDK), str(_SDK.parent / "tasks"), str(Path(coordinator.__file__).parent))
+
+
+def add_app_directory(target: str) -> None:
+    """Put the working directory on the import path, unless the app is installed or on PYTHONPATH. Tools write there."""
+    top = target.partition(":")[0].partition(".")[0]
+    spec = importlib.util.find_spec(top) if top.isidentifier() else None
+    origin = spec and spec.origin
+    if not origin or (origin.startswith(sysconfig.get_path("stdlib")) and "-packages" not in origin):
+        sys.path.insert(0, os.getcwd())
+    elif not origin.startswith(os.getcwd() + os.sep) and any(map(os.path.exists, (f"{top}.py", f"{top}/__init__.py"))):
+        sys.stderr.write(f"importing {origin}, and not {top} from the working directory\n")
 
 
 def load_app(target: str) -> App:

@@ -556,6 +556,7 @@ class TaskAssignment(_message.Message):
     PIPELINE_FIELD_NUMBER: _builtins.int
     DEADLINE_UNIX_MS_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
+    USER_KEY_FIELD_NUMBER: _builtins.int
     SIGNALS_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
@@ -595,6 +596,8 @@ class TaskAssignment(_message.Message):
     """0 for none."""
     grant: _builtins.bytes
     """A signed Grant (keys.proto). It is never stored."""
+    user_key: _builtins.bytes
+    """Encrypts the user's private entries on the cache servers. It is never stored."""
     restarts: _builtins.int
     """See Task."""
     generation: _builtins.int
@@ -634,13 +637,14 @@ class TaskAssignment(_message.Message):
         pipeline: _task_pb2.PipelinePosition | None = ...,
         deadline_unix_ms: _builtins.int = ...,
         grant: _builtins.bytes = ...,
+        user_key: _builtins.bytes = ...,
         signals: _abc.Iterable[_task_pb2.TaskSignal] | None = ...,
         restarts: _builtins.int = ...,
         generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "is_keyed", b"is_keyed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "signals", b"signals", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "is_keyed", b"is_keyed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "signals", b"signals", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,7 +9,7 @@ from coordinator.api.v1.catalog_pb2 import PipelineDefinition, RegisterAppReques
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.model.errors import Forbidden, RefusalReason, Refused
 from coordinator.common.tls.terms import allows_pool
-from coordinator.features.tasks.settings import PoolSettings
+from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 
 Tasks = Mapping[str, TaskDefinition]
 
@@ -25,6 +25,20 @@ def require_cross_user(instance_id: str, task: TaskDefinition, pool: PoolSetting
             f"shard workers, or set tasks.pools.{pool.name}.cross_user_instances = true and restart the masters and "
             "shard workers"
         )
+
+
+def require_names(app: RegisterAppRequest, known: Tasks, settings: TaskSettings) -> None:
+    """Raise Forbidden if an instance registers a name that its pool does not list, or that only another pool lists."""
+    tasks = {**known, **{task.name: task for task in app.tasks}}
+    reserved = {name for pool in settings.pools for name in pool.names}
+    definitions: list[TaskDefinition | PipelineDefinition] = [*app.tasks, *app.pipelines]
+    for definition in definitions:
+        name, pool = definition.name, _pool_of(definition, tasks)
+        if pool and name not in (names := settings.pool(pool).names) and (names or name in reserved):
+            raise Forbidden(
+                f"stateless instance {app.instance.id} may not register {name!r} in pool {pool}; "
+                f"add it to tasks.pools.{pool}.names and restart the masters"
+            )
 
 
 def check_ownership(

@@ -84,6 +84,9 @@ class PoolSettings:
     cross_user_instances: bool = False
     """Let stateless instances register and run the pool's `cross_user` tasks. Each instance that may serve the pool
     can then act as any user, in any pool."""
+    names: tuple[str, ...] = ()
+    """The pool's tasks and pipelines. Stateless instances can register no others in it, and these in no other pool.
+    Empty lets them register any name that is free."""
 
 
 @dataclass(frozen=True, slots=True)

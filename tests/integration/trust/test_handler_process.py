@@ -238,6 +238,48 @@ def test_a_working_directory_on_the_import_path_is_read_only(tmp_path: Path) -> 
             inspect_app("mine:app", None)
 
 
+def test_programs_may_not_signal_or_limit_the_handler_process(cluster: LocalCluster) -> None:
+    starts = [
+        "subprocess.call(['sh', '-c', {!r}])",
+        "subprocess.call(['/bin/sh', '-c', {!r}], close_fds=False)",
+        "os.system({!r})",
+        "os.spawnlp(os.P_WAIT, 'sh', 'sh', '-c', {!r})",
+        "os.waitpid(os.posix_spawnp('sh', ['sh', '-c', {!r}], os.environ), 0)[1]",
+    ]
+    scripts = {"true": False, "kill -0 $PPID": True, "prlimit --core=0 --pid $PPID": True}
+    statements = [f"assert bool({how.format(each)}) is {fails}" for how in starts for each, fails in scripts.items()]
+    assert not unexpected(in_handler(cluster, statements), {"ok"})
+    for script, fails in scripts.items():
+        assert bool(cluster.client().tasks.submit("shell", {"script": script}, user="ann").result(WAIT_S)) is fails
+
+
+def test_tools_may_not_plant_code_for_the_handler_process(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The app of the cluster is on PYTHONPATH. That of the script is in its working directory."""
+    checks = ["import sys; assert os.getcwd() not in sys.path", "assert 'APP_BYTECODE_KEY' not in os.environ"]
+    checks += failing(['cat "$APP_BYTECODE_DIRECTORY-key/key"'])
+    assert not unexpected(in_handler(cluster, checks), {"ok"})
+    refused = ["open('json.py', 'w')", "os.rename('note', 'json.py')", "os.symlink('/tmp', 'json')"]
+    allowed = ["open('note', 'w').close()", *failing(["touch json.py"]), "assert not os.system('rm $(mktemp)')"]
+    script = (
+        f"import json, os, sys; from {APP} import attempt_all;"
+        "from worker_agent.process.confinement.programs import Programs; sys.path[:0] = [os.getcwd()];"
+        "it = Programs(); it.protect_import_path(); it.confine_children(); it.guard_file_tools();"
+        f"print(json.dumps(list(attempt_all({allowed + refused!r}).values())))"
+    )
+    output = subprocess.check_output([sys.executable, "-P", "-c", script], cwd=tmp_path)
+    assert json.loads(output) == ["ok"] * len(allowed) + ["EACCES"] * len(refused)
+
+
+def test_forged_bytecode_is_not_run(tmp_path: Path) -> None:
+    (tmp_path / "mine.py").write_text("print('honest')")
+    variables = {"APP_BYTECODE_DIRECTORY": f"{tmp_path}/cache", "APP_BYTECODE_KEY": "k", "PYTHONDONTWRITEBYTECODE": ""}
+    for _ in range(2):
+        command = [sys.executable, "-c", "import worker_agent, mine"]
+        assert subprocess.check_output(command, cwd=tmp_path, env=os.environ | variables) == b"honest\n"
+        (cached,) = tmp_path.glob("cache/**/mine*.pyc")
+        cached.write_bytes(cached.read_bytes().replace(b"honest", b"forged"))
+
+
 def test_the_browser_starts(cluster: LocalCluster) -> None:
     assert cluster.client().tasks.submit("browse", {}, user="ann").result(timeout_s=WAIT_S) == "confined"
 

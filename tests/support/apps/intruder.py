@@ -1,5 +1,6 @@
 """An app and a cron job that run Python statements, and report how each one ended."""
 
+import asyncio
 import errno
 import json
 import os
@@ -29,6 +30,11 @@ def attempt_all(statements: list[str]) -> dict[str, str]:
 @app.task
 async def attempt(ctx: Context, statements: list[str]) -> dict[str, str]:
     return attempt_all(statements)
+
+
+@app.task
+async def shell(ctx: Context, script: str) -> int:
+    return await (await asyncio.create_subprocess_shell(script)).wait()
 
 
 @app.task

@@ -15,7 +15,7 @@ from worker_agent.process.restrictions.paths import route
 CONFINED_VARIABLE = "APP_CONFINED"
 """Set in the environment of a confined process."""
 
-_PRIVATE = re.compile(r"/proc/\d+(/task/\d+)?/(mem|(fd|map_files)/[^/]+)")
+_PRIVATE = re.compile(r"/proc/\d+(/task/\d+)?/(mem|environ|(fd|map_files)/[^/]+)")
 _OUTPUTS = ("/dev/stdout", "/dev/stderr")
 
 
@@ -36,7 +36,7 @@ def hide_from_file_tools() -> None:
 
 
 def _check_open(event: str, arguments: tuple[Any, ...]) -> None:
-    if event != "open" or isinstance(arguments[0], int):
+    if event != "open" or isinstance(arguments[0], int) or arguments[2] & os.O_PATH:
         return
     path, flags = os.fsdecode(arguments[0]), arguments[2]
     if path in _OUTPUTS and flags & os.O_WRONLY:

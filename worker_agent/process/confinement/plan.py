@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 import subprocess
 import sys
 import tempfile
@@ -14,7 +15,7 @@ from pathlib import Path
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.runtime.files import make_private_directory
 from worker_agent.process import exec_limited
-from worker_agent.process.bytecode import BYTECODE_VARIABLE
+from worker_agent.process.bytecode import BYTECODE_VARIABLE, KEY_VARIABLE
 from worker_agent.process.confinement import policy
 from worker_agent.process.confinement.memory import CONFINED_VARIABLE
 from worker_agent.process.restrictions import kernel
@@ -76,9 +77,11 @@ def plan_confinement(
     read_only = policy.code_paths()
     needed = policy.needed_paths(config.llm.api_key_file, sys.prefix, *sys.path)
     private = list(policy.spare(policy.secrets_of_worker(config, settings, source), needed))
+    bytecode = _prepare_bytecode_cache()
+    private += [f"{bytecode[BYTECODE_VARIABLE]}-key"] if bytecode else []
     hidden = private + without_nested(list(policy.spare(policy.secrets_of_account(), needed)))
     options = [*_repeat("--hide", hidden), *_repeat("--read-only", read_only), *_repeat("--own", [own] if own else [])]
-    variables = _variables(hidden, own)
+    variables = _variables(hidden, own) | bytecode
     # Landlock alone does not cover sockets, and would protect the app's files only by freezing their directory.
     with_mounts = [*options, *_repeat("--hide", policy.service_sockets())]
     with_mounts += [*_repeat("--read-only", policy.app_sources(settings.app)), "--confine", "mounts"]
@@ -103,16 +106,26 @@ def _repeat(option: str, paths: Iterable[str | Path]) -> list[str]:
 
 
 def _variables(hidden: list[str], own: Path | None) -> dict[str, str]:
-    """Give the processes a usable home directory and bytecode cache."""
+    """Give the processes a usable home directory."""
     variables = {CONFINED_VARIABLE: "1"}
     home = os.path.realpath(os.path.expanduser("~"))
     if own and any(is_within(home, path) for path in outermost(hidden)):
-        variables["HOME"] = home = str(own)
-    with suppress(OSError):
-        bytecode = Path(os.environ.get("XDG_CACHE_HOME") or Path(home, ".cache"), "coordinator", "app-bytecode")
-        make_private_directory(bytecode)
-        variables[BYTECODE_VARIABLE] = str(bytecode)
+        variables["HOME"] = str(own)
     return variables
+
+
+def _prepare_bytecode_cache() -> dict[str, str]:
+    """Return the variables of the account's bytecode cache, or none if it cannot be created."""
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "coordinator", "signed-bytecode")
+    key = Path(f"{cache}-key", "key")
+    try:
+        make_private_directory(cache)
+        make_private_directory(key.parent)
+        with suppress(FileExistsError), key.open("x") as file:
+            file.write(secrets.token_hex(32))
+        return {BYTECODE_VARIABLE: str(cache), KEY_VARIABLE: key.read_text()}
+    except OSError:
+        return {}
 
 
 def _try(options: list[str]) -> str:
@@ -129,7 +142,9 @@ def find_gaps(abi: int, mount_problem: str) -> tuple[str, ...]:
         return (f"{UNCONFINED}, because Landlock is not available; run the app under a separate account",)
     gaps = []
     if abi < kernel.SIGNALS_ABI:
-        gaps.append("handlers and cron jobs can signal the worker; this needs Linux 6.12")
+        gaps.append(
+            "handlers and cron jobs can signal the worker, and programs their handler process; this needs Linux 6.12"
+        )
     if mount_problem:
         truncate = " and truncate them" if abi < kernel.TRUNCATE_ABI else ""
         gaps.append(

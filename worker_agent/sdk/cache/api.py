@@ -32,6 +32,7 @@ class Cache:
     _versions: Versions
     _settings: SdkSettings
     _user: str
+    _user_key: str
     _run_loader: Callable[[str, Callable[[], Any]], Awaitable[Any]]
     _scope: str = ""
 
@@ -40,7 +41,7 @@ class Cache:
         """A cache whose keys belong to this task's user alone."""
         if not self._user:
             raise InvalidRequest("ctx.cache.private needs a user; submit the task with one")
-        return replace(self, _scope=self._user)
+        return replace(self, _scope=self._user, _tiers=self._tiers.encrypted(self._user_key))
 
     async def get(self, key: str, default: Any = None) -> Any:
         """Return a copy of a value, or `default` on a miss."""

@@ -1,4 +1,4 @@
-"""Encrypt the disk tier, whose file a handler's tools can read and write on behalf of any user."""
+"""Encrypt what others can read and write: the disk tier for a handler's tools, and the servers for any instance."""
 
 from __future__ import annotations
 
@@ -22,43 +22,58 @@ def load_key(path: Path) -> str:
     return key.hex()
 
 
-class EncryptedStore:
-    """Hides the keys and values of a store. A value that was changed, or moved to another key, is a miss."""
+class Cipher:
+    """Hides keys and values. A value that was changed, or moved to another key, is a miss."""
 
-    def __init__(self, store: Store, secret: str) -> None:
+    def __init__(self, secret: str) -> None:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # Slow to import, and most apps never get here.
 
-        self._store = store
         self._cipher = AESGCM(hmac.digest(secret.encode(), b"values", "sha256"))
         self._names_key = hmac.digest(secret.encode(), b"names", "sha256")
 
-    async def get(self, key: str) -> bytes | None:
+    def hash(self, key: str) -> str:
+        """Return a name that only holders of the secret can compute."""
+        return hmac.digest(self._names_key, key.encode(), "sha256")[:16].hex()
+
+    def encrypt(self, key: str, value: bytes) -> bytes:
+        """Return the data to store under a key."""
+        nonce = os.urandom(_NONCE_BYTES)
+        return nonce + self._cipher.encrypt(nonce, value, key.encode())
+
+    def decrypt(self, key: str, data: bytes | None) -> bytes | None:
+        """Return the value, or None if the data is missing or not authentic."""
         from cryptography.exceptions import InvalidTag
 
-        if (data := await self._store.get(self._name(key))) is None:
+        if data is None:
             return None
         try:
             return self._cipher.decrypt(data[:_NONCE_BYTES], data[_NONCE_BYTES:], key.encode())
         except (InvalidTag, TypeError, ValueError):  # SQLite lets a column hold any type.
             return None
 
+
+class EncryptedStore:
+    """Applies a `Cipher` to a whole store."""
+
+    def __init__(self, store: Store, secret: str) -> None:
+        self._store = store
+        self._cipher = Cipher(secret)
+
+    async def get(self, key: str) -> bytes | None:
+        return self._cipher.decrypt(key, await self._store.get(self._name(key)))
+
     async def put(self, key: str, value: bytes, ttl_s: float, *, if_absent: bool = False) -> bool:
-        nonce = os.urandom(_NONCE_BYTES)
-        data = nonce + self._cipher.encrypt(nonce, value, key.encode())
-        return await self._store.put(self._name(key), data, ttl_s, if_absent=if_absent)
+        return await self._store.put(self._name(key), self._cipher.encrypt(key, value), ttl_s, if_absent=if_absent)
 
     async def delete(self, key: str) -> None:
         await self._store.delete(self._name(key))
 
     async def delete_prefix(self, prefix: str) -> None:
         assert len(prefix) == PREFIX_CHARS
-        await self._store.delete_prefix(self._hash(prefix))
+        await self._store.delete_prefix(self._cipher.hash(prefix))
 
     async def close(self) -> None:
         await self._store.close()
 
     def _name(self, key: str) -> str:
-        return self._hash(key[:PREFIX_CHARS]) + self._hash(key)
-
-    def _hash(self, key: str) -> str:
-        return hmac.digest(self._names_key, key.encode(), "sha256")[:16].hex()
+        return self._cipher.hash(key[:PREFIX_CHARS]) + self._cipher.hash(key)

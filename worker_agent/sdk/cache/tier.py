@@ -8,8 +8,11 @@ import contextvars
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import cached_property
 from typing import TypeVar
 
+from coordinator.common.model.clock import Clock
+from worker_agent.sdk.cache.encryption import PREFIX_CHARS, Cipher
 from worker_agent.sdk.cache.stores import Store
 
 TIMEOUT_S = 2.0
@@ -49,9 +52,9 @@ class Tier:
         """Delete a value. See `put`."""
         await self._write(lambda: self._store.delete(key), behind)
 
-    async def lock(self, key: str, ttl_s: float) -> bool | None:
+    async def lock(self, key: str, ttl_s: float, value: bytes = b"") -> bool | None:
         """Create a key unless it exists. Return whether it was created, or None if the store is down."""
-        return await self._call(lambda: self._store.put(key, b"", ttl_s, if_absent=True))
+        return await self._call(lambda: self._store.put(key, value, ttl_s, if_absent=True))
 
     async def close(self) -> None:
         """Finish the queued writes and disconnect."""
@@ -100,3 +103,41 @@ class Tier:
                     await self._store.put("probe", b"", 1)
                 self._probe = None
         _log.info("cache tier %s has recovered", self.name)
+
+
+class UserTier:
+    """One user's part of a server's `Tier`. Without the user's key, its entries can only be counted or deleted."""
+
+    def __init__(self, tier: Tier, user_key: str, clock: Clock) -> None:
+        self.name, self.ttl_s = tier.name, tier.ttl_s
+        self._tier = tier
+        self._user_key = user_key
+        self._clock = clock
+
+    async def get(self, key: str) -> bytes | None:
+        """Return a value, unless it is forged or the server has kept it beyond its expiry."""
+        data = self._cipher.decrypt(key, await self._tier.get(self._name(key)))
+        return data[8:] if data and int.from_bytes(data[:8]) > self._clock.wall_ms() else None
+
+    async def put(self, key: str, value: bytes, ttl_s: float, *, behind: bool = False) -> None:
+        """See `Tier.put`."""
+        await self._tier.put(self._name(key), self._encrypt(key, value, ttl_s), ttl_s, behind=behind)
+
+    async def delete(self, key: str, *, behind: bool) -> None:
+        """See `Tier.delete`."""
+        await self._tier.delete(self._name(key), behind=behind)
+
+    async def lock(self, key: str, ttl_s: float) -> bool | None:
+        """See `Tier.lock`. A forged lock counts as an outage, so that it cannot block the user's loads."""
+        is_held = await self._tier.lock(self._name(key), ttl_s, self._encrypt(key, b"", ttl_s))
+        return None if is_held is False and await self.get(key) is None else is_held
+
+    @cached_property
+    def _cipher(self) -> Cipher:
+        return Cipher(self._user_key)
+
+    def _name(self, key: str) -> str:
+        return key[:PREFIX_CHARS] + self._cipher.hash(key)  # An erasure finds the prefix without the key.
+
+    def _encrypt(self, key: str, value: bytes, ttl_s: float) -> bytes:
+        return self._cipher.encrypt(key, (self._clock.wall_ms() + round(1000 * ttl_s)).to_bytes(8) + value)

@@ -14,6 +14,7 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from copy import copy
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -25,7 +26,7 @@ from worker_agent.sdk.cache.encryption import EncryptedStore
 from worker_agent.sdk.cache.entry import Entry
 from worker_agent.sdk.cache.private import disk_path
 from worker_agent.sdk.cache.stores import DiskStore, PostgresStore, RedisStore
-from worker_agent.sdk.cache.tier import Tier
+from worker_agent.sdk.cache.tier import Tier, UserTier
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.metrics import record
 from worker_agent.sdk.resources import SdkSettings
@@ -59,25 +60,39 @@ def _weight(held: _MemoryEntry) -> int:
     return 1 + len(held.entry.text) // ENTRY_CHARS
 
 
+@dataclass(slots=True)
+class _Shared:
+    """What a cache and its encrypted views replace at run time."""
+
+    tuning: CacheTuning
+    memory: LRUCache[str, _MemoryEntry]
+
+
 class TieredCache:
     """Maps hashed keys to JSON text."""
 
     def __init__(self, settings: SdkSettings, clock: Clock | None = None) -> None:
         self._settings = options = settings.cache
         self._clock = clock or SystemClock()
-        self._tuning = CacheTuning()
-        self._memory = LRUCache[str, _MemoryEntry](options.memory_entries_max, _weight)
+        self._shared = _Shared(CacheTuning(), LRUCache(options.memory_entries_max, _weight))
         self._loads: dict[tuple[str, int | None], asyncio.Future[str | None]] = {}
-        self._tiers = [Tier("redis", RedisStore(options.redis_url), options.redis_ttl_s)] if options.redis_url else []
+        self._plain = [Tier("redis", RedisStore(options.redis_url), options.redis_ttl_s)] if options.redis_url else []
         if options.postgres_url:
-            self._tiers.append(Tier("postgres", PostgresStore(options.postgres_url), options.persistent_ttl_s))
+            self._plain.append(Tier("postgres", PostgresStore(options.postgres_url), options.persistent_ttl_s))
         else:
             disk = DiskStore(disk_path(settings), options.disk_bytes_max)
-            self._tiers.append(Tier("disk", EncryptedStore(disk, settings.cache_key), options.persistent_ttl_s))
+            self._plain.append(Tier("disk", EncryptedStore(disk, settings.cache_key), options.persistent_ttl_s))
+        self._tiers: Sequence[Tier | UserTier] = self._plain
+
+    def encrypted(self, user_key: str) -> TieredCache:
+        """Return a view for one user's private keys. The disk tier has a key of its own."""
+        view = copy(self)
+        view._tiers = [tier if tier.name == "disk" else UserTier(tier, user_key, self._clock) for tier in self._plain]
+        return view
 
     async def close(self) -> None:
         """Finish background writes and disconnect."""
-        await asyncio.gather(*(tier.close() for tier in self._tiers))
+        await asyncio.gather(*(tier.close() for tier in self._plain))
 
     async def get(self, versions: Versions, key: str) -> str | None:
         """Return a value from the highest tier that has it."""
@@ -113,22 +128,22 @@ class TieredCache:
         """Invalidate a key everywhere and free its space."""
         await self._invalidate(versions, key)
         for tier in self._tiers:
-            await tier.delete(key, behind=self._tuning.write_behind)
+            await tier.delete(key, behind=self._shared.tuning.write_behind)
 
     def forget(self, prefix: str) -> None:
         """Drop the keys with a prefix from memory."""
-        for key in [key for key in self._memory if key.startswith(prefix)]:
-            del self._memory[key]
+        for key in [key for key in self._shared.memory if key.startswith(prefix)]:
+            del self._shared.memory[key]
 
     async def _read_memory(self, versions: Versions, key: str) -> tuple[str | None, int | None]:
         """Return the valid value in memory, if any, and the key's version."""
-        held, now_s = self._memory.get(key), self._clock.monotonic()
+        held, now_s = self._shared.memory.get(key), self._clock.monotonic()
         if held and now_s < held.trusted_until_s and held.entry.expires_ms > self._clock.wall_ms():
             self._count("memory")
             return held.entry.text, held.entry.version
         version, tuning = await versions.cache_version(key)
         self._tune(tuning)
-        current = self._memory.get(key)
+        current = self._shared.memory.get(key)
         if current is None or not self._is_valid(current.entry, version):
             return None, version
         if current is held:
@@ -189,28 +204,28 @@ class TieredCache:
             yield True
         finally:
             renewal.cancel()
-            await tier.delete(name, behind=self._tuning.write_behind)
+            await tier.delete(name, behind=self._shared.tuning.write_behind)
 
     async def _invalidate(self, versions: Versions, key: str) -> int:
         try:
             version, tuning = await versions.cache_invalidate(key)
         finally:
-            self._memory.pop(key, None)
+            self._shared.memory.pop(key, None)
         self._tune(tuning)
         return version
 
-    async def _store(self, key: str, entry: Entry, tiers: Sequence[Tier]) -> None:
+    async def _store(self, key: str, entry: Entry, tiers: Sequence[Tier | UserTier]) -> None:
         now_ms = self._clock.wall_ms()
         self._remember(key, _MemoryEntry(entry.capped(now_ms, self._settings.memory_ttl_s)))
         for tier in tiers:
             capped = entry.capped(now_ms, tier.ttl_s)
             if (ttl_s := (capped.expires_ms - now_ms) / 1000) > 0:
-                data = capped.pack(self._tuning.compress and tier.name != "disk")
-                await tier.put(key, data, ttl_s, behind=self._tuning.write_behind)
+                data = capped.pack(self._shared.tuning.compress and tier.name != "disk")
+                await tier.put(key, data, ttl_s, behind=self._shared.tuning.write_behind)
 
     def _remember(self, key: str, held: _MemoryEntry) -> None:
-        if _weight(held) <= self._memory.maxsize:
-            self._memory[key] = held
+        if _weight(held) <= self._shared.memory.maxsize:
+            self._shared.memory[key] = held
 
     def _entry(self, text: str, version: int, ttl_s: float) -> Entry:
         return Entry(text, version, self._clock.wall_ms() + round(1000 * ttl_s))
@@ -219,10 +234,10 @@ class TieredCache:
         return entry.version == version and entry.expires_ms > self._clock.wall_ms()
 
     def _tune(self, tuning: CacheTuning) -> None:
-        self._tuning = tuning
-        size = self._settings.memory_entries_max * max(1, self._tuning.memory_factor)
-        if size != self._memory.maxsize:
-            old, self._memory = self._memory, LRUCache(size, _weight)
+        self._shared.tuning = tuning
+        size = self._settings.memory_entries_max * max(1, self._shared.tuning.memory_factor)
+        if size != self._shared.memory.maxsize:
+            old, self._shared.memory = self._shared.memory, LRUCache(size, _weight)
             while old:
                 self._remember(*old.popitem())
 

@@ -562,6 +562,7 @@ class Dispatcher:
         instance_id, now_s = stream.instance_id, self.clock.monotonic()
         for assignment in frame.assignments:
             assignment.grant = self._grants.issue(assignment.task_id, assignment, instance_id)
+            assignment.user_key = self._grants.user_key(assignment)
         if now_s >= stream.renew_at_s and (instance := self.machine.instances.get(instance_id)):
             stream.renew_at_s = now_s + self._config.tasks.lease_s
             for task_id, entry in instance.running.items():

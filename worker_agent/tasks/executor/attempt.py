@@ -126,6 +126,8 @@ class Attempt:
         self.grant = assignment.grant
         """The current signed grant, which the stream renews. Send it with every request made for the task."""
         assignment.ClearField("grant")  # The journal stores the assignment.
+        self._user_key = assignment.user_key.hex()
+        assignment.ClearField("user_key")
         self._assignment = assignment
         self._stream = stream
         self._services = services
@@ -308,6 +310,7 @@ class Attempt:
             trace_context,
             self._journal.may_have_steps,
             assignment.restarts,
+            self._user_key,
         )
 
     def _on_pause(self) -> None:

@@ -9,10 +9,11 @@ The version of a private key also depends on its user's generation, so an erasur
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import secrets
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
-from coordinator.api.v1.state_pb2 import ReadRequest, WriteRequest
+from coordinator.api.v1.state_pb2 import Item, ReadRequest, WriteRequest
 from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.client import AsyncClusterClient
 from coordinator.common.model.errors import CoordinatorError, UserErased
@@ -41,8 +42,8 @@ class CacheVersions:
         """Return a key's version, or None if a shard is unavailable or the key is private to an erased generation."""
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
-                version = int.from_bytes(await self._read_row(*_locate(key), grant))
-                return version ^ await self._generation(key, task, grant)
+                row = await self._read_row(*_locate(key), grant)
+                return _version(row.value, row.version) ^ await self._generation(key, task, grant)
         except (CoordinatorError, TimeoutError):
             return None
 
@@ -52,25 +53,30 @@ class CacheVersions:
         version = secrets.token_bytes(VERSION_BYTES)  # A counter would repeat its values after a restore.
         request = WriteRequest(user=user, request_id=new_request_id(), include_hidden=True, grant=grant)
         request.mutations.add(key=row, put=version)
-        await self._cluster.state.send(request)
-        return int.from_bytes(version) ^ await self._generation(key, task, grant)
+        response = await self._cluster.state.send(request)
+        return _version(version, response.version) ^ await self._generation(key, task, grant)
 
     async def _generation(self, key: str, task: TaskAssignment, grant: bytes) -> int:
         if not key.startswith(PRIVATE):
             return 0
-        number = UserGeneration.FromString(await self._read_row(task.user, GENERATION_KEY, grant)).number
+        number = UserGeneration.FromString((await self._read_row(task.user, GENERATION_KEY, grant)).value).number
         if task.generation < number:
             raise UserErased.of(task.user)
         return number
 
-    async def _read_row(self, user: str, key: str, grant: bytes) -> bytes:
+    async def _read_row(self, user: str, key: str, grant: bytes) -> Item:
         response = await self._cluster.state.send(ReadRequest(user=user, keys=[key], include_hidden=True, grant=grant))
-        return b"".join(item.value for item in response.items)
+        return next(iter(response.items), Item())
 
 
 def is_version_row(user: str, key: str) -> bool:
     """Return whether a row is one of the fixed set."""
     return user in _USERS and key in _ROWS
+
+
+def _version(value: bytes, commit: int) -> int:
+    """Any instance can write a row. The commit's number keeps it from making an old entry valid again."""
+    return int.from_bytes(hashlib.blake2b(commit.to_bytes(8) + value, digest_size=VERSION_BYTES).digest())
 
 
 def _locate(key: str) -> tuple[str, str]:

@@ -20,8 +20,9 @@ from worker_agent.process.environment import without_secrets
 
 def describe(target: str) -> dict[str, object]:
     """Return the fields of `coordinator.dev.app.AppSummary`, or {"error": message} if the import fails."""
-    from worker_agent.sdk.loader import load_app  # Slow, and not needed before `restart_confined`.
+    from worker_agent.sdk.loader import add_app_directory, load_app  # Slow, and not needed before the restart.
 
+    add_app_directory(target)
     try:
         handlers = load_app(target).handlers
     except ConfigError as error:
@@ -50,7 +51,6 @@ def main(target: str, report: str, config_path: str | None = None) -> None:
     if config_path is not None:
         restart_confined(target, report, config_path)
     faulthandler.enable(all_threads=False)
-    sys.path.insert(0, os.getcwd())
     Path(report).write_text(json.dumps(describe(target)))  # Not stdout: the app may print.
     os._exit(0)  # Do not wait for threads that the app started.
 

@@ -23,7 +23,7 @@ from worker_agent.process.confinement import memory
 from worker_agent.sdk import metrics
 from worker_agent.sdk.app import App
 from worker_agent.sdk.errors import PermanentError, RetryAfter, StateChanged, Suspended, Throttled
-from worker_agent.sdk.loader import load_app, locate_error
+from worker_agent.sdk.loader import add_app_directory, load_app, locate_error
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
@@ -210,7 +210,13 @@ def main(target: str) -> None:
     logs = LogWriter(os.dup(sys.stdout.fileno()))  # The app may close or redirect the original.
     capture_output()
     loop = new_shared_loop()
-    sys.path.insert(0, os.getcwd())
+    add_app_directory(target)
+    if is_confined:
+        from worker_agent.process.confinement.programs import Programs  # Windows cannot import it.
+
+        programs = Programs()
+        programs.protect_import_path()
+        programs.confine_children()
     app: App | ConfigError
     try:
         app = load_app(target)  # Before the loop starts, because the module may call asyncio.run().
@@ -218,6 +224,8 @@ def main(target: str) -> None:
         app = error
     if is_confined:
         memory.hide_from_file_tools()  # After the import, which it would slow down.
+        programs.protect_import_path()
+        programs.guard_file_tools()
     gc.freeze()
     run_to_end(loop, _serve(app, logs, endpoint))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import asdict, replace
+from urllib.parse import unquote, urlsplit
 
 from google.protobuf.message import DecodeError
 
@@ -34,6 +35,7 @@ from coordinator.features.auth.enrolment.machine import (
 )
 from coordinator.features.auth.enrolment.signing import read_ca_hash, sign_worker
 from coordinator.features.auth.enrolment.token import JOIN_PATH, is_signed_by
+from coordinator.features.blobs.settings import BlobSettings
 
 MASTER_SECTIONS = ("alerts", "bottlenecks", "scaling", "provisioner", "provisioners", "workers")
 """Sections that workers do not receive. Some contain secrets."""
@@ -97,12 +99,23 @@ def worker_config(config: ClusterConfig, node_id: str, terms: WorkerTerms | None
 
 
 def without_shard_secrets(config: ClusterConfig) -> ClusterConfig:
-    """Remove the brokers' URLs and the Consul token. They would let an instance reach every task and daemon."""
+    """Remove the credentials of the brokers, the bucket and Consul, which reach every task, blob and daemon."""
     queues = config.tasks.queues
     # An executor still needs to know which kind of backend a queue has.
     urls = {name: f"{url.partition('://')[0]}://withheld" for name, url in asdict(queues).items() if "://" in url}
     discovery = DiscoverySettings() if config.discovery.consul.token else config.discovery
-    return replace(config, tasks=replace(config.tasks, queues=replace(queues, **urls)), discovery=discovery)
+    tasks, cache = replace(config.tasks, queues=replace(queues, **urls)), config.cache
+    if cache.redis_url and any(_shares_login(cache.redis_url, url) for url in asdict(queues).values()):
+        _log.warning("instances get no cache.redis_url, because its login also opens a queue; give the cache its own")
+        cache = replace(cache, redis_url="")
+    return replace(config, tasks=tasks, discovery=discovery, cache=cache, blobs=BlobSettings())
+
+
+def _shares_login(cache_url: str, queue_url: str) -> bool:
+    cache, queue = urlsplit(cache_url), urlsplit(queue_url)
+    if cache.password or queue.password:
+        return unquote(cache.password or "") == unquote(queue.password or "")
+    return (cache.hostname, cache.port or 6379) == (queue.hostname, queue.port or 6379)
 
 
 class _AnonymousReads:

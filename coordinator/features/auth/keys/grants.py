@@ -58,8 +58,7 @@ class Grants:
 
     def issue(self, task_id: str, task: Task | TaskAssignment, instance_id: str) -> bytes:
         """Return a signed grant for the instance that runs a task."""
-        now_ms, keys = self._clock.wall_ms(), self.keys().grant_keys
-        key = next((key for key in reversed(keys) if key.signs_from_unix_ms <= now_ms), keys[0])
+        now_ms = self._clock.wall_ms()
         content = Grant(
             user=task.user,
             task_id=task_id,
@@ -70,7 +69,17 @@ class Grants:
             expires_unix_ms=now_ms + self._ttl_ms,
             submission_digest=submission_digest(task),
         ).SerializeToString()
-        return content + hmac.digest(key.secret, content, "sha256")
+        return content + hmac.digest(self._secret(now_ms), content, "sha256")
+
+    def user_key(self, task: TaskAssignment) -> bytes:
+        """Return the key of the user's private cache entries. It changes with an erasure and with the grant key."""
+        # No serialized Grant starts with a zero byte, so this is never the signature of one.
+        content = f"\0cache/{task.generation}/{task.user}".encode()
+        return hmac.digest(self._secret(self._clock.wall_ms()), content, "sha256") if task.user else b""
+
+    def _secret(self, now_ms: int) -> bytes:
+        keys = self.keys().grant_keys
+        return next((key for key in reversed(keys) if key.signs_from_unix_ms <= now_ms), keys[0]).secret
 
     def verify(self, signed: bytes, instance_id: str) -> Grant:
         """Return the content of a grant that the instance `instance_id` has sent. Raises Forbidden."""

@@ -292,3 +292,25 @@ async def test_disk_is_bounded_and_survives_corruption(tmp_path: Path) -> None:
     assert [await store.get("0"), await store.get("45")] == [None, bytes(100_000)]
     await store.close()
     assert path.stat().st_size < 1.2 * (1 << 20)
+
+
+@pytest.mark.full
+async def test_another_key_may_not_read_forge_or_block_private_entries(fleet: Fleet, redis: RedisServer) -> None:
+    """The intruder has the server's URL and the key of another user."""
+    fleet.settings, key = CacheSettings(redis_url=redis.url), "user-" + "0" * 64
+    await fleet.process().encrypted("ann").set(fleet, key, '"mail"', DAY_S)
+    (fleet.directory / "cache").rename(fleet.directory / "other")
+    (name,) = redis.call("KEYS", "fleet_cache:user-*")
+    assert await fleet.find(fleet.process().encrypted("ann"), key) == ('"mail"', 2)
+    assert await fleet.find(fleet.process().encrypted("eve"), key) is None
+    assert await fleet.find(fleet.process(), key) is None
+    redis.call("SET", name, "forged")
+    cache, loader = fleet.process().encrypted("ann"), Loader("1", is_released=False)
+    loading = asyncio.create_task(cache.get_or_load(fleet, key, loader, DAY_S))
+    await until(lambda: loader.calls == 1)
+    loading.cancel()
+    names = redis.call("KEYS", "fleet_cache:user-*")
+    await asyncio.wait([loading])
+    for name in names:  # One of them is the lease.
+        redis.call("SET", name, "forged")
+    assert await fleet.process().encrypted("ann").get_or_load(fleet, key, Loader("2"), DAY_S) == "2"

@@ -1,0 +1,45 @@
+"""The secrets and names that a stateless instance may not have."""
+
+import pytest
+
+from coordinator.api.v1.catalog_pb2 import RegisterAppRequest, TaskDefinition
+from coordinator.api.v1.dispatch_pb2 import TaskAssignment
+from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.common.config.loader import render
+from coordinator.common.config.sdk import CacheSettings
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.clock import ManualClock
+from coordinator.common.model.errors import Forbidden
+from coordinator.features.auth.enrolment.server import worker_config
+from coordinator.features.blobs.settings import BlobSettings
+from coordinator.features.tasks.ownership import require_names
+from coordinator.features.tasks.settings import PoolSettings, QueueSettings, TaskSettings
+from tests.support.fakes.grants import make_grants
+
+
+@pytest.mark.parametrize("password", ["hunter2", "separate"])
+def test_an_instance_gets_no_credential_of_a_queue_or_the_bucket(password: str) -> None:
+    config = ClusterConfig(
+        tasks=TaskSettings(queues=QueueSettings(high="redis://:hunter2@host/0")),
+        cache=CacheSettings(redis_url=f"redis://:{password}@host/1"),
+        blobs=BlobSettings(url="s3://key:hunter2@bucket"),
+    )
+    text = render(worker_config(config, "a1", WorkerTerms(weight=1)), all_secrets=True)
+    assert ("hunter2" in text, "separate" in text) == (False, password == "separate")
+
+
+def test_each_user_and_generation_has_a_key() -> None:
+    tasks = [TaskAssignment(user=user, generation=number) for user in ("ann", "bob") for number in (0, 1, 1)]
+    assert len(set(map(make_grants(ManualClock()).user_key, tasks))) == 4
+
+
+def test_an_instance_may_not_claim_an_unlisted_or_reserved_name() -> None:
+    def register(name: str, pool: str) -> None:
+        settings = TaskSettings(pools=(PoolSettings(name="a", names=("chat",)),))
+        require_names(RegisterAppRequest(tasks=[TaskDefinition(name=name, pool=pool)]), {}, settings)
+
+    register("chat", "a")
+    register("free", "b")
+    for name, pool in (("free", "a"), ("chat", "b")):
+        with pytest.raises(Forbidden, match=f"tasks.pools.{pool}.names"):
+            register(name, pool)
