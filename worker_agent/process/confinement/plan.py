@@ -142,9 +142,7 @@ def find_gaps(abi: int, mount_problem: str) -> tuple[str, ...]:
         return (f"{UNCONFINED}, because Landlock is not available; run the app under a separate account",)
     gaps = []
     if abi < kernel.SIGNALS_ABI:
-        gaps.append(
-            "handlers and cron jobs can signal the worker, and programs their handler process; this needs Linux 6.12"
-        )
+        gaps.append("programs can signal the worker and the handler process; this needs Linux 6.12")
     if mount_problem:
         truncate = " and truncate them" if abi < kernel.TRUNCATE_ABI else ""
         gaps.append(

@@ -7,9 +7,11 @@ or that process's other children, and cannot write where the handler process imp
 from __future__ import annotations
 
 import _posixsubprocess
+import atexit
 import errno
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -41,7 +43,8 @@ class Programs:
         shared = os.path.realpath(tempfile.gettempdir())
         # Landlock denies new files in a directory above a protected one, too.
         if not self._temporary and any(is_within(path, shared) or is_within(shared, path) for path in self._code):
-            os.makedirs(own := os.path.join(shared, f"coordinator-programs-{os.geteuid()}"), 0o700, exist_ok=True)
+            own = tempfile.mkdtemp(prefix="app-", dir=shared)  # The hyphen keeps it from being imported.
+            atexit.register(shutil.rmtree, own, ignore_errors=True)
             os.environ["TMPDIR"], self._temporary = own, [own]
 
     def confine_children(self) -> None:
@@ -94,7 +97,8 @@ class Programs:
                     raise PermissionError(errno.EACCES, "A handler may not change the code in its import path", path)
 
     def _is_code_path(self, path: str) -> bool:
-        return any(is_within(path, each) for each in self._code)
+        is_temporary = any(is_within(path, each) for each in self._temporary)
+        return not is_temporary and any(is_within(path, each) for each in self._code)
 
 
 def _may_bring_code(event: str, arguments: tuple[Any, ...]) -> bool:
