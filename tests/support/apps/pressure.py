@@ -52,7 +52,7 @@ def leak(until: str) -> None:
 async def cache_tuning(ctx: Context) -> list[int]:
     """Return the switches that this process's cache uses."""
     await ctx.cache.set("key", 1)
-    return list(ctx.cache._tiers._tuning)
+    return list(ctx.cache._tiers._shared.tuning)
 
 
 @app.task
