@@ -26,7 +26,7 @@ class AppSummary(NamedTuple):
 
     tasks: Schemas
     cross_user_pools: list[str]
-    """The pools that have a task with `cross_user=True`."""
+    """The pools that may run or submit a task with `cross_user=True`: all of them, if the app has one."""
 
 
 def inspect_app(app: str, config_path: Path | None) -> AppSummary:

@@ -80,7 +80,7 @@ def with_loop_tasks(config: ClusterConfig, *, enabled: bool) -> ClusterConfig:
 
 
 def with_cross_user_instances(config: ClusterConfig, names: Sequence[str]) -> ClusterConfig:
-    """Let stateless instances run the `cross_user` tasks of these pools. They all run on this machine."""
+    """Let these pools' stateless instances run and submit `cross_user` tasks. They all run on this machine."""
     pools = {pool.name: pool for pool in config.tasks.pools}
     pools |= {name: replace(config.tasks.pool(name), cross_user_instances=True) for name in names}
     return replace(config, tasks=replace(config.tasks, pools=tuple(pools[name] for name in sorted(pools))))

@@ -18,7 +18,7 @@ from coordinator.api.v1.state_pb2 import Mutation, ReadRequest, ScanRequest, Wri
 from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, TASK_STATE_TAKEN, TASK_STATE_UNSPECIFIED
 from coordinator.common.model.errors import Forbidden, InvalidSchedule, TaskNotFound
 from coordinator.common.model.keys import GENERATION_KEY, SYSTEM_PREFIX, TIMER_PREFIX
-from coordinator.features.auth.keys.grants import Grants, submission_digest
+from coordinator.features.auth.keys.grants import Grants, pool_of_grant, submission_digest
 from coordinator.features.blobs.reference import NAME_PREFIX
 from coordinator.features.schedules.model import ARGUMENTS_BYTES_MAX, check_name
 from coordinator.features.tasks.model import BATCH_TASKS_MAX, task_partition
@@ -35,7 +35,8 @@ _DONE_VALUE = re.compile(rb"([0-9a-f]{1,64}) [0-9]{1,18}")
 def check_access(grants: Grants, request: Request, instance_id: str) -> None:
     """Raise Forbidden unless an instance's request has a valid grant that covers all of it.
 
-    A write is given the grant's generation, so that an instance cannot choose its own.
+    A write is given the grant's generation, and its schedules and outbox rows the grant's pool, so that an instance
+    cannot choose its own.
     """
     grant, user = grants.verify(request.grant, instance_id), request.user
     match request:
@@ -115,17 +116,25 @@ def _may_set_timer(grant: Grant, user: str, mutation: Mutation) -> bool:
     try:
         if key.startswith(DEFINITION) and user == grant.user:
             check_name(key.removeprefix(DEFINITION))
-            return mutation.delete or (
-                len(mutation.put) <= 2 * ARGUMENTS_BYTES_MAX
-                and ScheduleDefinition.FromString(mutation.put).priority_max == grant.priority_max
-            )
+            if mutation.delete or len(mutation.put) > 2 * ARGUMENTS_BYTES_MAX:
+                return mutation.delete
+            definition = ScheduleDefinition.FromString(mutation.put)
+            _set_pool(grant, mutation, definition)
+            return definition.priority_max == grant.priority_max
         if key.startswith(OUTBOX + token_prefix(grant.task_id)) and user == Address.of(grant.task_id, grant.user).owner:
             row = Outbox.FromString(mutation.put)
+            _set_pool(grant, mutation, row)
             is_own = (row.parent_id, row.priority_max) == (grant.task_id, grant.priority_max)
             return is_own and len(row.children) <= BATCH_TASKS_MAX
     except (DecodeError, InvalidSchedule):
         pass
     return False
+
+
+def _set_pool(grant: Grant, mutation: Mutation, row: ScheduleDefinition | Outbox) -> None:
+    if mutation.HasField("put"):
+        row.instance_pool = pool_of_grant(grant)
+        mutation.put = row.SerializeToString()
 
 
 def _is_valid_row(grant: Grant, key: str, value: bytes) -> bool:

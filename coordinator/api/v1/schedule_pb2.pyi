@@ -97,6 +97,7 @@ class ScheduleDefinition(_message.Message):
     PRIORITY_FIELD_NUMBER: _builtins.int
     PRIORITY_MAX_FIELD_NUMBER: _builtins.int
     CHANGED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    INSTANCE_POOL_FIELD_NUMBER: _builtins.int
     task: _builtins.str
     """The task or pipeline."""
     arguments: _builtins.str
@@ -107,6 +108,8 @@ class ScheduleDefinition(_message.Message):
     """The creator's class limit. Set by the cluster."""
     changed_unix_ms: _builtins.int
     """When it was written. Set by the cluster."""
+    instance_pool: _builtins.str
+    """See TaskSubmission. Set by the shard."""
     @_builtins.property
     def timing(self) -> Global___ScheduleTiming:
         """When."""
@@ -120,10 +123,11 @@ class ScheduleDefinition(_message.Message):
         priority: _catalog_pb2.TaskPriority.ValueType = ...,
         priority_max: _catalog_pb2.TaskPriority.ValueType = ...,
         changed_unix_ms: _builtins.int = ...,
+        instance_pool: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["timing", b"timing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "changed_unix_ms", b"changed_unix_ms", "priority", b"priority", "priority_max", b"priority_max", "task", b"task", "timing", b"timing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "changed_unix_ms", b"changed_unix_ms", "instance_pool", b"instance_pool", "priority", b"priority", "priority_max", b"priority_max", "task", b"task", "timing", b"timing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -289,12 +293,15 @@ class Outbox(_message.Message):
     PRIORITY_MAX_FIELD_NUMBER: _builtins.int
     COMMITTED_UNIX_MS_FIELD_NUMBER: _builtins.int
     CHILDREN_FIELD_NUMBER: _builtins.int
+    INSTANCE_POOL_FIELD_NUMBER: _builtins.int
     parent_id: _builtins.str
     """The task that submitted them."""
     priority_max: _catalog_pb2.TaskPriority.ValueType
     """Its class limit."""
     committed_unix_ms: _builtins.int
     """Delays and deadlines count from this time."""
+    instance_pool: _builtins.str
+    """See TaskSubmission. Set by the shard."""
     @_builtins.property
     def children(self) -> _containers.RepeatedCompositeFieldContainer[_task_pb2.TaskSubmission]:
         """Each has the id that its dispatcher gave it, which proves that the parent may submit it."""
@@ -306,10 +313,11 @@ class Outbox(_message.Message):
         priority_max: _catalog_pb2.TaskPriority.ValueType = ...,
         committed_unix_ms: _builtins.int = ...,
         children: _abc.Iterable[_task_pb2.TaskSubmission] | None = ...,
+        instance_pool: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["children", b"children", "committed_unix_ms", b"committed_unix_ms", "parent_id", b"parent_id", "priority_max", b"priority_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["children", b"children", "committed_unix_ms", b"committed_unix_ms", "instance_pool", b"instance_pool", "parent_id", b"parent_id", "priority_max", b"priority_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

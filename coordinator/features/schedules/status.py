@@ -48,9 +48,9 @@ def describe(rows: Rows) -> ScheduleInfo:
 
 
 def digest(definition: ScheduleDefinition) -> bytes:
-    """Identify a definition, regardless of when it was written."""
+    """Identify a definition, regardless of when and where it was written."""
     timeless = copy(definition)
-    timeless.changed_unix_ms = 0
+    timeless.changed_unix_ms, timeless.instance_pool = 0, ""
     return hashlib.blake2b(timeless.SerializeToString(), digest_size=12).digest()
 
 
@@ -123,6 +123,7 @@ def submission(user: str, name: str, definition: ScheduleDefinition) -> task_pb2
         user=user,
         priority=definition.priority,
         priority_max=definition.priority_max,
+        instance_pool=definition.instance_pool,
         idempotency_key=f"{SYSTEM_PREFIX}schedule/{name}",  # Makes the first attempt look for a sealed journal.
         is_scheduled=True,
         schedule=name,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from coordinator.api.v1.catalog_pb2 import PipelineDefinition, RegisterAppRequest, TaskDefinition
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
@@ -25,6 +25,30 @@ def require_cross_user(instance_id: str, task: TaskDefinition, pool: PoolSetting
             f"shard workers, or set tasks.pools.{pool.name}.cross_user_instances = true and restart the masters and "
             "shard workers"
         )
+
+
+def require_cross_user_caller(name: str, stages: Iterable[TaskDefinition], pool: PoolSettings) -> None:
+    """Raise Forbidden if an instance of `pool` would reach other users through the task or pipeline `name`."""
+    if not pool.cross_user_instances and (task := next((each for each in stages if each.cross_user), None)):
+        through = "" if name == task.name else f" through pipeline {name!r}"
+        raise Forbidden(
+            f"a stateless instance of pool {pool.name} may not start task {task.name!r}{through}, because it has "
+            f"cross_user=True; run the pool on shard workers, or set tasks.pools.{pool.name}.cross_user_instances = "
+            "true and restart the masters and shard workers"
+        )
+
+
+def require_stages(app: RegisterAppRequest, known: Tasks, settings: TaskSettings) -> None:
+    """Raise Forbidden if an instance defines a pipeline that would start a cross_user task for it."""
+    tasks = {**known, **{task.name: task for task in app.tasks}}
+    for pipeline in app.pipelines:
+        if pool := _pool_of(pipeline, tasks):
+            require_cross_user_caller(pipeline.name, stages_of(pipeline, tasks), settings.pool(pool))
+
+
+def stages_of(pipeline: PipelineDefinition, tasks: Tasks) -> list[TaskDefinition]:
+    """Return the definitions of a pipeline's stages, as far as they exist."""
+    return [tasks[stage.task] for stage in pipeline.stages if stage.task in tasks]
 
 
 def require_names(app: RegisterAppRequest, known: Tasks, settings: TaskSettings) -> None:
@@ -86,6 +110,14 @@ def own_part(app: RegisterAppRequest, terms: WorkerTerms | None, known: Tasks) -
         if not any(stage.task in foreign for stage in pipeline.stages[:1])
         and all(stage.task in known for stage in pipeline.stages if stage.task in foreign)
     ]
+    if terms is not None and not terms.holds_shards:  # The same holds for pipelines with such a stage.
+        merged = {**known, **tasks}
+        pipelines = [
+            pipeline
+            for pipeline in pipelines
+            if _pool_of(pipeline, merged) in app.instance.slots
+            or not any(stage.cross_user for stage in stages_of(pipeline, merged))
+        ]
     return RegisterAppRequest(instance=app.instance, tasks=tasks.values(), pipelines=pipelines)
 
 

@@ -18,7 +18,7 @@ from coordinator.common.tls.terms import allows_gateway, require_pools
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, ServerPart, Service
 from coordinator.features.tasks import catalog
-from coordinator.features.tasks.ownership import require_cross_user, require_names
+from coordinator.features.tasks.ownership import require_cross_user, require_names, require_stages
 
 SESSION_WAIT_S = 2.0
 SESSION_POLL_S = 0.02
@@ -85,6 +85,7 @@ class CatalogService(CatalogServiceServicer):
                 require_cross_user(request.instance.id, task, self._master.config.tasks.pool(task.pool))
             state = await self._master.read(cluster_pb2.CONSISTENCY_STALE, context)
             require_names(request, catalog.TASKS.of(state), self._master.config.tasks)
+            require_stages(request, catalog.TASKS.of(state), self._master.config.tasks)
         if request.instance.gateway_address and not allows_gateway(terms):
             advice = "get a join token or certificate with --gateway"
             raise Forbidden(f"instance {request.instance.id} may not register an HTTP gateway; {advice}")

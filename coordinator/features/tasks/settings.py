@@ -82,8 +82,8 @@ class PoolSettings:
     background_per_s: Annotated[float, Range(0.001, 1_000_000)] = 100.0
     """Rate at which the pool starts background tasks."""
     cross_user_instances: bool = False
-    """Let stateless instances register and run the pool's `cross_user` tasks. Each instance that may serve the pool
-    can then act as any user, in any pool."""
+    """Let stateless instances run the pool's `cross_user` tasks, and submit those of any pool. Each instance that may
+    serve the pool can then act as any user, in any pool."""
     names: tuple[str, ...] = ()
     """The pool's tasks and pipelines. Stateless instances can register no others in it, and these in no other pool.
     Empty lets them register any name that is free."""

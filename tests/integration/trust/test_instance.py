@@ -15,9 +15,19 @@ from typing import Any
 import grpc
 import pytest
 
-from coordinator.api.v1 import catalog_pb2, dispatch_pb2, quota_pb2, session_pb2, state_pb2, task_pb2, types_pb2
+from coordinator.api.v1 import (
+    catalog_pb2,
+    dispatch_pb2,
+    quota_pb2,
+    schedule_pb2,
+    session_pb2,
+    state_pb2,
+    task_pb2,
+    types_pb2,
+)
 from coordinator.api.v1.dispatch_pb2_grpc import DispatchServiceStub
 from coordinator.api.v1.quota_pb2_grpc import QuotaServiceStub
+from coordinator.api.v1.schedule_pb2_grpc import ScheduleServiceStub
 from coordinator.api.v1.session_pb2_grpc import SessionServiceStub
 from coordinator.api.v1.state_pb2_grpc import StateServiceStub
 from coordinator.api.v1.task_pb2_grpc import TaskServiceStub
@@ -36,6 +46,7 @@ from tests.support.access import address_of, certify, clusterctl, error_of
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
+from worker_agent.tasks.timers.layout import turn_mutations
 
 pytestmark = pytest.mark.full
 
@@ -267,6 +278,56 @@ def test_a_cross_user_grant_needs_the_pools_option(cluster: LocalCluster, pool: 
             [outcome] = TaskServiceStub(channel).SubmitTasks(request, timeout=WAIT_S).outcomes
         client.tasks.undefine(pool)
     assert outcome.HasField("error") == ("cross_user_instances" in outcome.error.message) == (pool == "untrusted")
+
+
+@pytest.mark.parametrize("pool", ["trusted", "untrusted"])
+def test_an_instance_may_not_submit_a_cross_user_task(cluster: LocalCluster, pool: str) -> None:
+    """Not as a child, a delayed child, a schedule or a pipeline's stage, unless its pool has the option."""
+    joined, user = Joined(cluster, f"{pool}-parent").join(pools=[pool]), f"eve-{pool}"
+    plain, admin, chain, own_chain = (f"{pool}-{name}" for name in ("plain", "admin", "chain", "own"))
+    stages: Any = [{"task": plain}, {"task": admin}]
+    definitions: Any = {
+        "tasks": [{"name": plain, "pool": pool}, {"name": admin, "pool": "admin", "cross_user": True}],
+        "pipelines": [{"name": chain, "stages": stages}],
+    }
+    own = catalog_pb2.AppInstance(id="w1", incarnation=Joined(cluster, "w1").node().incarnation)
+    with client_as(cluster, load(leaf_files(cluster.certificates, Role.WORKER, "w1"))) as client:
+        client.pools.register(catalog_pb2.RegisterAppRequest(instance=own, **definitions))
+    errors = {}
+    with cluster.client() as client:
+        client.tasks.submit(plain, user=user)
+        with attached(cluster, joined.credentials, pool, plain) as frames:
+            held = next(each for frame in frames for each in frame.assignments if each.user == user)
+        for path, name, home in (("child", admin, "admin"), ("delayed", admin, "admin"), ("pipeline", chain, pool)):
+            child = task_pb2.TaskSubmission(name=name, user=user, parent_id=held.task_id, caller_id=held.task_id)
+            child.idempotency_key, child.is_check, child.credential.grant = path, path == "delayed", held.grant
+            with connect(dispatcher_of(cluster, f"{home}.0"), joined.credentials) as channel:
+                request = task_pb2.SubmitTasksRequest(partition=f"{home}.0", tasks=[child])
+                errors[path] = TaskServiceStub(channel).SubmitTasks(request, timeout=WAIT_S).outcomes[0].error.message
+
+        schedule = schedule_pb2.ScheduleDefinition(task=admin, arguments="{}", timing={"every_ms": 1000})
+        write = state_pb2.WriteRequest(user=user, grant=held.grant, request_id=pool, include_hidden=True)
+        write.mutations.extend(turn_mutations(held, {"s": schedule}, [], 1))
+        shard = [each for each in client.shards.list().shards if each.lo <= key_hash(user)][-1]
+        assert error_of(address_of(cluster, shard.in_sync[-1]), joined.credentials, "StateService/Write", write) == ""
+
+        def status() -> schedule_pb2.ScheduleStatus:
+            with connect(address_of(cluster, "w1"), cluster.credentials() or joined.credentials) as channel:
+                listed = ScheduleServiceStub(channel).ListSchedules(schedule_pb2.ListSchedulesRequest(user=user))
+            return listed.schedules[0].status
+
+        wait_until(lambda: (found := status()).last_run.is_queued or found.last_error, "the schedule's first run")
+        errors["schedule"] = status().last_error
+        with in_session(joined):
+            try:
+                register(joined, pipelines=[{"name": own_chain, "stages": stages}])
+                client.tasks.undefine(own_chain)
+            except Forbidden as error:
+                errors["definition"] = str(error)
+        clusterctl(cluster, f"tasks undefine {chain} {plain} {admin}")
+    refused = [path for path, error in errors.items() if f"tasks.pools.{pool}.cross_user_instances" in error]
+    assert refused == ([] if pool == "trusted" else ["child", "delayed", "pipeline", "schedule", "definition"]), errors
+    assert pool == "untrusted" or not any(errors.values())
 
 
 def test_an_instance_may_not_list_a_gateway(cluster: LocalCluster, instance: Joined) -> None:

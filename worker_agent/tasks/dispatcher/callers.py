@@ -23,11 +23,11 @@ from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.model.scope import Scope
 from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import Identity, Role
-from coordinator.features.auth.keys.grants import SIGNATURE_BYTES, Grants
+from coordinator.features.auth.keys.grants import SIGNATURE_BYTES, Grants, pool_of_grant
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.tasks import model
 from coordinator.features.tasks.catalog_cache import CatalogCache
-from coordinator.features.tasks.ownership import require_cross_user
+from coordinator.features.tasks.ownership import require_cross_user, require_cross_user_caller, stages_of
 from coordinator.features.tasks.settings import TaskSettings
 
 GRANT_METHODS = frozenset(
@@ -59,6 +59,8 @@ class Caller(NamedTuple):
     user: str = ""
     generation: int = 0
     """Those of that task."""
+    instance_pool: str = ""
+    """That task's pool, if a stateless instance holds it."""
 
     def generation_of(self, user: str) -> int | None:
         """Return the generation that limits what the caller does for a user, if one does."""
@@ -83,6 +85,13 @@ class Caller(NamedTuple):
             InvalidRequest: It is invalid.
         """
         self.check_origin(submission)
+        if self.instance_pool:
+            _check_instance(submission.name, self.instance_pool, catalog, settings)
+        elif submission.instance_pool:
+            try:
+                _check_instance(submission.name, submission.instance_pool, catalog, settings)
+            except Forbidden as error:  # A timer repeats a submission after any other kind of error.
+                raise InvalidRequest(str(error)) from None
         if self.kind not in ("token", "grant"):
             return
         if (generation := self.generation_of(submission.user)) is not None:
@@ -174,13 +183,20 @@ class Callers:
         definition = (await self._catalog.get(lambda catalog: grant.task_name in catalog.tasks)).tasks.get(
             grant.task_name
         )
-        if definition and peer and peer.role is Role.INSTANCE:
+        pool = pool_of_grant(grant) if peer and peer.role is Role.INSTANCE else ""
+        if definition and pool:
             # It can take a task that a shard worker has registered, without registering anything itself.
-            pool, _ = model.split_partition(model.task_partition(grant.task_id))
-            require_cross_user(peer.id, definition, self._settings.pool(pool))
+            require_cross_user(holder, definition, self._settings.pool(pool))
         limit = model.CLASSES[grant.priority_max].name if grant.priority_max else ""
         scope = Scope.of_handler(grant.user, bool(definition and definition.cross_user), limit)
-        return Caller("grant", f"task/{grant.task_name}", scope, grant.task_id, grant.user, grant.generation)
+        return Caller("grant", f"task/{grant.task_name}", scope, grant.task_id, grant.user, grant.generation, pool)
+
+
+def _check_instance(name: str, pool: str, catalog: Catalog, settings: TaskSettings) -> None:
+    if name in catalog.pipelines:
+        require_cross_user_caller(name, stages_of(catalog.pipelines[name], catalog.tasks), settings.pool(pool))
+    elif name in catalog.tasks:
+        require_cross_user_caller(name, [catalog.tasks[name]], settings.pool(pool))
 
 
 def audit_refusal(caller_name: str, method: str, error: CoordinatorError) -> None:

@@ -27,9 +27,10 @@ def describe(target: str) -> dict[str, object]:
         handlers = load_app(target).handlers
     except ConfigError as error:
         return {"error": str(error)}
+    pools = sorted({each.definition.pool for each in handlers.values()})
     return {
         "tasks": {name: json.loads(each.definition.arguments_schema) for name, each in handlers.items()},
-        "cross_user_pools": sorted({each.definition.pool for each in handlers.values() if each.definition.cross_user}),
+        "cross_user_pools": pools if any(each.definition.cross_user for each in handlers.values()) else [],
     }
 
 

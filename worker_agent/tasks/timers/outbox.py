@@ -85,7 +85,7 @@ def _submission(row: Outbox, child: TaskSubmission, elapsed_s: float, catalog: C
         submission.ClearField(name)
     if model.defines_all(catalog, [child]):  # The dispatcher derives the id again, in the pool that runs it now.
         submission.ClearField("id")
-    submission.is_committed = True
+    submission.is_committed, submission.instance_pool = True, row.instance_pool
     submission.caller_id, submission.priority_max = row.parent_id, row.priority_max
     submission.delay_s = max(0, child.delay_s - elapsed_s)
     if child.deadline_s:

@@ -27,6 +27,11 @@ def grant_ttl_ms(lease_s: float) -> int:
     return round(1000 * (2 * lease_s + MARGIN_S))
 
 
+def pool_of_grant(grant: Grant) -> str:
+    """Return the pool of the task that the instance holds."""
+    return grant.task_id.rsplit(".", 2)[0]
+
+
 def submission_digest(task: Task | TaskAssignment) -> bytes:
     """Hash the fields that decide what runs, and with whose authority, if a task is submitted again."""
     fields = TaskAssignment(

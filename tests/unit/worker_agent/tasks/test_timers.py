@@ -15,13 +15,15 @@ import pytest
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.blob_pb2 import BlobHolder
+from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
-from coordinator.api.v1.state_pb2 import Mutation
+from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
 from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
     InvalidArguments,
+    InvalidRequest,
     QueueFull,
     TaskNotFound,
     TooManySchedules,
@@ -32,7 +34,7 @@ from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import TaskSettings
 from tests.sim.journal.network import Network, Process
 from tests.support.drivers.dispatcher import CATALOG, PARTITION
-from tests.support.fakes.grants import KEYS
+from tests.support.fakes.grants import KEYS, make_grants
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent.tasks.blob_holders import released_holders
 from worker_agent.tasks.dispatcher.admission import admit
@@ -40,6 +42,7 @@ from worker_agent.tasks.dispatcher.arguments.checker import ArgumentChecker
 from worker_agent.tasks.dispatcher.callers import Caller
 from worker_agent.tasks.journal.collector import NO_RECORD
 from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.state_access import check_access
 from worker_agent.tasks.timers.host import Timers
 from worker_agent.tasks.timers.layout import DEFINITION, turn_mutations
 from worker_agent.tasks.timers.outbox import forward
@@ -282,6 +285,21 @@ def test_only_children_with_a_dispatchers_id_are_forwarded(primary: Primary) -> 
     primary.run(100)
     assert [(each.user, 370 <= each.delay_s <= 400) for each in primary.queued] == [("ann", True)]
     assert not primary.shard.rows.keys("ann", 10, TIMER_PREFIX)
+
+
+def test_an_instances_outbox_cannot_start_a_cross_user_task(primary: Primary) -> None:
+    """It may have read the child's id in the journal of an attempt that ran on a shard worker."""
+    child = TaskSubmission(name="work", user="ann", parent_id="parent", idempotency_key="k")
+    child.id = model.new_task_id(child, PARTITION, KEYS.task_id_key)
+    grants = make_grants(primary.clock)
+    request = WriteRequest(user="ann", mutations=turn_mutations(PARENT, {}, [child], primary.clock.wall_ms()))
+    request.grant = grants.issue(PARENT.task_id, PARENT, "s1")
+    check_access(grants, request, "s1")
+    primary.write(list(request.mutations))
+    primary.run(100)
+    catalog = Catalog(tasks={"work": TaskDefinition(name="work", cross_user=True)})
+    with pytest.raises(InvalidRequest, match="cross_user_instances"):
+        Caller("shard worker", "w1").restrict(primary.queued[0], PARTITION, catalog, TaskSettings())
 
 
 def test_a_child_that_is_cancelled_in_the_outbox_is_never_queued(primary: Primary) -> None:

@@ -77,6 +77,9 @@ def test_a_grant_covers_only_its_own_schedules_and_outbox() -> None:
     own = Outbox(parent_id="t", priority_max=TASK_PRIORITY_P4)
     check_access(grants, write(DEFINITION + "a", schedule), "s1")
     check_access(grants, write(outbox, own), "s1")
+    own.instance_pool = "trusted"
+    check_access(grants, forged := write(outbox, own), "s1")
+    assert Outbox.FromString(forged.mutations[0].put).instance_pool == "t"
     refused: list[Any] = [write(DEFINITION + "a", ScheduleDefinition()), write(DEFINITION + "a", schedule, "bob")]
     refused += [write(STATUS + "a", schedule), write(DEFINITION + OUTBOX, schedule), write(outbox, own, "bob")]
     refused += [write(outbox, Outbox(parent_id="t")), write(OUTBOX + token_prefix("u"), own)]
