@@ -260,6 +260,7 @@ def test_tools_may_not_plant_code_for_the_handler_process(cluster: LocalCluster,
     assert not unexpected(in_handler(cluster, checks), {"ok"})
     refused = ["open('json.py', 'w')", "os.rename('note', 'json.py')", "os.symlink('/tmp', 'json')"]
     allowed = ["open('note', 'w').close()", *failing(["touch json.py"]), "assert not os.system('rm $(mktemp)')"]
+    allowed += ["with multiprocessing.get_context('fork').Pool(1) as pool: os.rmdir(pool.apply(tempfile.mkdtemp))"]
     script = (
         f"import json, os, sys; from {APP} import attempt_all;"
         "from worker_agent.process.confinement.programs import Programs; sys.path[:0] = [os.getcwd()];"

@@ -312,7 +312,8 @@ def test_an_instance_may_not_submit_a_cross_user_task(cluster: LocalCluster, poo
         assert error_of(address_of(cluster, shard.in_sync[-1]), joined.credentials, "StateService/Write", write) == ""
 
         def status() -> schedule_pb2.ScheduleStatus:
-            with connect(address_of(cluster, "w1"), cluster.credentials() or joined.credentials) as channel:
+            assert (operator := cluster.credentials())
+            with connect(address_of(cluster, shard.primary), operator) as channel:
                 listed = ScheduleServiceStub(channel).ListSchedules(schedule_pb2.ListSchedulesRequest(user=user))
             return listed.schedules[0].status
 

@@ -61,9 +61,16 @@ class Programs:
         if self._code:
             sys.addaudithook(self._check)
 
+    @property
+    def _writable(self) -> list[str]:
+        """The exceptions to the protected paths. An app in / would otherwise cost its programs /dev/null."""
+        return [*self._temporary, *(["/dev"] if "/" in self._code else [])]
+
     def _confine(self) -> None:
+        if self._temporary:  # A fork has the shared directory in tempfile's cache, and cannot create files there.
+            tempfile.tempdir = self._temporary[0]
         try:
-            landlock.enforce(landlock.build_ruleset([], self._code, self._temporary))
+            landlock.enforce(landlock.build_ruleset([], self._code, self._writable))
             seccomp.enforce()  # The inherited filter allows changing the handler process's limits.
         except BaseException as error:  # Python would ignore it, and start the program.
             os.write(2, f"{exec_limited.CONFINE_ERROR}{error}\n".encode())
@@ -71,7 +78,7 @@ class Programs:
 
     def _spawn(self, spawn: Callable[..., int], path: str, argv: list[str], env: Any, **options: Any) -> int:
         rules = [part for each in self._code for part in ("--read-only", each)]
-        rules += [part for each in self._temporary for part in ("--own", each)]
+        rules += [part for each in self._writable for part in ("--own", each)]
         command = exec_limited.command_line([*rules, "--confine", "landlock"], [path, *argv[1:]])
         return spawn(command[0], command, env, **options)
 

@@ -293,7 +293,7 @@ def test_an_instances_outbox_cannot_start_a_cross_user_task(primary: Primary) ->
     child.id = model.new_task_id(child, PARTITION, KEYS.task_id_key)
     grants = make_grants(primary.clock)
     request = WriteRequest(user="ann", mutations=turn_mutations(PARENT, {}, [child], primary.clock.wall_ms()))
-    request.grant = grants.issue(PARENT.task_id, PARENT, "s1")
+    request.grant = grants.issue(PARENT.task_id, Task(user="ann", priority_max=PARENT.priority_max), "s1")
     check_access(grants, request, "s1")
     primary.write(list(request.mutations))
     primary.run(100)
