@@ -213,6 +213,7 @@ class InstanceStatus(_message.Message):
     MEMORY_PERCENT_FIELD_NUMBER: _builtins.int
     THINKING_MS_FIELD_NUMBER: _builtins.int
     IS_DEDICATED_FIELD_NUMBER: _builtins.int
+    IS_STATELESS_FIELD_NUMBER: _builtins.int
     EXTRA_SLOTS_FIELD_NUMBER: _builtins.int
     slots: _builtins.int
     """Concurrent attempts allowed from this partition. May change at any time."""
@@ -232,6 +233,8 @@ class InstanceStatus(_message.Message):
     """Mean model thinking time."""
     is_dedicated: _builtins.bool
     """Assign only P0 tasks."""
+    is_stateless: _builtins.bool
+    """Set by the dispatcher: its certificate is that of a stateless instance."""
     extra_slots: _builtins.int
     """How many of `slots` only make up for attempts that are waiting."""
     def __init__(
@@ -246,11 +249,12 @@ class InstanceStatus(_message.Message):
         memory_percent: _builtins.float = ...,
         thinking_ms: _builtins.float = ...,
         is_dedicated: _builtins.bool = ...,
+        is_stateless: _builtins.bool = ...,
         extra_slots: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_percent", b"cpu_percent", "extra_slots", b"extra_slots", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "memory_percent", b"memory_percent", "slots", b"slots", "thinking_ms", b"thinking_ms", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_percent", b"cpu_percent", "extra_slots", b"extra_slots", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "is_stateless", b"is_stateless", "memory_percent", b"memory_percent", "slots", b"slots", "thinking_ms", b"thinking_ms", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

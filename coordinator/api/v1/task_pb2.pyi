@@ -252,7 +252,7 @@ class TaskSubmission(_message.Message):
     whatever the catalog says now. Only the cluster may set it.
     """
     instance_pool: _builtins.str
-    """For a schedule's run or a delayed child that a stateless instance wrote: the pool of the task that it held."""
+    """If a stateless instance wrote this schedule's run, delayed child or stage's input: the pool of the task it held."""
     generation: _builtins.int
     """If set, the task fails with UserErased if its user has been erased since this generation or Unix time in ms."""
     @_builtins.property
@@ -315,12 +315,15 @@ class PipelinePosition(_message.Message):
     STAGE_FIELD_NUMBER: _builtins.int
     ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
     TIMEOUT_S_FIELD_NUMBER: _builtins.int
+    INSTANCE_POOL_FIELD_NUMBER: _builtins.int
     stage: _builtins.int
     """Index of the current stage."""
     attempts_max: _builtins.int
     """The caller's override for every stage; 0 for each stage's own value."""
     timeout_s: _builtins.float
     """The caller's override for every stage; 0 for each stage's own value."""
+    instance_pool: _builtins.str
+    """The current stage's pool, once a stateless instance has held the stage. See TaskSubmission."""
     @_builtins.property
     def definition(self) -> _catalog_pb2.PipelineDefinition:
         """The pipeline as of submission, so that a deployment does not change items in flight."""
@@ -332,10 +335,11 @@ class PipelinePosition(_message.Message):
         stage: _builtins.int = ...,
         attempts_max: _builtins.int = ...,
         timeout_s: _builtins.float = ...,
+        instance_pool: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts_max", b"attempts_max", "definition", b"definition", "stage", b"stage", "timeout_s", b"timeout_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts_max", b"attempts_max", "definition", b"definition", "instance_pool", b"instance_pool", "stage", b"stage", "timeout_s", b"timeout_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -150,11 +150,11 @@ def dispatcher_of(cluster: LocalCluster, partition: str) -> tuple[str, Role]:
 
 
 @contextmanager
-def attached(cluster: LocalCluster, caller: Credentials, pool: str, name: str) -> Iterator[Any]:
-    """Attach to a pool's dispatcher as an executor, and yield its frames."""
+def attached(cluster: LocalCluster, caller: Credentials, pool: str, name: str, outbox: Any = None) -> Iterator[Any]:
+    """Attach to a pool's dispatcher as an executor, and yield its frames. `outbox` is a queue of further ones."""
     hello = dispatch_pb2.ExecutorHello(partition=f"{pool}.0", instance_id=caller.identity.id, task_names=[name])
     status = dispatch_pb2.InstanceStatus(slots=1, health="healthy")
-    outbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
+    outbox = outbox or queue.SimpleQueue()
     outbox.put(dispatch_pb2.ExecutorFrame(hello=hello, status=status))
     with connect(dispatcher_of(cluster, hello.partition), caller) as channel:
         try:
@@ -295,9 +295,14 @@ def test_an_instance_may_not_submit_a_cross_user_task(cluster: LocalCluster, poo
         client.pools.register(catalog_pb2.RegisterAppRequest(instance=own, **definitions))
     errors = {}
     with cluster.client() as client:
-        client.tasks.submit(plain, user=user)
-        with attached(cluster, joined.credentials, pool, plain) as frames:
-            held = next(each for frame in frames for each in frame.assignments if each.user == user)
+        item, outbox = client.tasks.submit(chain, user=user), queue.SimpleQueue[Any]()
+        with attached(cluster, joined.credentials, pool, plain, outbox) as frames:
+            held = next(each for frame in frames for each in frame.assignments)
+            result = dispatch_pb2.AttemptResult(task_id=held.task_id, attempt=held.attempt, result="{}")
+            result.outcome = task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
+            outbox.put(dispatch_pb2.ExecutorFrame(results=[result]))
+            wait_until(lambda: (task := client.tasks.get(item.id)).error or task.name == admin, "the next stage")
+        errors["result"] = client.tasks.get(item.id).error
         for path, name, home in (("child", admin, "admin"), ("delayed", admin, "admin"), ("pipeline", chain, pool)):
             child = task_pb2.TaskSubmission(name=name, user=user, parent_id=held.task_id, caller_id=held.task_id)
             child.idempotency_key, child.is_check, child.credential.grant = path, path == "delayed", held.grant
@@ -327,7 +332,8 @@ def test_an_instance_may_not_submit_a_cross_user_task(cluster: LocalCluster, poo
                 errors["definition"] = str(error)
         clusterctl(cluster, f"tasks undefine {chain} {plain} {admin}")
     refused = [path for path, error in errors.items() if f"tasks.pools.{pool}.cross_user_instances" in error]
-    assert refused == ([] if pool == "trusted" else ["child", "delayed", "pipeline", "schedule", "definition"]), errors
+    paths = ["result", "child", "delayed", "pipeline", "schedule", "definition"]
+    assert refused == ([] if pool == "trusted" else paths), errors
     assert pool == "untrusted" or not any(errors.values())
 
 

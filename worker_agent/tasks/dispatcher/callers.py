@@ -90,7 +90,7 @@ class Caller(NamedTuple):
         elif submission.instance_pool:
             try:
                 _check_instance(submission.name, submission.instance_pool, catalog, settings)
-            except Forbidden as error:  # A timer repeats a submission after any other kind of error.
+            except Forbidden as error:  # Timers and pipelines repeat a submission after any other kind of error.
                 raise InvalidRequest(str(error)) from None
         if self.kind not in ("token", "grant"):
             return

@@ -230,7 +230,7 @@ def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
     """Return the idempotent submission that continues a forwarding pipeline item."""
     position = task_pb2.PipelinePosition()
     position.CopyFrom(task.pipeline)
-    position.stage += 1
+    position.stage, position.instance_pool = position.stage + 1, ""
     stage, result = position.definition.stages[position.stage], task.result or "null"
     return task_pb2.TaskSubmission(
         name=stage.task,
@@ -246,6 +246,7 @@ def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
         attempts_max=position.attempts_max,
         timeout_s=position.timeout_s,
         pipeline=position,
+        instance_pool=task.pipeline.instance_pool,
         schedule=task.schedule,
         generation=task.generation,
     )

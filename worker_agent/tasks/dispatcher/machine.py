@@ -629,6 +629,8 @@ class DispatchMachine:
         if not instance.running:
             instance.heard_at_s = self._now_s
         instance.running[entry.id], entry.has_output = entry, False
+        if instance.status.is_stateless and entry.task.HasField("pipeline"):
+            entry.task.pipeline.instance_pool = entry.task.pool
         assignment = lifecycle.start_attempt(entry.task, instance.id, instance.incarnation, self._now_ms)
         self.table.update(entry, self._now_ms)
         self.table.turn.frames[instance.id].assignments.append(assignment)

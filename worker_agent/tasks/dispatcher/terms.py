@@ -27,4 +27,4 @@ def confine_frame(frame: ExecutorFrame, terms: WorkerTerms | None, weight: float
         if not 0 <= wait.until_unix_ms < 10**13 or wait.ByteSize() > CONDITION_BYTES_MAX:
             raise InvalidRequest("the frame has a wake condition that is too late or too large")
     if frame.HasField("status"):
-        status.weight, status.is_dedicated = weight, terms.dedicated
+        status.weight, status.is_dedicated, status.is_stateless = weight, terms.dedicated, True
