@@ -2,7 +2,8 @@
 
 The dispatcher's check is not enough, because pydantic has other worst cases: numbers whose hashes collide in a set or a
 dictionary, and Python's backtracking patterns. So doubtful arguments are first validated in a forked copy of this
-process, which has the app's types and can be killed.
+process, which has the app's types and can be killed. Large arguments that are valid but would still block the loop,
+or fill the memory, send their task to a process of its own.
 """
 
 from __future__ import annotations
@@ -14,8 +15,9 @@ import signal
 import sys
 import time
 import warnings
-from collections.abc import Callable
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from cachetools import TTLCache
@@ -23,15 +25,21 @@ from cachetools import TTLCache
 from coordinator.common.model.errors import InvalidArguments
 from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.common.runtime.open_files import OPEN_FILES_MAX
-from worker_agent.sdk.argument_cost import TOO_COSTLY, cpu_s_max
-from worker_agent.sdk.errors import Throttled
+from coordinator.features.blobs.reference import split_reference
+from worker_agent.sdk.argument_cost import CPU_S_MAX, TOO_COSTLY, cpu_s_max
+from worker_agent.sdk.errors import NeedsOwnProcess, Throttled
 from worker_agent.sdk.handler import Handler
 from worker_agent.sdk.invoke import invoke
+from worker_agent.sdk.runtime import Invocation
 
 PENALTY_S = 2.0
 """After a refusal, the user's other doubtful tasks wait this long without a slot. They could fill every slot."""
 BLOCKED_S_MAX = 10
 """Ends a copy that waits for a lock whose thread was not copied."""
+SHARED_ITEMS_MAX = 500_000
+"""Decoding this many small values takes a few tenths of a second and up to 100 MB."""
+USER_BYTES_MAX = 256 << 20
+"""The large arguments of one user's attempts in a shared process."""
 
 
 class ArgumentDecoder:
@@ -40,15 +48,36 @@ class ArgumentDecoder:
     def __init__(self) -> None:
         self._turns = FairLock()
         self._refused: TTLCache[str, None] = TTLCache(1_000, PENALTY_S)
+        self._held_bytes = Counter[str]()
 
-    async def decode(self, handler: Handler, arguments: str, user: str) -> dict[str, Any]:
+    @contextmanager
+    def holding(self, invocation: Invocation) -> Iterator[None]:
+        """Count an attempt's large arguments against its user within the block. Raises NeedsOwnProcess."""
+        if not (invocation.is_shared and invocation.user and (large := split_reference(invocation.arguments))):
+            yield
+            return
+        held = Counter({invocation.user: large[1].size_bytes})
+        if self._held_bytes[invocation.user] + held.total() > USER_BYTES_MAX:
+            raise NeedsOwnProcess("the user's other running tasks have large arguments too")
+        self._held_bytes += held
+        try:
+            yield
+        finally:
+            self._held_bytes -= held
+
+    async def decode(self, handler: Handler, arguments: str, user: str, is_shared: bool = False) -> dict[str, Any]:
         """Return `handler.decode(arguments)`. Raises Throttled, or InvalidArguments also if it would take long."""
         if handler.is_cheap(arguments):
             return handler.decode(arguments)
+        cpu_s = cpu_s_max(len(arguments))
         async with self._turns.hold(user):
             if user and user in self._refused:
                 raise Throttled(PENALTY_S, "the user's previous arguments took too long to validate")
-            if await _exceeds_limit(lambda: handler.decode(arguments), cpu_s_max(len(arguments))):
+            if is_shared and _has_many_items(arguments):
+                raise NeedsOwnProcess("its arguments have very many items")
+            if await _exceeds_limit(lambda: handler.decode(arguments), CPU_S_MAX if is_shared else cpu_s):
+                if is_shared and cpu_s > CPU_S_MAX:
+                    raise NeedsOwnProcess("its arguments take long to decode")
                 self._refused[user] = None
                 raise InvalidArguments(f"invalid arguments for {handler.definition.name}: {TOO_COSTLY}")
             started_s = time.thread_time()
@@ -56,6 +85,11 @@ class ArgumentDecoder:
                 return handler.decode(arguments)
             finally:
                 await asyncio.sleep(2 * (time.thread_time() - started_s))  # Leave most of the time to other tasks.
+
+
+def _has_many_items(text: str) -> bool:
+    """Return whether JSON has over SHARED_ITEMS_MAX items. Punctuation in a long string can also make this true."""
+    return len(text) > 2 * SHARED_ITEMS_MAX and sum(map(text.count, ",[{")) > SHARED_ITEMS_MAX
 
 
 async def _exceeds_limit(work: Callable[[], object], cpu_s: float) -> bool:

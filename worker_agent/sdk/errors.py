@@ -64,6 +64,13 @@ class Throttled(BaseException):
             throttles.append(self)
 
 
+class NeedsOwnProcess(Throttled):
+    """Ends an attempt whose arguments are too much for a shared handler process. The next one runs alone."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(0.001, f"{reason}, so it runs in a process of its own")
+
+
 def _delay_message(delay_s: float, reason: str) -> str:
     if not 0 < delay_s < math.inf:
         raise ValueError(f"delay_s must be a positive number, got {delay_s!r}")

@@ -85,15 +85,16 @@ class Runner:
         Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
         """
         handler, replay = self._app.handlers[invocation.name], Replay(runtime, invocation.may_resume)
-        inbox = Inbox(invocation, handler.definition.serial, runtime, replay, partial(self._decoder.decode, handler))
+        decode = partial(self._decoder.decode, handler, is_shared=invocation.is_shared)
+        inbox = Inbox(invocation, handler.definition.serial, runtime, replay, decode)
         self._inboxes[invocation.task_id, invocation.attempt] = inbox
         context = replay.waits.ctx = Context(invocation, runtime, replay, self._resources, inbox)
         span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
-        with span, replay.attempt(), closing(replay):
+        with span, replay.attempt(), closing(replay), self._decoder.holding(invocation):
             if invocation.may_resume and invocation.attempt > 1:
                 await replay.load()  # Before the handler logs what it has logged before.
             text = await load_value(blobs := TaskBlobs(runtime), invocation.arguments)
-            arguments = handler.bind(context, await self._decoder.decode(handler, text, invocation.user))
+            arguments = handler.bind(context, await decode(text, invocation.user))
             try:
                 if handler.batch_size:
                     result = await self._batchers[invocation.name].run(arguments, invocation.attempt > 1)

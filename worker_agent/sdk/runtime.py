@@ -41,6 +41,8 @@ class Invocation(NamedTuple):
     """Whether the journal may have commit points, so that it must be read before the state."""
     restarts: int = 0
     """How many earlier attempts were stopped so that the next one could take a newer message."""
+    is_shared: bool = False
+    """Whether the process may run other attempts meanwhile."""
 
 
 @dataclass(frozen=True)

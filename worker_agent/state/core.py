@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
@@ -74,8 +74,11 @@ class StateCore:
         """Latency of the writes submitted on this worker."""
         self.ordinary_write_at_s = -math.inf
         """When a write other than a blob's was last submitted, on the event loop's clock."""
-        self.over_journal_budget: Collection[str] = ()
-        """The users who may not start another task journal. The journal collector sets this."""
+        self.over_journal_budget: Mapping[str, bool] = {}
+        """The users who may not start another task journal, and whether their tasks may not write at all. The journal
+        collector sets this."""
+        self.on_task_write: Callable[[int, int], None] = lambda shard_id, size_bytes: None
+        """Called for each write that an attempt submits."""
         self.marked_users: set[str] = set()
         """The users who may be near a limit or have log rows to sweep. `Upkeep` takes them from here."""
         self._refusals = Refusals()
@@ -396,10 +399,11 @@ class StateCore:
             case AlreadyPending() | WaitFor():
                 return None
             case Accept(payload, write):
-                if request.starts_journal and request.user in self.over_journal_budget:
+                is_stopped = self.over_journal_budget.get(request.user)
+                if is_stopped is not None and (request.starts_journal or (is_stopped and request.task_name)):
                     raise QuotaExceeded(
                         f"journals that are still needed fill tasks.history_bytes_max in shard {shard.shard_id}; "
-                        "let this user's tasks finish, drop their dead letters, or raise the limit"
+                        "let this user's tasks finish or cancel them, drop their dead letters, or raise the limit"
                     )
                 if self._is_below_min_in_sync(shard):
                     raise TooFewReplicas(
@@ -411,6 +415,8 @@ class StateCore:
                     # block the shard for all users.
                     with _report_corruption(shard):
                         shard.reader.check_readable(request.user, write.keys)
+                if request.task_name:
+                    self.on_task_write(shard.shard_id, len(payload))
                 return self._acknowledged(shard, self._submit(shard, payload, write))
 
     def _is_below_min_in_sync(self, shard: HostedShard) -> bool:

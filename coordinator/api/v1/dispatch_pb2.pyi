@@ -274,6 +274,7 @@ class AttemptResult(_message.Message):
     THROTTLE_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
     STEPS_ASIDE_FIELD_NUMBER: _builtins.int
+    ISOLATE_FIELD_NUMBER: _builtins.int
     WAIT_FIELD_NUMBER: _builtins.int
     CONSUMED_SIGNALS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
@@ -299,6 +300,8 @@ class AttemptResult(_message.Message):
     """Model tokens charged to the attempt."""
     steps_aside: _builtins.bool
     """Set with INTERRUPTED if the task goes to the end of its user's line. Otherwise it starts again at once."""
+    isolate: _builtins.bool
+    """Set with RELEASED if its arguments would hold up or crowd out the other tasks of a shared handler process."""
     generation: _builtins.int
     """That of the assignment. A new task can have the id and attempt number of an erased one."""
     @_builtins.property
@@ -328,13 +331,14 @@ class AttemptResult(_message.Message):
         throttle: Global___ThrottleScope.ValueType = ...,
         tokens: _builtins.float = ...,
         steps_aside: _builtins.bool = ...,
+        isolate: _builtins.bool = ...,
         wait: _task_pb2.WakeCondition | None = ...,
         consumed_signals: _abc.Iterable[_builtins.str] | None = ...,
         generation: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "attempt", b"attempt", "consumed_signals", b"consumed_signals", "error", b"error", "generation", b"generation", "outcome", b"outcome", "outputs", b"outputs", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens", "unused_steps", b"unused_steps", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "attempt", b"attempt", "consumed_signals", b"consumed_signals", "error", b"error", "generation", b"generation", "isolate", b"isolate", "outcome", b"outcome", "outputs", b"outputs", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens", "unused_steps", b"unused_steps", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015

@@ -621,6 +621,7 @@ class Task(_message.Message):
     INTERRUPTION_FIELD_NUMBER: _builtins.int
     INTERRUPTIONS_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
+    ISOLATE_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -695,6 +696,8 @@ class Task(_message.Message):
     """Attempts that were interrupted."""
     restarts: _builtins.int
     """Those of them after which it kept its place, to take the newer message."""
+    isolate: _builtins.bool
+    """An attempt has crashed or asked for it, so each further one runs alone in a handler process."""
     schedule: _builtins.str
     """See TaskSubmission."""
     generation: _builtins.int
@@ -778,12 +781,13 @@ class Task(_message.Message):
         interruption: Global___Interruption | None = ...,
         interruptions: _builtins.int = ...,
         restarts: _builtins.int = ...,
+        isolate: _builtins.bool = ...,
         schedule: _builtins.str = ...,
         generation: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation", "interruption", b"interruption", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "generation", b"generation", "has_deadline", b"has_deadline", "has_left_line", b"has_left_line", "has_waited", b"has_waited", "id", b"id", "interruption", b"interruption", "interruptions", b"interruptions", "is_keyed", b"is_keyed", "is_surplus", b"is_surplus", "name", b"name", "next_task_id", b"next_task_id", "output_offset", b"output_offset", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signal_ids", b"signal_ids", "signals", b"signals", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "generation", b"generation", "has_deadline", b"has_deadline", "has_left_line", b"has_left_line", "has_waited", b"has_waited", "id", b"id", "interruption", b"interruption", "interruptions", b"interruptions", "is_keyed", b"is_keyed", "is_surplus", b"is_surplus", "isolate", b"isolate", "name", b"name", "next_task_id", b"next_task_id", "output_offset", b"output_offset", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signal_ids", b"signal_ids", "signals", b"signals", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015

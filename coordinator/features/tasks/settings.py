@@ -111,6 +111,9 @@ class TaskSettings:
     history_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 268_435_456
     """Budget for each partition's finished tasks and, separately, for each shard's journals. Beyond it, the oldest
     finished tasks are deleted early. Dead letters do not count against a partition's budget."""
+    user_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 134_217_728
+    """Size of one user's unfinished tasks and dead letters in a partition at which further submissions and signals are
+    refused. Tasks without a user share eight times this. Values that are stored as blobs do not count."""
     queues: QueueSettings = field(default_factory=QueueSettings)
     pools: tuple[PoolSettings, ...] = ()
 

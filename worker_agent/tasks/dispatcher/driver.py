@@ -407,7 +407,8 @@ class Dispatcher:
         table = self.machine.table
         async for task in self.records.unfinished():
             self.machine.recover(task)
-        table.dead = await self.records.dead_letters()
+        for task_id, letter in (await self.records.dead_letters()).items():
+            table.add_dead(task_id, letter)
         for _ in range(0, len(table.entries), model.BATCH_TASKS_MAX):
             table.place_recovered(self.clock.wall_ms(), model.BATCH_TASKS_MAX)
             await asyncio.sleep(0)

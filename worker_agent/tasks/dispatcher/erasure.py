@@ -72,7 +72,7 @@ class Erasures:
             if erased := [each for each in tasks if self._generations.is_erased(each)]:
                 await self._records.delete(store, erased)
                 for task in erased:
-                    self._table.dead.pop(task.id, None)
+                    self._table.pop_dead(task.id)
         if self._cursors or self._pass_total != self._generations.total:
             return True
         for store in self._stores():

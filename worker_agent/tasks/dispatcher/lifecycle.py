@@ -98,7 +98,7 @@ def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -
     return dispatch_pb2.TaskAssignment(
         task_id=task.id,
         attempt=number,
-        isolate=any(attempt.outcome == task_pb2.ATTEMPT_OUTCOME_CRASHED for attempt in task.attempts),
+        isolate=task.isolate,
         name=task.name,
         user=task.user,
         arguments=task.arguments,
@@ -171,6 +171,7 @@ def end_attempt(
     attempt.finished_unix_ms, attempt.outcome, attempt.tokens = now_ms, result.outcome, result.tokens
     attempt.error, task.outputs = result.error[:ERROR_CHARS_MAX], max(task.outputs, result.outputs)
     task.ClearField("interruption")
+    task.isolate |= result.isolate or result.outcome == task_pb2.ATTEMPT_OUTCOME_CRASHED
     if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
         # The next stage's id derives from this time, so a stage that is submitted again finds the same successor.
         task.submitted_unix_ms = result.submitted_unix_ms or task.submitted_unix_ms

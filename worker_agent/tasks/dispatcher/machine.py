@@ -100,7 +100,7 @@ class DispatchMachine:
     ) -> None:
         """Create an empty machine. `offline_queues` maps each queue whose records are unreadable to the reason."""
         self.pool = settings.pool(pool)
-        self.table = TaskTable(brokered_queues, is_partial=bool(offline_queues))
+        self.table = TaskTable(brokered_queues, bool(offline_queues), settings.user_bytes_max)
         self.generations = Generations()
         self.instances: dict[str, Instance] = {}
         self.problems = dict(offline_queues or {})
@@ -162,6 +162,7 @@ class DispatchMachine:
             return False
         if entry.queue in self.problems:
             raise BackendUnavailable(f"queue {entry.queue} is unavailable: {self.problems[entry.queue]}")
+        table.holdings.check_task(task)
         self._check_room(entry)
         table.add(entry, self._now_ms)
         self._submitters = [self._submitters[self._submitters[1][0] != entry.user], (entry.user, self._now_s)]
@@ -179,8 +180,8 @@ class DispatchMachine:
             waiting = sum(table.stage_counts[entry.stage, phase] for phase in WAITING_PHASES)
             if position.stage and waiting >= buffer:
                 waiting -= self._count_behind_waiters(entry.stage).total()
-            if position.stage and entry.is_serial:
-                self._check_line(entry, buffer - waiting)
+            if position.stage:
+                waiting -= self._check_line(entry, buffer, waiting)
             limits.append((entry.stage, buffer, waiting))
         for name, limit, size in limits:
             # Refusing a later stage holds up all users of the stage before it, so only a full buffer does that.
@@ -195,11 +196,21 @@ class DispatchMachine:
                     problem = f"queue {name} of pool {self.pool.name} is full{whom} ({size} tasks); {advice}"
                 raise QueueFull(problem)
 
-    def _check_line(self, entry: Entry, room: int) -> None:
-        """Keep a user's serial items to half of a later stage's buffer, because more slots would not drain them."""
-        size = self.table.user_sizes[entry.stage, entry.user]
-        if 0 < room <= size and room <= size - self._count_behind_waiters(entry.stage)[entry.user]:
+    def _check_line(self, entry: Entry, buffer: int, waiting: int) -> int:
+        """Keep the items of one user that more slots would not drain to half of a later stage's buffer.
+
+        Items can also be held back after they were accepted. Return how many of those do not count against others.
+        """
+        held, room = self.table.held_items[entry.stage], buffer - waiting
+        size = self.table.user_sizes[entry.stage, entry.user] if entry.is_serial else held[entry.user]
+        if size < room:
+            return 0
+        behind = self._count_behind_waiters(entry.stage)
+        if room <= 0 and (largest := (held - behind).most_common(1)):
+            room += max(0, largest[0][1] - (buffer + 1) // 2)
+        if 0 < room <= size - behind[entry.user]:
             raise QuotaExceeded(f"pipeline stage {entry.name} has {size} waiting items of this user")
+        return room - (buffer - waiting)
 
     def _count_behind_waiters(self, stage: str) -> Counter[str]:
         """Count, by user, a stage's items that are in line behind one that awaits a result.
@@ -224,8 +235,9 @@ class DispatchMachine:
             task.cancel_requested = True
             self._end_waiting(entry, lifecycle.CANCELLED, lifecycle.CANCEL_REASON)
         else:
-            task.cancel_requested = True
-            self.table.turn.changed[task_id] = task
+            if not task.cancel_requested:
+                task.cancel_requested = True
+                self.table.turn.changed[task_id] = task
             if entry.phase is Phase.RUNNING:
                 self._send_cancel(task)
         return task
@@ -437,6 +449,7 @@ class DispatchMachine:
             if instance.is_connected:
                 self._balancer.record(instance.id, duration_ms, succeeded, self._now_s, entry.user)
         lifecycle.end_attempt(entry.task, result, self._now_ms, self._settings, self._rng)
+        self.table.holdings.shorten_history(entry.task)
         if result.steps_aside and entry.task.state == lifecycle.WAITING:
             self.table.step_aside(entry, self._now_ms)
         self.table.update(entry, self._now_ms)
@@ -699,7 +712,7 @@ class DispatchMachine:
                 holder = self.instances[entry.task.attempts[-1].instance_id]
                 return "" if holder.is_connected else f"instance {holder.id} is disconnected; its lease has not ended"
             case Phase.FORWARDING | Phase.THROTTLED if entry.user in self._user_refusals[entry.stage].values():
-                return "back pressure: the next stage has a long line of this user's items"
+                return "back pressure: the next stage has a long line of this user's waiting or dead items"
             case Phase.FORWARDING:
                 return self._back_pressure(entry.stage)
             case Phase.TAKEN:

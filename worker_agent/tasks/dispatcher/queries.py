@@ -27,6 +27,9 @@ from worker_agent.tasks.journal.layout import LINES, STEPS, Address
 from worker_agent.tasks.journal.output import OutputReader
 
 OUTPUT_POLL_S = 5.0
+LIST_PAGE_BYTES = 256 << 10
+LIST_BYTES_PER_S = 32 << 20
+"""The rate at which one user's listing reads large records."""
 UNLIMITED = Scope()
 
 Item = TypeVar("Item", Entry, Task)
@@ -205,6 +208,8 @@ async def list_tasks(
         )
 
     dead, table = dead_letter_ids(dispatcher, queue), dispatcher.machine.table
+    if owner := user or scope.user:
+        dead = [each for each in dead if table.dead[each].holding.user == owner]
     # Memory does not tell whether an uncommitted task matches, so each of them is looked up in storage.
     uncommitted = dispatcher.uncommitted()
     # The entries are nearly in order, so sorting them is cheaper than calling `matches` on each.
@@ -224,12 +229,16 @@ async def list_tasks(
     found: dict[str, Task] = {}
     for ids in sources:
         enough = len(found) + limit
-        for start in range(0, len(ids), PAGE_ROWS):
-            page = await _find(dispatcher, ids[start : start + PAGE_ROWS])
+        start, rows = 0, 2
+        while start < len(ids):
+            page = await _find(dispatcher, ids[start : start + rows])
+            # Records can be large, and are read on the loop that serves shards.
+            size_bytes = sum(task.ByteSize() for task in page.values())
+            start, rows = start + rows, 2 if size_bytes > LIST_PAGE_BYTES else min(2 * rows, PAGE_ROWS)
             found |= {task.id: _summary(_explain(dispatcher, task)) for task in page.values() if matches(Entry(task))}
             if len(found) > enough:
                 break
-            await asyncio.sleep(0)
+            await asyncio.sleep(size_bytes / LIST_BYTES_PER_S if scope.user and size_bytes > LIST_PAGE_BYTES else 0)
     is_truncated = len(found) > limit or table.is_partial or model.LIST_TASKS_MAX in map(len, sources)
     tasks = heapq.nlargest(limit, found.values(), lambda task: task.sequence)
     return task_pb2.ListTasksResponse(tasks=tasks, is_truncated=is_truncated)

@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import CLASSES, Priority
+from worker_agent.tasks.dispatcher.holdings import Holding
 
 AGEING_CLAIMS = 9
 
@@ -38,7 +39,7 @@ class Phase(enum.IntEnum):
     """Parked behind its flow's gate; see throttles.py."""
     READY = enum.auto()
     SUSPENDED = enum.auto()
-    """Waiting for a time, a signal or a child. It counts against no limit; see waits.py."""
+    """Waiting for a time, a signal or a child. Only its bytes count against a limit; see waits.py."""
     RUNNING = enum.auto()
     FORWARDING = enum.auto()
     SEALING = enum.auto()
@@ -48,6 +49,8 @@ class Phase(enum.IntEnum):
 
 WAITING_PHASES = (Phase.DELAYED, Phase.SERIAL, Phase.PUBLISHED, Phase.THROTTLED, Phase.READY)
 """The phases in which a task is queued."""
+HELD_PHASES = (Phase.DELAYED, Phase.SERIAL, Phase.THROTTLED)
+"""Those of them in which a free slot would not start it."""
 
 
 class Entry:
@@ -57,6 +60,7 @@ class Entry:
         "due_ms",
         "expires_ms",
         "has_output",
+        "holding",
         "id",
         "is_serial",
         "name",
@@ -72,7 +76,7 @@ class Entry:
     def __init__(self, task: Task) -> None:
         self.id = task.id
         self.name = sys.intern(task.name)
-        self.user = task.user
+        self.user = sys.intern(task.user)
         self.priority = task.priority
         self.queue = CLASSES[task.priority].queue
         self.sequence = task.sequence
@@ -84,6 +88,7 @@ class Entry:
         if task.HasField("pipeline"):
             self.stage = sys.intern(f"{task.pipeline.definition.name}/{task.pipeline.stage}")
         self.has_output = False
+        self.holding: Holding | None = None
         self.phase: Phase | None = None
         self.record: Task | None = task
         """None only while the task is waiting and its stored record is current."""

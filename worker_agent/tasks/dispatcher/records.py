@@ -2,7 +2,7 @@
 
     open/ID              an unfinished task
     done/ID              a finished task
-    dead/ID              "FINISHED_MS PRIORITY" of a dead letter
+    dead/ID              "FINISHED_MS PRIORITY BYTES USER" of a dead letter
     finished/TIME/ID     the ids that finished in one commit, for listing; TIME counts down
     forwarded/TIME/ID    the same for pipeline stages, which are kept longer because they lead to the item's outcome
     expired/TIME/ID      the same for one expired task, so that a replay can remove it
@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sys
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from itertools import product
@@ -30,6 +31,7 @@ from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.options import DAY_S
 from coordinator.features.tasks.model import BATCH_TASKS_MAX, CLASSES, FINAL_STATES, Priority, batches
 from worker_agent.tasks.backends.interface import RecordStore
+from worker_agent.tasks.dispatcher.holdings import Holding
 from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, EXPIRED, FAILED, FORWARDED, SUCCEEDED
 from worker_agent.tasks.dispatcher.table import DeadLetter, Turn
 
@@ -133,7 +135,8 @@ class Records:
             task.is_surplus = self._charge_user(task)
             rows[OPEN + task_id], rows[DONE + task_id] = None, task.SerializeToString()
             if task.state == FAILED:
-                rows[DEAD + task_id] = b"%d %d" % (task.finished_unix_ms, task.priority)
+                size_bytes = Holding.of(task).size_bytes
+                rows[DEAD + task_id] = f"{task.finished_unix_ms} {task.priority} {size_bytes} {task.user}".encode()
             elif task.state == EXPIRED:
                 group = _Group.of(EXPIRED_INDEX, task.finished_unix_ms, [task])
                 rows |= group.rows()
@@ -220,9 +223,14 @@ class Records:
         letters = {}
         for store in self.stores:
             async for key, value in scan_rows(store, DEAD):
-                finished_ms, priority = map(int, value.split())
-                if self._owns(store, Priority(priority)):
-                    letters[key.removeprefix(DEAD)] = DeadLetter(finished_ms, Priority(priority))
+                task_id, (finished_ms, priority, *held) = key.removeprefix(DEAD), value.decode().split(" ", 3)
+                if not self._owns(store, Priority(int(priority))):
+                    continue
+                if held:
+                    holding = Holding(sys.intern(held[1]), int(held[0]))
+                else:  # An earlier release wrote the row.
+                    holding = Holding.of(Task.FromString((await store.read([DONE + task_id]))[0] or b""))
+                letters[task_id] = DeadLetter(int(finished_ms), Priority(int(priority)), holding)
         return letters
 
     async def newest_ids(self, index: str, limit: int) -> list[str]:

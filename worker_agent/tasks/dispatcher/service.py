@@ -97,6 +97,8 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
 
     async def SignalTask(self, request: task_pb2.SignalTaskRequest, context: Context) -> task_pb2.SignalTaskResponse:
         caller = await self._caller(request, context, "SignalTask")
+        if caller.kind != "shard worker":
+            request.signal.ClearField("sent_unix_ms")
         if request.signal.ByteSize() > PARSED_HERE_BYTES:
             await asyncio.to_thread(check_signal, request.signal)
         else:

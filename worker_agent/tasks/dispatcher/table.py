@@ -22,7 +22,8 @@ from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptPause, Dispatc
 from coordinator.api.v1.task_pb2 import Task, TaskWaits
 from coordinator.features.tasks.model import CLASSES, FINAL_STATES, Priority
 from worker_agent.tasks.dispatcher import lifecycle
-from worker_agent.tasks.dispatcher.queues import WAITING_PHASES, Entry, Phase, ReadyQueues
+from worker_agent.tasks.dispatcher.holdings import Holding, Holdings
+from worker_agent.tasks.dispatcher.queues import HELD_PHASES, WAITING_PHASES, Entry, Phase, ReadyQueues
 from worker_agent.tasks.dispatcher.throttles import FlowGates
 
 CACHED_TASKS_MAX = 2_000
@@ -37,6 +38,7 @@ class DeadLetter(NamedTuple):
 
     finished_ms: int
     priority: Priority
+    holding: Holding
 
 
 @dataclass(slots=True)
@@ -74,11 +76,12 @@ class Turn:
 class TaskTable:
     """Keeps the indexes consistent with the task records, and collects the changes in `turn`."""
 
-    def __init__(self, brokered_queues: Collection[str], is_partial: bool) -> None:
+    def __init__(self, brokered_queues: Collection[str], is_partial: bool, user_bytes_max: int) -> None:
         self.is_partial = is_partial
         """A record store is offline, so tasks may exist that the table does not know."""
         self.entries: dict[str, Entry] = {}
         self.dead: dict[str, DeadLetter] = {}
+        self.holdings = Holdings(user_bytes_max)
         self.ready = ReadyQueues()
         self.gates = FlowGates(self.entries)
         self.class_counts: Counter[tuple[Priority, Phase | None]] = Counter()
@@ -87,6 +90,8 @@ class TaskTable:
         self.user_sizes: Counter[tuple[str, str]] = Counter()
         """By queue and user, the unfinished tasks that are not suspended; by stage and user, the queued ones; by "" and
         user, the running ones."""
+        self.held_items: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        """By stage and user, the queued items that a free slot would not start."""
         self.pauses: dict[Entry, AttemptPause] = {}
         """The last report of each running attempt that has waited."""
         self.parents: dict[str, TaskWaits] = {}
@@ -111,6 +116,7 @@ class TaskTable:
     def recover(self, task: Task) -> Entry:
         """Add a stored unfinished task. Call `place_recovered` after the last one."""
         entry = self.entries[task.id] = Entry(task)
+        self.measure(entry)
         self._sequence = max(self._sequence, entry.sequence)
         is_waiting = task.state == lifecycle.WAITING
         is_taken = task.state == lifecycle.TAKEN
@@ -145,7 +151,25 @@ class TaskTable:
         """Add a waiting task behind all others."""
         self._number(entry, now_ms)
         self.entries[entry.id] = entry
+        self.measure(entry)
         self.update(entry, now_ms)
+
+    def measure(self, entry: Entry) -> None:
+        """Count a record's current size against its user. The end of a turn does this for all that have changed."""
+        old, entry.holding = entry.holding, Holding.of(entry.task)
+        self.holdings.replace(old, entry.holding)
+
+    def add_dead(self, task_id: str, letter: DeadLetter) -> None:
+        """Index a dead letter."""
+        self.pop_dead(task_id)
+        self.dead[task_id] = letter
+        self.holdings.replace(None, letter.holding)
+
+    def pop_dead(self, task_id: str) -> DeadLetter | None:
+        """Take a dead letter out of the index, if it is there."""
+        if letter := self.dead.pop(task_id, None):
+            self.holdings.replace(letter.holding, None)
+        return letter
 
     def _number(self, entry: Entry, now_ms: int) -> None:
         # The clock keeps the order across a store that is offline, whose sequences are unknown.
@@ -217,8 +241,8 @@ class TaskTable:
 
     def remove_replayable(self, task: Task) -> bool:
         """Delete a stored dead letter or expired task. Return False if the task is neither."""
-        if task.id in self.dead:
-            self.turn.removed_dead[task.id] = self.dead.pop(task.id)
+        if letter := self.pop_dead(task.id):
+            self.turn.removed_dead[task.id] = letter
         elif task.state == lifecycle.EXPIRED:
             self.turn.removed_expired[task.id] = copy(task)
         else:
@@ -291,6 +315,8 @@ class TaskTable:
         turn, self.turn = self.turn, Turn()
         is_crowded = len(self.entries) > CACHED_TASKS_MAX
         for task_id, task in turn.changed.items():
+            if task.state not in FINAL_STATES:
+                self.measure(self.entries[task_id])
             if task.state == lifecycle.WAITING and (
                 is_crowded or task.HasField("wait") or task.ByteSize() > CACHED_RECORD_BYTES_MAX
             ):
@@ -358,8 +384,9 @@ class TaskTable:
     def _remove(self, entry: Entry, now_ms: int) -> None:
         self._set_phase(entry, None)
         del self.entries[entry.id]
+        self.holdings.replace(entry.holding, None)
         if entry.task.state == lifecycle.FAILED:
-            self.dead[entry.id] = DeadLetter(now_ms, entry.priority)
+            self.add_dead(entry.id, DeadLetter(now_ms, entry.priority, Holding.of(entry.task)))
         self.leave_line(entry, now_ms)
         for message in self.taken_by(entry.id):
             self.turn.checks[message.id] = message.task
@@ -375,6 +402,10 @@ class TaskTable:
             self.stage_counts[entry.stage, entry.phase] -= 1
             self.stage_counts[entry.stage, phase] += 1
             self._count_user(entry.stage, entry.user, (phase in WAITING_PHASES) - (entry.phase in WAITING_PHASES))
+            held = self.held_items[entry.stage]
+            held[entry.user] += (phase in HELD_PHASES) - (entry.phase in HELD_PHASES)
+            if not held[entry.user]:
+                del held[entry.user]
         change = (phase not in _UNCOUNTED) - (entry.phase not in _UNCOUNTED)
         self.queue_sizes[entry.queue] += change
         self._count_user(entry.queue, entry.user, change)

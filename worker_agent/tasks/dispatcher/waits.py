@@ -21,7 +21,7 @@ from worker_agent.tasks.dispatcher.table import TaskTable
 
 
 def add_signal(table: TaskTable, task: Task, signal: TaskSignal, now_ms: int) -> None:
-    """Buffer a signal and pass it on, unless the task has had it. Raises TaskFinished or TooManySignals."""
+    """Buffer a signal and pass it on, unless the task has had it. Raises TaskFinished or QueueFull."""
     if signal.id in task.signal_ids or any(each.id == signal.id for each in task.signals):
         return
     if task.state in FINAL_STATES or task.state == lifecycle.SEALING:
@@ -31,8 +31,11 @@ def add_signal(table: TaskTable, task: Task, signal: TaskSignal, now_ms: int) ->
     pause = table.pauses.get(entry)
     is_awaited = signal.name in (pause.wait if pause else task.wait).signals
     check_room(task.id, task.signals, signal, is_awaited)
+    if not signal.sent_unix_ms:  # Otherwise an earlier pipeline stage has accepted it.
+        table.holdings.check_signal(entry.user, is_awaited)
     task.signals.append(signal)
     task.signals[-1].sent_unix_ms = now_ms
+    table.measure(entry)
     table.turn.changed[task.id] = task
     if entry.phase is Phase.RUNNING:
         table.turn.notice(task).signals.append(task.signals[-1])

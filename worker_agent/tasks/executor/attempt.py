@@ -153,6 +153,7 @@ class Attempt:
         self.pause = Pause(assignment, self._journals.clock, self._on_pause)
         self._calls: set[asyncio.Task[Any]] = set()
         self.key = (assignment.task_id, assignment.attempt)
+        self.user = assignment.user
         self.quotas = AttemptQuotas(services.quotas, assignment, lambda: self.grant)
         self.awaited_children = 0
         self.task = asyncio.create_task(self._run())
@@ -246,7 +247,8 @@ class Attempt:
             await self.quotas.allocate()
             if assignment.attempt > 1 or assignment.is_keyed:
                 await self._journal.open()
-            process = await (supervisor.pick_isolated() if assignment.isolate else supervisor.pick(self._stream.pool))
+            pool = self._stream.pool
+            process = await (supervisor.pick_isolated(self.user) if assignment.isolate else supervisor.pick(pool))
         except (QuotaTooSmall, QuotaExceeded, AlreadyEnded):
             raise
         except CoordinatorError as error:
@@ -308,6 +310,7 @@ class Attempt:
             trace_context,
             self._journal.may_have_steps,
             assignment.restarts,
+            not assignment.isolate,
         )
 
     def _on_pause(self) -> None:

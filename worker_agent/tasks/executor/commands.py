@@ -21,6 +21,7 @@ class HandlerResult:
     throttle: dispatch_pb2.ThrottleScope.ValueType = dispatch_pb2.THROTTLE_SCOPE_UNSPECIFIED
     unused_steps: tuple[str, ...] = ()
     """Names of recorded steps that the attempt did not ask for."""
+    isolate: bool = False
 
 
 RunResult: TypeAlias = tuple[HandlerResult, Changes]

@@ -22,7 +22,7 @@ from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.process.confinement import memory
 from worker_agent.sdk import metrics
 from worker_agent.sdk.app import App
-from worker_agent.sdk.errors import PermanentError, RetryAfter, StateChanged, Suspended, Throttled
+from worker_agent.sdk.errors import NeedsOwnProcess, PermanentError, RetryAfter, StateChanged, Suspended, Throttled
 from worker_agent.sdk.loader import load_app, locate_error
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
 from worker_agent.sdk.resources import SdkSettings
@@ -147,6 +147,8 @@ class _Service:
             result, changes, unused = await self._runner.run(invocation, _RemoteRuntime(self.channel, number))
         except StateChanged as error:
             return HandlerResult(task_pb2.ATTEMPT_OUTCOME_RELEASED, error=_valid_unicode(str(error))), Changes()
+        except NeedsOwnProcess as error:
+            return HandlerResult(task_pb2.ATTEMPT_OUTCOME_RELEASED, error=str(error), isolate=True), Changes()
         except Suspended:
             return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUSPENDED), Changes()
         except BaseException as error:

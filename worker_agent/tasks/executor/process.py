@@ -71,6 +71,8 @@ def _prefer_to_kill(process_id: int) -> None:
 class RunningAttempt(Protocol):
     """The part of `Attempt` that its process and the supervisor use."""
 
+    user: str
+
     @property
     def is_waiting(self) -> bool: ...
 

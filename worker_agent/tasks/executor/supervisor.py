@@ -2,6 +2,7 @@
 
 Attempts normally share a process, so a crash ends all of them and does not show which one caused it. Each of those
 tasks runs its later attempts alone in a process. A task that always crashes thus costs another at most one attempt.
+A task whose arguments are too much for a shared process runs alone too.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from weakref import WeakValueDictionary
 
 from coordinator.api.v1 import catalog_pb2
 from coordinator.common.config.settings import WorkerSettings
@@ -62,6 +64,7 @@ class Supervisor:
         self._keepers: list[asyncio.Task[None]] = []
         self._isolated: list[HandlerProcess] = []
         self._isolating = asyncio.Lock()
+        self._isolating_users: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def load(self) -> tuple[catalog_pb2.RegisterAppRequest, dict[str, tuple[int, int]]]:
         """Import the app in the first process. See `HandlerProcess.load`."""
@@ -124,8 +127,21 @@ class Supervisor:
             await self._changed.wait()
         return min(usable, key=lambda process: len(process.attempts))
 
-    async def pick_isolated(self) -> HandlerProcess:
-        """Return a process for one attempt alone, which must start without yielding. Raises ConfigError."""
+    async def pick_isolated(self, user: str = "") -> HandlerProcess:
+        """Return a process for one attempt alone, which must start without yielding. Raises ConfigError.
+
+        Users take turns, and none gets all of these processes.
+        """
+        async with self._isolating_users.setdefault(user, asyncio.Lock()):
+            while user and self._isolated_users().count(user) >= ISOLATED_MAX - 1:  # noqa: ASYNC110
+                await asyncio.sleep(ISOLATED_POLL_S)
+            return await self._pick_isolated()
+
+    def _isolated_users(self) -> list[str]:
+        """Return the user of each isolated attempt that is not waiting."""
+        return [each.user for process in self._isolated for each in process.attempts.values() if not each.is_waiting]
+
+    async def _pick_isolated(self) -> HandlerProcess:
         async with self._isolating:
             while True:
                 if self._isolated:  # A short attempt frees its process sooner than a new one can start.
@@ -133,8 +149,7 @@ class Supervisor:
                 self._isolated = [process for process in self._isolated if not process.retired.is_set()]
                 if idle := next((process for process in self._isolated if not process.attempts), None):
                     return idle
-                attempts = (attempt for process in self._isolated for attempt in process.attempts.values())
-                if sum(not attempt.is_waiting for attempt in attempts) < ISOLATED_MAX:
+                if len(self._isolated_users()) < ISOLATED_MAX:
                     break
             process = await self._start_process()
             self._isolated.append(process)

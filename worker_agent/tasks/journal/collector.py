@@ -3,7 +3,8 @@
 A journal goes once it is older than `result_ttl_s` and its record has expired. While a shard's journals exceed
 `history_bytes_max`, younger ones go too, from the users who have the most. If that is not enough, those users cannot
 start new journals. A journal always stays while its task, or the task that called it, can run again, and the budget
-takes none within `LEASES_KEPT` leases of its end.
+takes none within `LEASES_KEPT` leases of its end. A shard is checked out of turn whenever tasks have written a part of
+its budget, and a user who is far beyond it cannot add to open journals either.
 
 Tasks that wait for months keep their journals open. A shard with many of them is therefore passed over while it has
 few writes, unless a sample shows that records are lost.
@@ -16,7 +17,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol, TypeAlias
 
@@ -43,6 +46,12 @@ INTERVAL_S_MAX = 60.0
 PAGE_ROWS = 200
 BUDGET_SHARE = 0.9
 """Collection under pressure stops at this share of the budget."""
+CHECKED_SHARE = 1 / 8
+"""A shard is checked as soon as tasks have written this share of its budget."""
+STOPPED_BUDGETS = 4
+"""The size at which a user's open journals stop growing. Below it, they may grow so that their tasks can finish."""
+RECHECK_S = 10.0
+"""How often a shard that refuses users is checked."""
 LEASES_KEPT = 6
 """Until then a journal must fence a first attempt whose write is late, or whose record a broker brings back."""
 JOURNAL_OVERHEAD_BYTES = 200
@@ -95,7 +104,7 @@ class _Pass:
     is_empty: bool = False
     """Whether it found no journals at all."""
     skipped: int = 0
-    over_budget: set[str] = field(default_factory=set)
+    over_budget: dict[str, bool] = field(default_factory=dict)
 
     def add(self, task_ids: Iterable[str]) -> None:
         for task_id in task_ids:
@@ -123,32 +132,63 @@ class Collector:
         self._queues = queues
         self._settings = settings
         self._passes: dict[int, _Pass] = {}
+        self._written_bytes = Counter[int]()
+        self._due: set[int] = set()
+        self._has_due = asyncio.Event()
+        core.on_task_write = self._on_task_write
+
+    def _on_task_write(self, shard_id: int, size_bytes: int) -> None:
+        self._written_bytes[shard_id] += size_bytes
+        if self._written_bytes[shard_id] >= CHECKED_SHARE * self._settings.history_bytes_max:
+            self._due.add(shard_id)
+            self._has_due.set()
 
     async def run(self) -> None:
         """Collect periodically until cancelled."""
+        loop, interval_s = asyncio.get_running_loop(), min(INTERVAL_S_MAX, self._settings.result_ttl_s / 2)
+        pass_at_s = loop.time() + interval_s
         while True:
-            await asyncio.sleep(min(INTERVAL_S_MAX, self._settings.result_ttl_s / 2))
+            delay_s = pass_at_s - loop.time()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(delay_s, RECHECK_S) if self._core.over_journal_budget else delay_s):
+                    await self._has_due.wait()
+            self._has_due.clear()
+            due, self._due = self._due | {each for each, last in self._passes.items() if last.over_budget}, set()
             try:
-                await self.collect()
+                if loop.time() < pass_at_s:
+                    await self.collect(due)
+                else:
+                    try:
+                        await self.collect()
+                    finally:
+                        pass_at_s = loop.time() + interval_s
             except Exception:
                 _log.exception("internal error while collecting task journals")
 
-    async def collect(self) -> None:
-        """Make one pass over the shards. What fails is left for the next pass."""
-        over_budget: set[str] = set()
+    async def collect(self, only: Collection[int] | None = None) -> None:
+        """Make one pass over all shards, or `only` some. What fails is left for the next pass."""
         previous, self._passes = self._passes, {}
         for shard in self._shards():
+            last = previous.get(shard.shard_id)
+            if only is not None and shard.shard_id not in only:
+                self._passes |= {shard.shard_id: last} if last else {}
+                continue
+            written_bytes = self._written_bytes.pop(shard.shard_id, 0)
+            is_busy = written_bytes >= CHECKED_SHARE * self._settings.history_bytes_max
             try:
-                if (last := previous.get(shard.shard_id)) and await self._may_skip(shard, last):
+                if last and not is_busy and await self._may_skip(shard, last):
                     self._passes[shard.shard_id] = last
                     last.skipped += 1
                     continue
                 current = self._passes[shard.shard_id] = _Pass(shard.epoch, _reader(shard).applied())
                 current.over_budget = await self._collect_shard(shard)
-                over_budget |= current.over_budget
+                if current.over_budget and not (last and last.over_budget):
+                    _log.warning("shard %d: needed journals exceed tasks.history_bytes_max", shard.shard_id)
             except CoordinatorError:
                 self._passes.pop(shard.shard_id, None)
-        self._core.over_journal_budget = over_budget
+        self._core.over_journal_budget = {
+            user: is_stopped for each in self._passes.values() for user, is_stopped in each.over_budget.items()
+        }
 
     async def _may_skip(self, shard: HostedShard, last: _Pass) -> bool:
         if last.is_empty and (last.epoch, last.applied) == (shard.epoch, _reader(shard).applied()):
@@ -162,8 +202,8 @@ class Collector:
             return False
         return NO_RECORD not in (await self._queues.states(last.sample)).values()
 
-    async def _collect_shard(self, shard: HostedShard) -> set[str]:
-        """Collect one shard, and return the users who must not start new journals."""
+    async def _collect_shard(self, shard: HostedShard) -> dict[str, bool]:
+        """Collect one shard, and return its part of `StateCore.over_journal_budget`."""
         usage: dict[str, int] = {}
         after = ""
         while owners := _reader(shard).users(after, PAGE_ROWS):
@@ -178,16 +218,15 @@ class Collector:
         self._passes[shard.shard_id].is_empty = not usage
         budget_bytes = self._settings.history_bytes_max
         if sum(usage.values()) <= budget_bytes:
-            return set()
+            return {}
         share_bytes = fair_share(usage.values(), round(BUDGET_SHARE * budget_bytes))
         heavy = {owner for owner, used_bytes in usage.items() if used_bytes > share_bytes}
         for owner in heavy:
             await self._collect_owner(shard, owner, usage[owner] - share_bytes)
             usage[owner] = _journal_bytes(shard, owner)
         if sum(usage.values()) <= budget_bytes:
-            return set()
-        _log.warning("shard %d: journals that are still needed exceed tasks.history_bytes_max", shard.shard_id)
-        return {owner for owner in heavy if usage[owner] > share_bytes}
+            return {}
+        return {owner: usage[owner] > STOPPED_BUDGETS * budget_bytes for owner in heavy if usage[owner] > share_bytes}
 
     async def _collect_owner(self, shard: HostedShard, owner: str, excess_bytes: int) -> None:
         """Delete a user's expired journals, and younger ones, oldest first, until `excess_bytes` are gone."""
