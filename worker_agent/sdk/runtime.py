@@ -43,6 +43,8 @@ class Invocation(NamedTuple):
     """How many earlier attempts were stopped so that the next one could take a newer message."""
     user_key: str = ""
     """Encrypts the user's private entries on the cache servers."""
+    is_shared: bool = False
+    """Whether the process may run other attempts meanwhile."""
 
 
 @dataclass(frozen=True)
