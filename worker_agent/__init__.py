@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from worker_agent.sdk.app import App
     from worker_agent.sdk.context import BlockingContext, Context
     from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled, UrlRefused, WaitCycle
-    from worker_agent.sdk.inbox import PendingMessage
+    from worker_agent.sdk.replay.inbox import PendingMessage
 else:
 
     def __getattr__(name):

@@ -22,8 +22,8 @@ from coordinator.common.model import HASH_SPACE, WallMs
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.logs import LogPage
 from worker_agent import App, Context
-from worker_agent.sdk.memory_state import Log
-from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.in_memory.state import Log
+from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.runtime import ReadKeys, ReadLog
 from worker_agent.sdk.state import State
 from worker_agent.sdk.testing import AppTester

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from coordinator.common.model.errors import TaskCancelled
 from tests.property.test_replay import SETTINGS, Program, Store, blocks, pause
 from worker_agent import App, Context
-from worker_agent.sdk import order
+from worker_agent.sdk.replay import order
 from worker_agent.sdk.runner import Runner
 from worker_agent.sdk.runtime import Invocation, JournalEntry, TakePending
 

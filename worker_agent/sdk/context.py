@@ -30,15 +30,16 @@ from worker_agent.sdk.browser.pool import BrowserPool
 from worker_agent.sdk.cache.api import Cache
 from worker_agent.sdk.cache.tiered import TieredCache
 from worker_agent.sdk.cache.tuning import CacheTuning
-from worker_agent.sdk.identity import Identity, digest, identify
-from worker_agent.sdk.inbox import Inbox, PendingMessage
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.client import Llm
 from worker_agent.sdk.llm.endpoint import Endpoint
 from worker_agent.sdk.outbox import Outbox
 from worker_agent.sdk.payloads import ResultType, decoder, encode
 from worker_agent.sdk.quota import BlockingQuota, Quota
-from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.replay.calls import Replay
+from worker_agent.sdk.replay.identity import Identity, digest, identify
+from worker_agent.sdk.replay.inbox import Inbox, PendingMessage
+from worker_agent.sdk.replay.waits import is_signalled
 from worker_agent.sdk.resources import Resources
 from worker_agent.sdk.runtime import (
     CacheInvalidate,
@@ -54,7 +55,6 @@ from worker_agent.sdk.runtime import (
 )
 from worker_agent.sdk.state import BlockingState, State
 from worker_agent.sdk.values import TaskBlobs
-from worker_agent.sdk.waits import is_signalled
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -10,9 +10,9 @@ from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
 from coordinator.common.model.errors import Forbidden, InvalidRequest, PayloadTooLarge, TooManySchedules
 from coordinator.common.model.keys import SCHEDULES_MAX, SYSTEM_PREFIX
 from coordinator.features.schedules.model import check_name
-from worker_agent.sdk.failures import restore_failure, store_failure
-from worker_agent.sdk.identity import digest
-from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.replay.calls import Replay
+from worker_agent.sdk.replay.failures import restore_failure, store_failure
+from worker_agent.sdk.replay.identity import digest
 from worker_agent.sdk.runtime import CheckSubmission, ListSchedules, Now, Runtime, Submission, Submit
 from worker_agent.sdk.state import WRITE_BYTES_MAX
 

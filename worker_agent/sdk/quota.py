@@ -6,7 +6,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.quotas.model import check_amount
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.errors import Throttled
-from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.runtime import ReserveTokens, Runtime, SettleTokens
 
 

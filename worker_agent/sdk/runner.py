@@ -14,7 +14,7 @@ from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk.app import App
-from worker_agent.sdk.argument_trial import ArgumentDecoder
+from worker_agent.sdk.arguments.trial import ArgumentDecoder
 from worker_agent.sdk.batching import Batcher
 from worker_agent.sdk.browser.api import user_owner
 from worker_agent.sdk.browser.pool import BrowserPool
@@ -22,10 +22,10 @@ from worker_agent.sdk.cache.private import key_prefix
 from worker_agent.sdk.cache.tiered import TieredCache
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.errors import Suspended, Throttled
-from worker_agent.sdk.inbox import Inbox
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import encode
-from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.replay.calls import Replay
+from worker_agent.sdk.replay.inbox import Inbox
 from worker_agent.sdk.resources import Resources, SdkSettings
 from worker_agent.sdk.runtime import Changes, Invocation, Runtime
 from worker_agent.sdk.values import TaskBlobs, store_changes

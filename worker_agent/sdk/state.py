@@ -25,7 +25,7 @@ from coordinator.features.blobs.reference import REFERENCE_CHARS_MAX, ROW_INLINE
 from coordinator.features.blobs.transfer import load_value
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.payloads import encode
-from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.runtime import Changes, LogChange, ReadKeys, ReadLog, ReadState, Runtime
 from worker_agent.sdk.values import TaskBlobs
 

@@ -35,14 +35,17 @@ from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks import model
 from coordinator.features.tasks.children import Child
 from coordinator.features.tasks.waits import check_duration, check_room, new_signal
-from worker_agent.sdk import memory_state
 from worker_agent.sdk.app import App
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.errors import NonDeterministic, Suspended, Throttled
-from worker_agent.sdk.failures import restore_failure
-from worker_agent.sdk.identity import digest
-from worker_agent.sdk.memory_blobs import MemoryBlobs
+from worker_agent.sdk.in_memory import state as memory_state
+from worker_agent.sdk.in_memory.blobs import MemoryBlobs
+from worker_agent.sdk.in_memory.clock import VirtualClock
+from worker_agent.sdk.in_memory.line import Line, Message
+from worker_agent.sdk.in_memory.schedules import VirtualSchedules
 from worker_agent.sdk.payloads import encode
+from worker_agent.sdk.replay.failures import restore_failure
+from worker_agent.sdk.replay.identity import digest
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
 from worker_agent.sdk.runtime import (
@@ -84,9 +87,6 @@ from worker_agent.sdk.runtime import (
     Wakeup,
     WriteBlobPart,
 )
-from worker_agent.sdk.testing_line import Line, Message
-from worker_agent.sdk.virtual_schedules import VirtualSchedules
-from worker_agent.sdk.virtual_time import VirtualClock
 
 PAGE_ENTRIES = 100
 REPLAYED_ENTRIES_MAX = 100

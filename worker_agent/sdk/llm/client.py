@@ -17,13 +17,13 @@ from typing import Any, Protocol, cast
 from coordinator.common.model.errors import InvalidRequest, TaskCancelled
 from worker_agent.sdk.cache.api import TTL_S_MAX, Cache
 from worker_agent.sdk.errors import Throttled
-from worker_agent.sdk.identity import Identity, digest
 from worker_agent.sdk.llm.endpoint import Call, Endpoint
 from worker_agent.sdk.llm.messages import Message, Reply, estimate_tokens, trim_history
 from worker_agent.sdk.metrics import record
 from worker_agent.sdk.payloads import ResultType, encode
 from worker_agent.sdk.quota import Quota
-from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.replay.calls import Replay
+from worker_agent.sdk.replay.identity import Identity, digest
 
 Send = Callable[[Call], Awaitable[None]]
 _LIMIT_NAMES = ("max_tokens", "max_completion_tokens")

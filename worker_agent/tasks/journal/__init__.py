@@ -13,5 +13,5 @@ holds both, and that outcome is never replaced.
 
 `layout` names the rows. `store` reads, opens and seals. `writer` appends and commits for one attempt. `taken`
 covers messages that one task takes from another. The rules that
-match a handler's calls to entries are in worker_agent/sdk/replay.py.
+match a handler's calls to entries are in worker_agent/sdk/replay/calls.py.
 """

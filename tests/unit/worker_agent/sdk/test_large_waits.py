@@ -133,7 +133,7 @@ async def test_a_loop_cannot_fill_its_user_with_replaced_values(is_rewritten: bo
                 await ctx.state.put("large", str(turn) * (2 << 20))
             await ctx.sleep(1)
 
-    with mock.patch("worker_agent.sdk.kept.SHARE", 1024):
+    with mock.patch("worker_agent.sdk.replay.kept.SHARE", 1024):
         async with AppTester(app) as tester:
             with pytest.raises(Exception, match="for its replays") if is_rewritten else nullcontext():
                 await tester.run("loop", user="ann")

@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent import App, BlockingContext, Context
-from worker_agent.sdk.memory_state import Log
+from worker_agent.sdk.in_memory.state import Log
 from worker_agent.sdk.testing import AppTester
 
 

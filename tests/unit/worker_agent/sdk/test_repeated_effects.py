@@ -11,7 +11,7 @@ import pytest
 from coordinator.common.model.errors import InvalidArguments
 from worker_agent import App, Context, Throttled
 from worker_agent.sdk.errors import StaleRead
-from worker_agent.sdk.replay import CONFLICTS_MAX
+from worker_agent.sdk.replay.calls import CONFLICTS_MAX
 from worker_agent.sdk.testing import AppTester
 
 

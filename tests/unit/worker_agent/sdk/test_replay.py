@@ -20,7 +20,7 @@ from coordinator.features.tasks.client import _submission
 from worker_agent import App, BlockingContext, Context, Throttled
 from worker_agent.sdk import testing
 from worker_agent.sdk.errors import NonDeterministic
-from worker_agent.sdk.failures import restore_failure, store_failure
+from worker_agent.sdk.replay.failures import restore_failure, store_failure
 from worker_agent.sdk.runtime import StartStep
 from worker_agent.sdk.testing import AppTester
 

@@ -24,7 +24,7 @@ from worker_agent import App, Context
 from worker_agent.blobs.collector import BlobCollector
 from worker_agent.blobs.store import BlobRows
 from worker_agent.sdk.handler import Handler
-from worker_agent.sdk.order import GRACE_S, CompletionOrder
+from worker_agent.sdk.replay.order import GRACE_S, CompletionOrder
 from worker_agent.sdk.testing import AppTester
 from worker_agent.state.limits import journal_bytes, state_size
 from worker_agent.storage.interface import UserSize

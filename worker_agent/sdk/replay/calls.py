@@ -1,4 +1,4 @@
-"""Match the calls of an attempt with the task's journal, and record new ones. README.md states the rules.
+"""Match the calls of an attempt with the task's journal, and record new ones.
 
 A step's path is the path of its enclosing step, its digest, and its occurrence among equal calls. The key of its entry
 is a JSON array: the path, whether the handler's own asyncio task made the call, and the ranges of its output.
@@ -23,15 +23,17 @@ from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, VALUE_BYT
 from coordinator.features.blobs.transfer import is_large, load_value, store_value
 from coordinator.features.tasks.children import ENTRY_PREFIX, Child
 from worker_agent.sdk.errors import NonDeterministic, StaleRead, StateChanged, Suspended, Throttled, current_throttles
-from worker_agent.sdk.failures import restore_failure, store_failure
-from worker_agent.sdk.identity import Identity, digest
 from worker_agent.sdk.invoke import current_caller
-from worker_agent.sdk.kept import KeptValues
 from worker_agent.sdk.logs import current_logs
-from worker_agent.sdk.order import CompletionOrder
-from worker_agent.sdk.output import Output, Position, to_ranges
 from worker_agent.sdk.payloads import ResultType
-from worker_agent.sdk.reads import Reads
+from worker_agent.sdk.replay.failures import restore_failure, store_failure
+from worker_agent.sdk.replay.identity import Identity, digest
+from worker_agent.sdk.replay.kept import KeptValues
+from worker_agent.sdk.replay.order import CompletionOrder
+from worker_agent.sdk.replay.output import Output, Position, to_ranges
+from worker_agent.sdk.replay.reads import Reads
+from worker_agent.sdk.replay.survival import Survival, Survived
+from worker_agent.sdk.replay.waits import Waits
 from worker_agent.sdk.runtime import (
     Append,
     Changes,
@@ -45,9 +47,7 @@ from worker_agent.sdk.runtime import (
     Runtime,
     StartStep,
 )
-from worker_agent.sdk.survival import Survival, Survived
 from worker_agent.sdk.values import TaskBlobs, is_same_value, store_changes
-from worker_agent.sdk.waits import Waits
 
 APPEND_BYTES = 2 << 20
 """Entries beyond this size go into another request."""

@@ -16,8 +16,8 @@ from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleStatus
 from coordinator.features.schedules import status as decide
 from coordinator.features.schedules.model import Schedule
 from coordinator.features.schedules.status import Rows
+from worker_agent.sdk.in_memory.clock import VirtualClock
 from worker_agent.sdk.runner import describe_error
-from worker_agent.sdk.virtual_time import VirtualClock
 
 Start = Callable[[str, Mapping[str, Any], str, str, Callable[[asyncio.Task[Any]], None]], None]
 """Runs a task with a name, arguments, user and id, and calls a function when it has ended."""

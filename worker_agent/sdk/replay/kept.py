@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from coordinator.common.model.errors import PayloadTooLarge
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.blobs.reference import NAME_PREFIX, ROW_INLINE_BYTES_MAX, parse_reference
-from worker_agent.sdk.reads import key_of
+from worker_agent.sdk.replay.reads import key_of
 
 SHARE = 4
 """A task may keep one part in this many of `blobs.user_bytes_max`."""

@@ -18,10 +18,10 @@ from typing import Any
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 from coordinator.features.blobs.transfer import load_value
 from coordinator.features.tasks.model import TAKEN_MAX
-from worker_agent.sdk.identity import Identity, digest
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import ResultType
-from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.replay.calls import Replay
+from worker_agent.sdk.replay.identity import Identity, digest
 from worker_agent.sdk.runtime import Invocation, Runtime, StopForMessage, TakePending
 from worker_agent.sdk.values import TaskBlobs
 

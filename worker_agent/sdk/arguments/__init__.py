@@ -1,0 +1,1 @@
+"""Bound the time that validating arguments may take."""

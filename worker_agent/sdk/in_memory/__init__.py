@@ -1,0 +1,1 @@
+"""What `AppTester` uses in place of a cluster."""
