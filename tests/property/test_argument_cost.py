@@ -19,7 +19,7 @@ from pydantic import BaseModel, Field, Json
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.common.model.errors import InvalidArguments
-from worker_agent.sdk.arguments.cost import is_cheap
+from worker_agent.sdk.argument_cost import is_cheap
 from worker_agent.sdk.handler import Handler
 from worker_agent.tasks.dispatcher.arguments.schema import compile_schema, find_problem
 

@@ -15,7 +15,7 @@ from pydantic.json_schema import GenerateJsonSchema
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.common.model.errors import InvalidArguments
-from worker_agent.sdk.arguments.cost import is_cheap
+from worker_agent.sdk.argument_cost import is_cheap
 from worker_agent.sdk.context import BlockingContext, Context
 from worker_agent.sdk.payloads import decoder
 

@@ -14,7 +14,7 @@ from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk.app import App
-from worker_agent.sdk.arguments.trial import ArgumentDecoder
+from worker_agent.sdk.argument_trial import ArgumentDecoder
 from worker_agent.sdk.batching import Batcher
 from worker_agent.sdk.browser.api import user_owner
 from worker_agent.sdk.browser.pool import BrowserPool

@@ -21,7 +21,7 @@ from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.tls import audit
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, split_reference
 from coordinator.features.blobs.remote import RemoteBlobs
-from worker_agent.sdk.arguments.cost import TOO_COSTLY, is_cheap
+from worker_agent.sdk.argument_cost import TOO_COSTLY, is_cheap
 from worker_agent.tasks.dispatcher.admission import submitted_definition
 from worker_agent.tasks.dispatcher.arguments.large import LargeArguments
 from worker_agent.tasks.dispatcher.arguments.process import CheckerProcess

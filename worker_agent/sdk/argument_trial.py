@@ -26,7 +26,7 @@ from coordinator.common.model.errors import InvalidArguments
 from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.common.runtime.open_files import OPEN_FILES_MAX
 from coordinator.features.blobs.reference import split_reference
-from worker_agent.sdk.arguments.cost import CPU_S_MAX, TOO_COSTLY, cpu_s_max
+from worker_agent.sdk.argument_cost import CPU_S_MAX, TOO_COSTLY, cpu_s_max
 from worker_agent.sdk.errors import NeedsOwnProcess, Throttled
 from worker_agent.sdk.handler import Handler
 from worker_agent.sdk.invoke import invoke

@@ -1,1 +1,0 @@
-"""Bound the time that validating arguments may take."""
