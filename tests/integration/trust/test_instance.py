@@ -301,8 +301,8 @@ def test_an_instance_may_not_submit_a_cross_user_task(cluster: LocalCluster, poo
             result = dispatch_pb2.AttemptResult(task_id=held.task_id, attempt=held.attempt, result="{}")
             result.outcome = task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
             outbox.put(dispatch_pb2.ExecutorFrame(results=[result]))
-            wait_until(lambda: (task := client.tasks.get(item.id)).error or task.name == admin, "the next stage")
-        errors["result"] = client.tasks.get(item.id).error
+            wait_until(lambda: (task := item.get()).error or task.name == admin, "the next stage")
+        errors["result"] = item.get().error
         for path, name, home in (("child", admin, "admin"), ("delayed", admin, "admin"), ("pipeline", chain, pool)):
             child = task_pb2.TaskSubmission(name=name, user=user, parent_id=held.task_id, caller_id=held.task_id)
             child.idempotency_key, child.is_check, child.credential.grant = path, path == "delayed", held.grant
@@ -310,14 +310,17 @@ def test_an_instance_may_not_submit_a_cross_user_task(cluster: LocalCluster, poo
                 request = task_pb2.SubmitTasksRequest(partition=f"{home}.0", tasks=[child])
                 errors[path] = TaskServiceStub(channel).SubmitTasks(request, timeout=WAIT_S).outcomes[0].error.message
 
-        schedule = schedule_pb2.ScheduleDefinition(task=admin, arguments="{}", timing={"every_ms": 1000})
+        schedule = schedule_pb2.ScheduleDefinition(
+            task=admin, arguments="{}", timing=schedule_pb2.ScheduleTiming(every_ms=1000)
+        )
         write = state_pb2.WriteRequest(user=user, grant=held.grant, request_id=pool, include_hidden=True)
         write.mutations.extend(turn_mutations(held, {"s": schedule}, [], 1))
         shard = [each for each in client.shards.list().shards if each.lo <= key_hash(user)][-1]
         assert error_of(address_of(cluster, shard.in_sync[-1]), joined.credentials, "StateService/Write", write) == ""
 
         def status() -> schedule_pb2.ScheduleStatus:
-            assert (operator := cluster.credentials())
+            operator = cluster.credentials()
+            assert operator is not None
             with connect(address_of(cluster, shard.primary), operator) as channel:
                 listed = ScheduleServiceStub(channel).ListSchedules(schedule_pb2.ListSchedulesRequest(user=user))
             return listed.schedules[0].status
