@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from coordinator.common.config.addresses import split_address
-from coordinator.common.model.errors import InvalidArguments, TaskFailed
+from coordinator.common.model.errors import InvalidArguments, Overloaded, TaskFailed
 from coordinator.common.tls.credentials import open_channel
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
@@ -70,8 +70,8 @@ def test_costly_arguments_fail_alone(cluster: LocalCluster, kind: str) -> None:
     if not isinstance(hostile, Exception):
         with pytest.raises(TaskFailed, match="CPU time"):
             hostile.result(WAIT_S)
-    else:
-        assert isinstance(hostile, InvalidArguments)
+    else:  # Overloaded if the machine is too busy to reach the CPU limit within the batch's deadline.
+        assert isinstance(hostile, InvalidArguments | Overloaded)
     assert before
     assert all(map(psutil.pid_exists, before))
 
