@@ -20,7 +20,7 @@ class NonDeterministic(PermanentError):
 
 
 class StaleRead(PermanentError):
-    """The handler wrote a key that has changed since it read it before a wait."""
+    """The handler wrote a key that has changed since it read it, and it cannot safely run again."""
 
 
 class Suspended(BaseException):
@@ -62,6 +62,13 @@ class Throttled(BaseException):
         """Tell the current attempt about this throttle. It counts once it has been raised."""
         for throttles in current_throttles.get():
             throttles.append(self)
+
+
+class NeedsOwnProcess(Throttled):
+    """Ends an attempt whose arguments are too much for a shared handler process. The next one runs alone."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(0.001, f"{reason}, so it runs in a process of its own")
 
 
 def _delay_message(delay_s: float, reason: str) -> str:

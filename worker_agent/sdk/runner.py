@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from inspect import iscoroutinefunction
 from weakref import WeakValueDictionary
 
-from coordinator.common.model.errors import CoordinatorError, QuotaTooSmall
+from coordinator.common.model.errors import QuotaTooSmall
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
@@ -23,11 +23,11 @@ from worker_agent.sdk.cache.private import key_prefix
 from worker_agent.sdk.cache.tiered import TieredCache
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.errors import Suspended, Throttled
-from worker_agent.sdk.inbox import Inbox
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.payloads import encode
-from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.replay.calls import Replay
+from worker_agent.sdk.replay.inbox import Inbox
 from worker_agent.sdk.resources import Resources, SdkSettings
 from worker_agent.sdk.runtime import Changes, Invocation, Runtime
 from worker_agent.sdk.values import TaskBlobs, store_changes
@@ -89,7 +89,8 @@ class Runner:
 
         Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
         """
-        replay, task = Replay(runtime, invocation.may_resume), asyncio.current_task()
+        is_serial, task = self._app.handlers[invocation.name].definition.serial, asyncio.current_task()
+        replay = Replay(runtime, invocation.may_resume, self._resources.settings.blob_bytes_max, is_serial)
         meter = Meter(runtime, replay, self._resources)
         if invocation.name in self._plain_handlers:
             self._meters[task] = meter
@@ -108,15 +109,16 @@ class Runner:
         self, invocation: Invocation, runtime: Runtime, replay: Replay, meter: Meter
     ) -> tuple[str, Changes, list[str]]:
         handler = self._app.handlers[invocation.name]
-        inbox = Inbox(invocation, handler.definition.serial, runtime, replay, partial(self._decoder.decode, handler))
+        decode = partial(self._decoder.decode, handler, is_shared=invocation.is_shared)
+        inbox = Inbox(invocation, handler.definition.serial, runtime, replay, decode)
         self._inboxes[invocation.task_id, invocation.attempt] = inbox
         context = replay.waits.ctx = Context(invocation, runtime, replay, self._resources, inbox, meter)
         span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
-        with span, replay.attempt(), closing(replay):
+        with span, replay.attempt(), closing(replay), self._decoder.holding(invocation):
             if invocation.may_resume and invocation.attempt > 1:
                 await replay.load()  # Before the handler logs what it has logged before.
             text = await load_value(blobs := TaskBlobs(runtime), invocation.arguments)
-            arguments = handler.bind(context, await self._decoder.decode(handler, text, invocation.user))
+            arguments = handler.bind(context, await decode(text, invocation.user))
             try:
                 if handler.batch_size:
                     result = await self._batchers[invocation.name].run(arguments, invocation.attempt > 1)
@@ -127,8 +129,6 @@ class Runner:
                 raise
             except (Exception, Throttled, Suspended, BaseExceptionGroup) as error:
                 replay.waits.raise_if_unwound()
-                with suppress(CoordinatorError):
-                    await replay.unpin()
                 causes = _leaves(error)
                 if all(isinstance(each, Throttled | QuotaTooSmall) for each in causes):
                     for cause in causes:

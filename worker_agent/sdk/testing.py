@@ -36,14 +36,17 @@ from coordinator.features.tasks import model
 from coordinator.features.tasks.children import Child
 from coordinator.features.tasks.model_calls import ModelCall
 from coordinator.features.tasks.waits import check_duration, check_room, new_signal
-from worker_agent.sdk import memory_state
 from worker_agent.sdk.app import App
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.errors import NonDeterministic, Suspended, Throttled
-from worker_agent.sdk.failures import restore_failure
-from worker_agent.sdk.identity import digest
-from worker_agent.sdk.memory_blobs import MemoryBlobs
+from worker_agent.sdk.in_memory import state as memory_state
+from worker_agent.sdk.in_memory.blobs import MemoryBlobs
+from worker_agent.sdk.in_memory.clock import VirtualClock
+from worker_agent.sdk.in_memory.line import Line, Message
+from worker_agent.sdk.in_memory.schedules import VirtualSchedules
 from worker_agent.sdk.payloads import encode
+from worker_agent.sdk.replay.failures import restore_failure
+from worker_agent.sdk.replay.identity import digest
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
 from worker_agent.sdk.runtime import (
@@ -86,9 +89,6 @@ from worker_agent.sdk.runtime import (
     Wakeup,
     WriteBlobPart,
 )
-from worker_agent.sdk.testing_line import Line, Message
-from worker_agent.sdk.virtual_schedules import VirtualSchedules
-from worker_agent.sdk.virtual_time import VirtualClock
 
 PAGE_ENTRIES = 100
 REPLAYED_ENTRIES_MAX = 100
@@ -117,6 +117,10 @@ class _Interrupted(Exception):
         self.steps_aside = steps_aside
 
 
+class _Conflict(Exception):
+    """Another writer has changed a key that the attempt read and wrote."""
+
+
 @dataclass
 class _Item:
     """What the stages of a pipeline item share. A plain task has one too."""
@@ -130,7 +134,7 @@ class _Item:
 class AppTester:
     """Runs tasks with the same validation, encoding, steps and batching as a worker. `async with` runs the hooks.
 
-    There are no queues, so priorities, timeouts, serial order and write conflicts do not apply. A child task runs when
+    There are no queues, so priorities, timeouts and serial order do not apply. A child task runs when
     its result is asked for, or the test signals it or calls `advance`. Delayed children and schedules run when their
     time comes. `send` queues a message for a turn to take.
 
@@ -367,8 +371,12 @@ class AppTester:
             runtime = task.runtime = _MemoryRuntime(self, invocation, task, item_id)
             try:
                 result, changes, unused = await runtime.run()
-                break
-            except Suspended:
+                if self._replays and (task.steps or runtime.children) and not self._app.handlers[name].batch_size:
+                    await _Rehearsal(self, invocation, task, item_id, dict(runtime.reads)).compare(runtime, unused)
+                if not runtime.conflicts(changes):
+                    break
+                task.attempt += 1
+            except (Suspended, _Conflict):
                 task.attempt += 1
             except _Interrupted as interruption:
                 task.attempt += 1
@@ -376,8 +384,6 @@ class AppTester:
                 task.restarts += not interruption.steps_aside
                 if interruption.steps_aside:
                     await self._step_aside(task_id, name, user)
-        if self._replays and (task.steps or runtime.children) and not self._app.handlers[name].batch_size:
-            await _Rehearsal(self, runtime.invocation, task, item_id, dict(runtime.reads)).compare(runtime, unused)
         self.unused_steps = unused
         self._apply(user, changes)
         self._line.commit(task_id, changes.taken)
@@ -466,6 +472,8 @@ class _MemoryRuntime:
     task: _Task
     item_id: str
     reads: dict[str, Any] = field(default_factory=dict)
+    first_reads: dict[str, str | None] = field(default_factory=dict)
+    """The values that its next commit depends on."""
     estimates: dict[str, float] = field(default_factory=dict)
     children: set[str] = field(default_factory=set)
     unrecorded_steps: int = 0
@@ -493,6 +501,11 @@ class _MemoryRuntime:
             self.has_ended = True
             if self.stopped_by:  # Whatever the handler made of its cancellation.
                 raise self.stopped_by from None
+
+    def conflicts(self, changes: Changes) -> bool:
+        """Return whether a key that it read and writes has changed."""
+        keys, state = changes.writes.keys() & self.first_reads.keys(), self.tester.state
+        return any(memory_state.read_value(state[self.invocation.user], key) != self.first_reads[key] for key in keys)
 
     def stop(self, cause: Exception) -> None:
         """Cancel the handler, and make `run` raise `cause`."""
@@ -540,6 +553,7 @@ class _MemoryRuntime:
                     return request.respond(self.reads.setdefault(key, await tester._blobs.read_name(user, key)))
                 if key not in self.reads:
                     self.reads[key] = memory_state.read_value(tester.state[user], key)
+                self.first_reads.setdefault(key, self.reads[key])
                 return request.respond(self.reads[key])
             case ReadLog():
                 return request.respond(memory_state.read_log(tester.state[user], request, self.reads))
@@ -568,12 +582,15 @@ class _MemoryRuntime:
             case Now():
                 return request.respond(tester._clock.now_ms)
             case Commit(changes, entries):
+                if self.conflicts(changes):
+                    self.stop(_Conflict())
+                    raise TaskCancelled("the attempt has ended")
                 for entry in entries:
                     self._append(entry)
                 tester._apply(user, changes)
                 tester._line.commit(self.invocation.task_id, changes.taken)
                 self.task.interruptions = 0
-                self.reads, self.has_committed = {}, True
+                self.reads, self.first_reads, self.has_committed = {}, {}, True
                 return request.respond(None)
             case ForgetReads():
                 self.reads, self.has_polled = {}, True
@@ -602,6 +619,8 @@ class _MemoryRuntime:
                 return request.respond(None)
             case Submit(child):
                 self._scope.check(child.user)
+                if child.name in tester._app.handlers:
+                    tester._check_child(child)
                 task_id = self._child_id(child.idempotency_key)
                 tester._add_child(task_id, child)
                 return request.respond(task_id)

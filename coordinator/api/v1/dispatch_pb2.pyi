@@ -213,6 +213,7 @@ class InstanceStatus(_message.Message):
     MEMORY_PERCENT_FIELD_NUMBER: _builtins.int
     THINKING_MS_FIELD_NUMBER: _builtins.int
     IS_DEDICATED_FIELD_NUMBER: _builtins.int
+    IS_STATELESS_FIELD_NUMBER: _builtins.int
     EXTRA_SLOTS_FIELD_NUMBER: _builtins.int
     slots: _builtins.int
     """Concurrent attempts allowed from this partition. May change at any time."""
@@ -232,6 +233,8 @@ class InstanceStatus(_message.Message):
     """Mean model thinking time."""
     is_dedicated: _builtins.bool
     """Assign only P0 tasks."""
+    is_stateless: _builtins.bool
+    """Set by the dispatcher: its certificate is that of a stateless instance."""
     extra_slots: _builtins.int
     """How many of `slots` only make up for attempts that are waiting."""
     def __init__(
@@ -246,11 +249,12 @@ class InstanceStatus(_message.Message):
         memory_percent: _builtins.float = ...,
         thinking_ms: _builtins.float = ...,
         is_dedicated: _builtins.bool = ...,
+        is_stateless: _builtins.bool = ...,
         extra_slots: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_percent", b"cpu_percent", "extra_slots", b"extra_slots", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "memory_percent", b"memory_percent", "slots", b"slots", "thinking_ms", b"thinking_ms", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_percent", b"cpu_percent", "extra_slots", b"extra_slots", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "is_stateless", b"is_stateless", "memory_percent", b"memory_percent", "slots", b"slots", "thinking_ms", b"thinking_ms", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -276,6 +280,7 @@ class AttemptResult(_message.Message):
     COST_USD_FIELD_NUMBER: _builtins.int
     UNPRICED_CALLS_FIELD_NUMBER: _builtins.int
     STEPS_ASIDE_FIELD_NUMBER: _builtins.int
+    ISOLATE_FIELD_NUMBER: _builtins.int
     WAIT_FIELD_NUMBER: _builtins.int
     CONSUMED_SIGNALS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
@@ -305,6 +310,8 @@ class AttemptResult(_message.Message):
     """Model calls whose price is unknown."""
     steps_aside: _builtins.bool
     """Set with INTERRUPTED if the task goes to the end of its user's line. Otherwise it starts again at once."""
+    isolate: _builtins.bool
+    """Set with RELEASED if its arguments would hold up or crowd out the other tasks of a shared handler process."""
     generation: _builtins.int
     """That of the assignment. A new task can have the id and attempt number of an erased one."""
     @_builtins.property
@@ -336,13 +343,14 @@ class AttemptResult(_message.Message):
         cost_usd: _builtins.float = ...,
         unpriced_calls: _builtins.int = ...,
         steps_aside: _builtins.bool = ...,
+        isolate: _builtins.bool = ...,
         wait: _task_pb2.WakeCondition | None = ...,
         consumed_signals: _abc.Iterable[_builtins.str] | None = ...,
         generation: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "attempt", b"attempt", "consumed_signals", b"consumed_signals", "cost_usd", b"cost_usd", "error", b"error", "generation", b"generation", "outcome", b"outcome", "outputs", b"outputs", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls", "unused_steps", b"unused_steps", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "attempt", b"attempt", "consumed_signals", b"consumed_signals", "cost_usd", b"cost_usd", "error", b"error", "generation", b"generation", "isolate", b"isolate", "outcome", b"outcome", "outputs", b"outputs", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls", "unused_steps", b"unused_steps", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015
@@ -564,6 +572,7 @@ class TaskAssignment(_message.Message):
     PIPELINE_FIELD_NUMBER: _builtins.int
     DEADLINE_UNIX_MS_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
+    USER_KEY_FIELD_NUMBER: _builtins.int
     SIGNALS_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
@@ -603,6 +612,8 @@ class TaskAssignment(_message.Message):
     """0 for none."""
     grant: _builtins.bytes
     """A signed Grant (keys.proto). It is never stored."""
+    user_key: _builtins.bytes
+    """Encrypts the user's private entries on the cache servers. It is never stored."""
     restarts: _builtins.int
     """See Task."""
     generation: _builtins.int
@@ -642,13 +653,14 @@ class TaskAssignment(_message.Message):
         pipeline: _task_pb2.PipelinePosition | None = ...,
         deadline_unix_ms: _builtins.int = ...,
         grant: _builtins.bytes = ...,
+        user_key: _builtins.bytes = ...,
         signals: _abc.Iterable[_task_pb2.TaskSignal] | None = ...,
         restarts: _builtins.int = ...,
         generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "is_keyed", b"is_keyed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "signals", b"signals", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "is_keyed", b"is_keyed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "signals", b"signals", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -209,6 +209,7 @@ class TaskSubmission(_message.Message):
     IS_SCHEDULED_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
     IS_COMMITTED_FIELD_NUMBER: _builtins.int
+    INSTANCE_POOL_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The task or pipeline."""
@@ -250,6 +251,8 @@ class TaskSubmission(_message.Message):
     """A delayed child that was valid when its parent committed it. Like a task that was queued then, it is accepted
     whatever the catalog says now. Only the cluster may set it.
     """
+    instance_pool: _builtins.str
+    """If a stateless instance wrote this schedule's run, delayed child or stage's input: the pool of the task it held."""
     generation: _builtins.int
     """If set, the task fails with UserErased if its user has been erased since this generation or Unix time in ms."""
     @_builtins.property
@@ -289,11 +292,12 @@ class TaskSubmission(_message.Message):
         is_scheduled: _builtins.bool = ...,
         schedule: _builtins.str = ...,
         is_committed: _builtins.bool = ...,
+        instance_pool: _builtins.str = ...,
         generation: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "credential", b"credential", "generation", b"generation", "pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "is_check", b"is_check", "is_committed", b"is_committed", "is_scheduled", b"is_scheduled", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "schedule", b"schedule", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "instance_pool", b"instance_pool", "is_check", b"is_check", "is_committed", b"is_committed", "is_scheduled", b"is_scheduled", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "schedule", b"schedule", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015
@@ -311,12 +315,15 @@ class PipelinePosition(_message.Message):
     STAGE_FIELD_NUMBER: _builtins.int
     ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
     TIMEOUT_S_FIELD_NUMBER: _builtins.int
+    INSTANCE_POOL_FIELD_NUMBER: _builtins.int
     stage: _builtins.int
     """Index of the current stage."""
     attempts_max: _builtins.int
     """The caller's override for every stage; 0 for each stage's own value."""
     timeout_s: _builtins.float
     """The caller's override for every stage; 0 for each stage's own value."""
+    instance_pool: _builtins.str
+    """The current stage's pool, once a stateless instance has held the stage. See TaskSubmission."""
     @_builtins.property
     def definition(self) -> _catalog_pb2.PipelineDefinition:
         """The pipeline as of submission, so that a deployment does not change items in flight."""
@@ -328,10 +335,11 @@ class PipelinePosition(_message.Message):
         stage: _builtins.int = ...,
         attempts_max: _builtins.int = ...,
         timeout_s: _builtins.float = ...,
+        instance_pool: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts_max", b"attempts_max", "definition", b"definition", "stage", b"stage", "timeout_s", b"timeout_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts_max", b"attempts_max", "definition", b"definition", "instance_pool", b"instance_pool", "stage", b"stage", "timeout_s", b"timeout_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -629,6 +637,7 @@ class Task(_message.Message):
     INTERRUPTION_FIELD_NUMBER: _builtins.int
     INTERRUPTIONS_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
+    ISOLATE_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -703,6 +712,8 @@ class Task(_message.Message):
     """Attempts that were interrupted."""
     restarts: _builtins.int
     """Those of them after which it kept its place, to take the newer message."""
+    isolate: _builtins.bool
+    """An attempt has crashed or asked for it, so each further one runs alone in a handler process."""
     schedule: _builtins.str
     """See TaskSubmission."""
     generation: _builtins.int
@@ -786,12 +797,13 @@ class Task(_message.Message):
         interruption: Global___Interruption | None = ...,
         interruptions: _builtins.int = ...,
         restarts: _builtins.int = ...,
+        isolate: _builtins.bool = ...,
         schedule: _builtins.str = ...,
         generation: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation", "interruption", b"interruption", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "generation", b"generation", "has_deadline", b"has_deadline", "has_left_line", b"has_left_line", "has_waited", b"has_waited", "id", b"id", "interruption", b"interruption", "interruptions", b"interruptions", "is_keyed", b"is_keyed", "is_surplus", b"is_surplus", "name", b"name", "next_task_id", b"next_task_id", "output_offset", b"output_offset", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signal_ids", b"signal_ids", "signals", b"signals", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "generation", b"generation", "has_deadline", b"has_deadline", "has_left_line", b"has_left_line", "has_waited", b"has_waited", "id", b"id", "interruption", b"interruption", "interruptions", b"interruptions", "is_keyed", b"is_keyed", "is_surplus", b"is_surplus", "isolate", b"isolate", "name", b"name", "next_task_id", b"next_task_id", "output_offset", b"output_offset", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signal_ids", b"signal_ids", "signals", b"signals", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015

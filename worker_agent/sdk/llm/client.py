@@ -17,14 +17,14 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.model_calls import REPLY_STEP
 from worker_agent.sdk.cache.api import TTL_S_MAX, Cache
 from worker_agent.sdk.errors import Throttled
-from worker_agent.sdk.identity import Identity, digest
 from worker_agent.sdk.llm.endpoint import Call, Endpoint
 from worker_agent.sdk.llm.messages import Message, Reply, trim_history
 from worker_agent.sdk.metering.call import ModelResponse
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.metrics import record
 from worker_agent.sdk.payloads import ResultType, encode
-from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.replay.calls import Replay
+from worker_agent.sdk.replay.identity import Identity, digest
 
 Send = Callable[[Call], Awaitable[None]]
 _UNSUPPORTED_OPTIONS = {

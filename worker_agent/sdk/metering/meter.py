@@ -24,7 +24,7 @@ from worker_agent.sdk.metering.prices import Prices
 from worker_agent.sdk.metering.spans import model_span
 from worker_agent.sdk.metering.transcript import Transcript, cut, message_text
 from worker_agent.sdk.quota import open_reservation
-from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.resources import Resources
 from worker_agent.sdk.runtime import ReportUsage, ReserveTokens, Runtime, SettleTokens
 

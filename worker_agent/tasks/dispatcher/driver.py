@@ -407,7 +407,8 @@ class Dispatcher:
         table = self.machine.table
         async for task in self.records.unfinished():
             self.machine.recover(task)
-        table.dead = await self.records.dead_letters()
+        for task_id, letter in (await self.records.dead_letters()).items():
+            table.add_dead(task_id, letter)
         for _ in range(0, len(table.entries), model.BATCH_TASKS_MAX):
             table.place_recovered(self.clock.wall_ms(), model.BATCH_TASKS_MAX)
             await asyncio.sleep(0)
@@ -562,6 +563,7 @@ class Dispatcher:
         instance_id, now_s = stream.instance_id, self.clock.monotonic()
         for assignment in frame.assignments:
             assignment.grant = self._grants.issue(assignment.task_id, assignment, instance_id)
+            assignment.user_key = self._grants.user_key(assignment)
         if now_s >= stream.renew_at_s and (instance := self.machine.instances.get(instance_id)):
             stream.renew_at_s = now_s + self._config.tasks.lease_s
             for task_id, entry in instance.running.items():
