@@ -30,8 +30,6 @@ from worker_agent.sdk.browser.pool import BrowserPool
 from worker_agent.sdk.cache.api import Cache
 from worker_agent.sdk.cache.tiered import TieredCache
 from worker_agent.sdk.cache.tuning import CacheTuning
-from worker_agent.sdk.identity import Identity, digest, identify
-from worker_agent.sdk.inbox import Inbox, PendingMessage
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.client import Llm
 from worker_agent.sdk.llm.endpoint import Endpoint
@@ -39,7 +37,10 @@ from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.outbox import Outbox
 from worker_agent.sdk.payloads import ResultType, decoder, encode
 from worker_agent.sdk.quota import BlockingQuota, Quota
-from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.replay.calls import Replay
+from worker_agent.sdk.replay.identity import Identity, digest, identify
+from worker_agent.sdk.replay.inbox import Inbox, PendingMessage
+from worker_agent.sdk.replay.waits import is_signalled
 from worker_agent.sdk.resources import Resources
 from worker_agent.sdk.runtime import (
     CacheInvalidate,
@@ -55,7 +56,6 @@ from worker_agent.sdk.runtime import (
 )
 from worker_agent.sdk.state import BlockingState, State
 from worker_agent.sdk.values import TaskBlobs
-from worker_agent.sdk.waits import is_signalled
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -104,6 +104,7 @@ class Context(_TaskInfo):
         self._runtime = runtime
         self._payload_bytes_max = resources.settings.payload_bytes_max
         self._resources = resources
+        self._user_key = invocation.user_key
         self._replay = replay
         self._outbox = Outbox(invocation.user, runtime, replay)
         self._children: dict[str, Submission] = {}
@@ -146,7 +147,7 @@ class Context(_TaskInfo):
                 )
             return value
 
-        async with self._inbox.step(hides_inputs=identity.is_opaque and not args and not kwargs) as run:
+        async with self._inbox.step() as run:
             return await self._replay.step(identity, call, ResultType.of(function))
 
     async def take_pending(self, name: str = "") -> list[PendingMessage]:
@@ -234,6 +235,7 @@ class Context(_TaskInfo):
             signal_id = new_signal(name, None, digest([self.idempotency_key, self._replay.step_path])).id
             await self._runtime.call(SendSignal(task_id, Signal(signal_id, name, text, 0)))
 
+        self._inbox.note_effect()
         identity = Identity(f"ctx.signal {name}", digest([task_id, name, json.loads(text)]), is_checked=True)
         await self._replay.step(identity, send, ResultType())
 
@@ -279,6 +281,7 @@ class Context(_TaskInfo):
         identity = Identity(
             ENTRY_PREFIX + str(name), digest(["ctx.submit", name, user, json.loads(text)]), is_checked=True
         )
+        self._inbox.note_effect()
         asked_ms = None
         if user and user != self.user:
             recorded = await self._replay.peek(identity)
@@ -374,7 +377,8 @@ class Context(_TaskInfo):
         """The tiered cache."""
         self._replay.note_unrecorded_input()
         tiers = self._resources.get(TieredCache)
-        return Cache(tiers, _CacheVersions(self._runtime), self._resources.settings, self.user, self._run_loader)
+        versions, settings = _CacheVersions(self._runtime), self._resources.settings
+        return Cache(tiers, versions, settings, self.user, self._user_key, self._run_loader)
 
     @property
     def browser(self) -> Browser:

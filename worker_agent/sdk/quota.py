@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.quotas.usage import Usage, check_model
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.errors import Throttled
-from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.runtime import ReserveTokens, Runtime, SettleTokens
 
 
@@ -24,6 +25,7 @@ async def open_reservation(runtime: Runtime, replay: Replay, request: ReserveTok
             settling = asyncio.ensure_future(runtime.call(SettleTokens(unused_id, Usage(), None)))
             settling.add_done_callback(lambda done: done.cancelled() or done.exception())
 
+    request = replace(request, frees_space=replay.changes.frees_space)
     reserving = asyncio.ensure_future(runtime.call(request))
     try:
         reservation_id, delay_s, reason = await asyncio.shield(reserving)

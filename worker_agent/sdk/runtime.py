@@ -43,6 +43,10 @@ class Invocation(NamedTuple):
     """Whether the journal may have commit points, so that it must be read before the state."""
     restarts: int = 0
     """How many earlier attempts were stopped so that the next one could take a newer message."""
+    user_key: str = ""
+    """Encrypts the user's private entries on the cache servers."""
+    is_shared: bool = False
+    """Whether the process may run other attempts meanwhile."""
     task_class: str = ""
     """Such as "P0"."""
 
@@ -270,6 +274,8 @@ class ReserveTokens(Request[tuple[str, float, str]]):
     model: str
     record: ModelCall | None
     """What to put in the journal then."""
+    frees_space: bool = False
+    """As in `StartStep`."""
 
 
 @dataclass(frozen=True)

@@ -97,7 +97,8 @@ def import_payloads(request: state_pb2.ImportUsersRequest, shard: HostedShard) -
     for page in request.users:
         record = replication_pb2.Effects(user=page.user)
         for item in page.items:
-            check_key(item.key)
+            if not page.user.startswith(SYSTEM_PREFIX):  # The ledger's keys contain a user's id, so they can be longer.
+                check_key(item.key)
             record.effects.add(key=item.key, value=item.value)
         payloads.append(record.SerializeToString())
     return payloads

@@ -128,6 +128,8 @@ class Attempt:
         self.grant = assignment.grant
         """The current signed grant, which the stream renews. Send it with every request made for the task."""
         assignment.ClearField("grant")  # The journal stores the assignment.
+        self._user_key = assignment.user_key.hex()
+        assignment.ClearField("user_key")
         self._assignment = assignment
         self._stream = stream
         self._services = services
@@ -156,6 +158,7 @@ class Attempt:
         self._calls: set[asyncio.Task[Any]] = set()
         self._timing = AttemptTiming(task_id=assignment.task_id, attempt=assignment.attempt)
         self.key = (assignment.task_id, assignment.attempt)
+        self.user = assignment.user
         self.quotas = AttemptQuotas(services.quotas, assignment, lambda: self.grant, self._journal.add_call)
         self.awaited_children = 0
         self.task = asyncio.create_task(self._run())
@@ -259,7 +262,8 @@ class Attempt:
             await self.quotas.allocate()
             if assignment.attempt > 1 or assignment.is_keyed:
                 await self._journal.open()
-            process = await (supervisor.pick_isolated() if assignment.isolate else supervisor.pick(self._stream.pool))
+            pool = self._stream.pool
+            process = await (supervisor.pick_isolated(self.user) if assignment.isolate else supervisor.pick(pool))
         except (QuotaTooSmall, QuotaExceeded, AlreadyEnded):
             raise
         except CoordinatorError as error:
@@ -321,6 +325,8 @@ class Attempt:
             trace_context,
             self._journal.may_have_steps,
             assignment.restarts,
+            self._user_key,
+            not assignment.isolate,
             model.CLASSES[assignment.priority].name,
         )
 
@@ -401,6 +407,8 @@ class Attempt:
                 await self._router.signal(task_id, task_pb2.TaskSignal(**vars(signal)))
                 return request.respond(None)
             case ReserveTokens():
+                if not request.frees_space:
+                    await self._check_room()
                 return request.respond(await self._reserve_tokens(request))
             case ReportUsage(reservation_id, usage):
                 self.quotas.report(reservation_id, usage)
@@ -468,8 +476,8 @@ class Attempt:
             await self._journals.head(Address.of(self._assignment.task_id, user))  # Any read confirms or clears it.
             if full_users.is_suspected(user, name):
                 reason = (
-                    f"the state of user {user!r} is full, so task {name!r} stopped before its next step; delete some "
-                    "keys or trim a log, or raise the limit that `clusterctl state describe` shows"
+                    f"the state of user {user!r} is full, so task {name!r} stopped before its next step or model call; "
+                    "delete some keys or trim a log, or raise the limit that `clusterctl state describe` shows"
                 )
                 self.stop(task_pb2.ATTEMPT_OUTCOME_REJECTED, reason)
                 raise TaskCancelled(reason)
@@ -487,7 +495,8 @@ class Attempt:
             for each in found
             if each.kind != "call"
         ]
-        return entries, f"{log}/{found[-1].index}" if found else ""
+        is_last = not found or self._journal.is_last(log, found[-1].index)
+        return entries, "" if is_last else f"{log}/{found[-1].index}"
 
     def _check_lease(self) -> None:
         """Refuse new work once the lease has ended. After a freeze, this can come before the lease's own timer."""
