@@ -20,6 +20,7 @@ from coordinator.cli.main import run
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.dashboard import running_dashboard
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.monitoring.alerts.settings import ChannelSettings
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
@@ -83,7 +84,7 @@ class Provider(ThreadingHTTPServer):
 class Operator:
     """Reads only what a person would: the pager, `clusterctl` and the dashboard."""
 
-    cluster: Cluster
+    cluster: LocalCluster
     client: ClusterClient
     provider: Provider
     pager: Webhook

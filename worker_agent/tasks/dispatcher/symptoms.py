@@ -79,22 +79,22 @@ class SymptomMeter:
 
 def _report_throttles(pool: Sample, machine: DispatchMachine, now_ms: int) -> None:
     table, throttled = machine.table, machine.table.throttled
-    waiting, running = len(throttled.by_provider), 0
+    waiting, running = len(throttled.by_provider) if throttled.stalled_ms(now_ms) else 0, 0
     if machine.is_throttled(now_ms):
         attempts = (entry for instance in machine.instances.values() for entry in instance.running.values())
         running = sum(entry in throttled.by_provider for entry in attempts)
         queued = sum(count for (_, phase), count in table.class_counts.items() if phase in _HELD_BY_POOL_GATE)
         # The two overlap, and counting their union would visit every task.
         waiting = max(waiting - running, queued)
-    since_ms = throttled.stalled_since_ms
+    stalled_ms = throttled.stalled_ms(now_ms)
     pool.values.update(
         throttled_slots=running,
         tasks_throttled=waiting,
-        throttled_time=0 if since_ms is None else max(0, now_ms - since_ms),
+        throttled_time=stalled_ms,
         tasks_over_quota=len(throttled.by_quota) + sum(table.class_counts[each, Phase.THROTTLED] for each in CLASSES),
     )
-    if since_ms is not None:
-        pool.notes["throttled_time"] = describe_fault(throttled.error) or "a handler raises Throttled(pool=True)"
+    if stalled_ms:
+        pool.notes["throttled_time"] = throttled.fault or "a handler raises Throttled(pool=True)"
 
 
 def _describe_failure(entry: Entry) -> str:

@@ -113,7 +113,7 @@ class TaskTable:
         """Add a stored unfinished task. Call `place_recovered` after the last one."""
         entry = self.entries[task.id] = Entry(task)
         self._sequence = max(self._sequence, entry.sequence)
-        self.throttled.update(entry, task)
+        self.throttled.recover(entry, task)
         is_waiting = task.state == lifecycle.WAITING
         is_taken = task.state == lifecycle.TAKEN
         has_delay = task.due_unix_ms > task.submitted_unix_ms

@@ -13,8 +13,10 @@ import heapq
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import takewhile
 
-from coordinator.api.v1.task_pb2 import Task
+from coordinator.api.v1.task_pb2 import Task, TaskAttempt
+from worker_agent.sdk.llm.errors import describe_fault
 from worker_agent.tasks.dispatcher.queues import Entry, Phase
 
 STEP_MS = 250
@@ -22,6 +24,8 @@ STEPS_MAX = 20
 """A gate is fully open after this many steps without a throttle."""
 PAUSE_S_MAX = 60.0
 RELEASES_PER_TURN = 500
+RETRY_MS = 15_000
+"""A provider that has throttled no task for this long after the last one was due is taken to have recovered."""
 
 Flow = tuple[str, str, int]
 
@@ -68,37 +72,54 @@ class ThrottledTasks:
     def __init__(self) -> None:
         self.by_provider: set[Entry] = set()
         self.by_quota: set[Entry] = set()
-        self.stalled_since_ms: int | None = None
-        """Since when no task has got past a provider's rate limit; None if there is no sign of that."""
-        self.error = ""
-        """Of the latest attempt that a provider throttled."""
+        self.fault = ""
+        """What the model endpoint last answered; empty if a handler raised `Throttled` itself."""
+        self._since_ms = self._until_ms = 0
+        """The period in which no task has got past the provider's rate limit. It ends with the longest delay."""
 
     @property
     def is_empty(self) -> bool:
         """Whether no task is throttled."""
         return not self.by_provider and not self.by_quota
 
-    def update(self, entry: Entry, task: Task) -> None:
-        """Follow a task that has been recovered, or whose attempt has ended."""
-        self.by_quota.discard(entry)
-        ended = (each for each in reversed(task.attempts) if each.finished_unix_ms)
-        if (attempt := next(ended, None)) and attempt.is_rate_limited:
-            self.by_provider.add(entry)
-            self.stalled_since_ms = min(attempt.finished_unix_ms, self.stalled_since_ms or attempt.finished_unix_ms)
-            self.error = attempt.error
+    def stalled_ms(self, now_ms: int) -> int:
+        """Return for how long no task has got past a provider's rate limit."""
+        return max(0, now_ms - self._since_ms) if self.by_provider and now_ms < self._until_ms else 0
+
+    def recover(self, entry: Entry, task: Task) -> None:
+        """Add a stored task. Its attempts keep an outage from looking new after a failover."""
+        if not task.attempts:
             return
-        if attempt and attempt.is_over_quota:
-            self.by_quota.add(entry)
+        since_ms = self._since_ms if self.by_provider else math.inf
+        self.update(entry, task)
         if entry in self.by_provider:
+            ended = (each for each in reversed(task.attempts) if each.finished_unix_ms)
+            *_, first = takewhile(lambda each: each.is_rate_limited, ended)
+            self._since_ms = int(min(since_ms, first.finished_unix_ms))
+
+    def update(self, entry: Entry, task: Task) -> None:
+        """Follow a task whose attempt has ended."""
+        self.by_quota.discard(entry)
+        attempt = next((each for each in reversed(task.attempts) if each.finished_unix_ms), TaskAttempt())
+        if attempt.is_rate_limited:
+            self.fault = describe_fault(attempt.error)
+            # An agent that makes many calls may end every attempt with a 429, and still get on.
+            has_advanced = self.fault and attempt.tokens
+            if has_advanced or not self.by_provider or attempt.finished_unix_ms >= self._until_ms:
+                self._since_ms = attempt.finished_unix_ms
+            self._until_ms = max(self._until_ms, task.due_unix_ms + RETRY_MS)
+            self.by_provider.add(entry)
+        elif attempt.is_over_quota:
+            self.by_quota.add(entry)
+            self.by_provider.discard(entry)
+        elif entry in self.by_provider:
             self.by_provider.remove(entry)
-            self.stalled_since_ms = None
+            self._since_ms = attempt.finished_unix_ms
 
     def remove(self, entry: Entry) -> None:
         """Forget a task that has finished."""
         self.by_provider.discard(entry)
         self.by_quota.discard(entry)
-        if not self.by_provider:
-            self.stalled_since_ms = None
 
 
 class FlowGates:

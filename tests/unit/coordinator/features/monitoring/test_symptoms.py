@@ -1,0 +1,130 @@
+"""From a real dispatch machine, or a master's silence, to the problems of the status, in virtual time."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from immutables import Map
+
+from coordinator.api.v1.alert_types_pb2 import Alert
+from coordinator.api.v1.dispatch_pb2 import THROTTLE_SCOPE_POOL, ExecutorFrame
+from coordinator.api.v1.metrics_pb2 import GetLatestFramesRequest
+from coordinator.common.model import WallMs
+from coordinator.features.monitoring import capacity
+from coordinator.features.monitoring.alerts.machine import ALERTS
+from coordinator.features.monitoring.alerts.observation import observe
+from coordinator.features.monitoring.alerts.problems import alert_problems
+from coordinator.features.monitoring.alerts.rules import BUILT_IN
+from coordinator.features.monitoring.masters import MasterReports
+from tests.support.drivers.dispatcher import POOL
+from tests.unit.coordinator.features.monitoring.test_monitor import WORK, Leader, MeteredDriver
+from worker_agent.tasks.dispatcher.load import LoadMeter
+
+REFUSED = "Throttled: the model endpoint at llm.example returned HTTP 429: slow down, org-secret"
+
+
+class Pool(MeteredDriver):
+    def __init__(self, directory: Path) -> None:
+        super().__init__(Leader(directory))
+
+    def pass_time(self, seconds: int) -> None:
+        for _ in range(seconds):
+            self.clock.advance(1)
+            self.send("w1", ExecutorFrame())
+
+    def refuse(self, delay_s: float, tokens: int = 0) -> None:
+        self.finish("RELEASED", throttle=THROTTLE_SCOPE_POOL, retry_after_s=delay_s, error=REFUSED, tokens=tokens)
+
+    def problems(self) -> list[str]:
+        self.leader.report("w1")
+        self.leader.check(WORK)
+        found = alert_problems(self.leader.state, self.leader.monitor, self.leader.config.alerts, self.clock.wall_ms())
+        return [problem.text for problem in found]
+
+
+@pytest.fixture
+def pool(tmp_path: Path) -> Pool:
+    pool = Pool(tmp_path)
+    pool.attach()
+    return pool
+
+
+def test_a_long_retry_after_is_an_outage_also_for_the_next_dispatcher(pool: Pool) -> None:
+    """No request is made for an hour, so only the task records show it."""
+    pool.submit()
+    pool.refuse(3_600)
+    pool.pass_time(100)
+    for _ in range(2):
+        (problem,) = pool.problems()
+        assert "the model endpoint at llm.example returned HTTP 429 (alert" in problem
+        pool.leader.check(WORK, tasks_throttled=1, throttled_time=100_000, queue_depth=0)
+        pool.meter = LoadMeter(pool.clock.monotonic())
+        pool.restart()
+
+
+def test_a_retry_is_not_demand_and_a_long_one_is_no_outage(pool: Pool) -> None:
+    pool.submit()
+    pool.refuse(1)
+    pool.pass_time(1)
+    pool.leader.check(WORK, busy_slots=1, throttled_slots=1, demand=0)
+    for _ in range(60):
+        pool.pass_time(1)
+        assert not pool.problems()
+    pool.leader.check(WORK, throttled_slots=0, tasks_throttled=0, demand=1)
+
+
+@pytest.mark.parametrize(("tokens", "problems"), [(0, 1), (50, 0)])
+def test_repeated_refusals_are_an_outage_unless_calls_get_through(pool: Pool, tokens: int, problems: int) -> None:
+    pool.submit()
+    for _ in range(10):
+        pool.refuse(3, tokens)
+        pool.pass_time(3)
+    assert len(pool.problems()) == problems
+
+
+def test_a_backlog_that_moves_is_late_but_not_stalled(pool: Pool) -> None:
+    for _ in range(3):
+        pool.submit(priority="P2")
+    pool.pass_time(62)
+    pool.leader.check(WORK, overdue_time=60_000, stalled_time=60_000)
+    pool.finish()
+    pool.pass_time(5)
+    pool.leader.check(WORK, overdue_time=65_000, stalled_time=5_000)
+
+
+def test_one_bad_task_is_not_a_failing_handler(pool: Pool) -> None:
+    for count in range(1, 6):
+        pool.submit()
+        pool.finish("REJECTED", error="ValueError: secret")
+        pool.leader.check(WORK, handler_error_rate=100 * (count == 5))
+    (seen,) = observe(pool.leader.monitor, pool.leader.state, BUILT_IN["tasks_failing"]).values()
+    assert seen.cause == "task work raises ValueError"
+
+
+def test_an_idle_pool_differs_from_a_silent_one(pool: Pool) -> None:
+    leader, rule, subject = pool.leader, BUILT_IN["error_rate_spike"], f"pool/{POOL}"
+    alert = Alert(rule=rule.name, subject=subject, fired_unix_ms=1)
+    leader.state = ALERTS.with_rows(leader.state, Map({(rule.name, subject): alert}))
+    leader.check(WORK)
+    assert observe(leader.monitor, leader.state, rule)[subject].holds is None
+    leader.clock.advance(60)
+    leader.check(WORK, partitions_silent=1)
+    assert not observe(leader.monitor, leader.state, rule)
+
+
+def test_masters_that_are_silent_or_do_not_vote() -> None:
+    """A new leader waits for the first reports."""
+    masters = MasterReports(["m1", "m2", "m3"], silence_s_max=30)
+    for now_s in (0, 31):
+        masters.on_report(GetLatestFramesRequest(master_id="m1"), now_s, WallMs(1))
+        masters.on_report(GetLatestFramesRequest(master_id="m2", is_learner=True), now_s, WallMs(1))
+        missing = {"masters_unavailable": (2, "master m2 does not vote, master m3 does not respond")}
+        assert masters.measure(now_s) == (missing if now_s else {})
+
+
+def test_a_full_host_colours_the_capacity() -> None:
+    cpu, memory, *_ = capacity.assess(
+        {"cpu_percent": 0.5, "host_cpu_percent": 100, "host_memory_percent": 91}
+    ).indicators
+    assert (cpu.title, cpu.level, memory.level) == ("Host CPU usage", "emergency", "critical")
