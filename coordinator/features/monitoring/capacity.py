@@ -24,7 +24,7 @@ INDICATORS = {
 ALTERNATIVES = {
     "cpu_percent": ("host_cpu_percent", "Host CPU usage"),
     "memory_percent": ("host_memory_percent", "Host memory usage"),
-    "queue_depth": ("tasks_throttled", "Queue depth (rate limited)"),
+    "queue_depth": ("tasks_throttled", "Throttled tasks"),
 }
 """The metric and title that replace an indicator while their value is higher."""
 

@@ -44,7 +44,7 @@ def broker(redis_binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iter
 def shared(tmp_path_factory: pytest.TempPathFactory, broker: RedisServer) -> Iterator[Operator]:
     directory = tmp_path_factory.mktemp("drills")
     with (
-        small_disk_or_none(directory / "data" / "w2", 32 << 20),
+        small_disk_or_none(directory / "data" / "w2", 256 << 20),
         operate(directory, FACTOR, masters=3, background=broker.url) as operator,
     ):
         for rule in ("*_cpu_usage", "*_memory_usage", "master_disk_usage"):  # Other tests load this host.
@@ -133,7 +133,7 @@ def test_a_provider_that_only_answers_429(operator: Operator) -> None:
     operator.wait_for_page("provider_rate_limited", cause := f"{ENDPOINT} returned HTTP 429")
     operator.wait_for_first_problem(cause)
     wait_for_bottleneck(operator, cause)
-    wait_until(lambda: "Queue depth (rate limited)" in operator.clusterctl("capacity", "show"), "the queue is shown")
+    wait_until(lambda: "Throttled tasks" in operator.clusterctl("capacity", "show"), "the queue is shown")
     del operator.provider.headers["Retry-After"]
 
 
