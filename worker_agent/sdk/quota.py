@@ -6,7 +6,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.quotas.model import check_amount
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.errors import Throttled
-from worker_agent.sdk.replay import Replay
+from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.runtime import ReserveTokens, Runtime, SettleTokens
 
 
@@ -45,7 +45,8 @@ class Quota:
         check_amount("tokens", tokens)
         if self._replay.reads.is_behind and not self._replay.step_name:  # It was charged before the wait.
             return Reservation(self._runtime, "")
-        reservation_id, delay_s, reason = await self._runtime.call(ReserveTokens(tokens))
+        request = ReserveTokens(tokens, self._replay.changes.frees_space)
+        reservation_id, delay_s, reason = await self._runtime.call(request)
         if not reservation_id:
             self._replay.note_throttle(error := Throttled(delay_s, reason))
             raise error

@@ -41,6 +41,10 @@ class Invocation(NamedTuple):
     """Whether the journal may have commit points, so that it must be read before the state."""
     restarts: int = 0
     """How many earlier attempts were stopped so that the next one could take a newer message."""
+    user_key: str = ""
+    """Encrypts the user's private entries on the cache servers."""
+    is_shared: bool = False
+    """Whether the process may run other attempts meanwhile."""
 
 
 @dataclass(frozen=True)
@@ -259,6 +263,8 @@ class ReserveTokens(Request[tuple[str, float, str]]):
     """Return a reservation id. If throttled, return an empty id, the seconds to wait and the reason."""
 
     tokens: float
+    frees_space: bool = False
+    """As in `StartStep`."""
 
 
 @dataclass(frozen=True)

@@ -82,8 +82,11 @@ class PoolSettings:
     background_per_s: Annotated[float, Range(0.001, 1_000_000)] = 100.0
     """Rate at which the pool starts background tasks."""
     cross_user_instances: bool = False
-    """Let stateless instances register and run the pool's `cross_user` tasks. Each instance that may serve the pool
-    can then act as any user, in any pool."""
+    """Let stateless instances run the pool's `cross_user` tasks, and submit those of any pool. Each instance that may
+    serve the pool can then act as any user, in any pool."""
+    names: tuple[str, ...] = ()
+    """The pool's tasks and pipelines. Stateless instances can register no others in it, and these in no other pool.
+    Empty lets them register any name that is free."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +114,9 @@ class TaskSettings:
     history_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 268_435_456
     """Budget for each partition's finished tasks and, separately, for each shard's journals. Beyond it, the oldest
     finished tasks are deleted early. Dead letters do not count against a partition's budget."""
+    user_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 134_217_728
+    """Size of one user's unfinished tasks and dead letters in a partition at which further submissions and signals are
+    refused. Tasks without a user share eight times this. Values that are stored as blobs do not count."""
     queues: QueueSettings = field(default_factory=QueueSettings)
     pools: tuple[PoolSettings, ...] = ()
 

@@ -98,7 +98,7 @@ def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -
     return dispatch_pb2.TaskAssignment(
         task_id=task.id,
         attempt=number,
-        isolate=any(attempt.outcome == task_pb2.ATTEMPT_OUTCOME_CRASHED for attempt in task.attempts),
+        isolate=task.isolate,
         name=task.name,
         user=task.user,
         arguments=task.arguments,
@@ -174,6 +174,7 @@ def end_attempt(
         attempt.is_rate_limited = result.throttle == dispatch_pb2.THROTTLE_SCOPE_POOL
         attempt.is_over_quota = result.throttle == dispatch_pb2.THROTTLE_SCOPE_USER
     task.ClearField("interruption")
+    task.isolate |= result.isolate or result.outcome == task_pb2.ATTEMPT_OUTCOME_CRASHED
     if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
         # The next stage's id derives from this time, so a stage that is submitted again finds the same successor.
         task.submitted_unix_ms = result.submitted_unix_ms or task.submitted_unix_ms
@@ -233,7 +234,7 @@ def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
     """Return the idempotent submission that continues a forwarding pipeline item."""
     position = task_pb2.PipelinePosition()
     position.CopyFrom(task.pipeline)
-    position.stage += 1
+    position.stage, position.instance_pool = position.stage + 1, ""
     stage, result = position.definition.stages[position.stage], task.result or "null"
     return task_pb2.TaskSubmission(
         name=stage.task,
@@ -249,6 +250,7 @@ def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
         attempts_max=position.attempts_max,
         timeout_s=position.timeout_s,
         pipeline=position,
+        instance_pool=task.pipeline.instance_pool,
         schedule=task.schedule,
         generation=task.generation,
     )

@@ -126,6 +126,8 @@ class Attempt:
         self.grant = assignment.grant
         """The current signed grant, which the stream renews. Send it with every request made for the task."""
         assignment.ClearField("grant")  # The journal stores the assignment.
+        self._user_key = assignment.user_key.hex()
+        assignment.ClearField("user_key")
         self._assignment = assignment
         self._stream = stream
         self._services = services
@@ -153,6 +155,7 @@ class Attempt:
         self.pause = Pause(assignment, self._journals.clock, self._on_pause)
         self._calls: set[asyncio.Task[Any]] = set()
         self.key = (assignment.task_id, assignment.attempt)
+        self.user = assignment.user
         self.quotas = AttemptQuotas(services.quotas, assignment, lambda: self.grant)
         self.awaited_children = 0
         self.task = asyncio.create_task(self._run())
@@ -246,7 +249,8 @@ class Attempt:
             await self.quotas.allocate()
             if assignment.attempt > 1 or assignment.is_keyed:
                 await self._journal.open()
-            process = await (supervisor.pick_isolated() if assignment.isolate else supervisor.pick(self._stream.pool))
+            pool = self._stream.pool
+            process = await (supervisor.pick_isolated(self.user) if assignment.isolate else supervisor.pick(pool))
         except (QuotaTooSmall, QuotaExceeded, AlreadyEnded):
             raise
         except CoordinatorError as error:
@@ -308,6 +312,8 @@ class Attempt:
             trace_context,
             self._journal.may_have_steps,
             assignment.restarts,
+            self._user_key,
+            not assignment.isolate,
         )
 
     def _on_pause(self) -> None:
@@ -381,7 +387,9 @@ class Attempt:
             case SendSignal(task_id, signal):
                 await self._router.signal(task_id, task_pb2.TaskSignal(**vars(signal)))
                 return request.respond(None)
-            case ReserveTokens(tokens):
+            case ReserveTokens(tokens, frees_space):
+                if not frees_space:
+                    await self._check_room()
                 return request.respond(await self._reserve_tokens(tokens))
             case SettleTokens(reservation_id, tokens):
                 self.quotas.settle_tokens(reservation_id, tokens)
@@ -446,8 +454,8 @@ class Attempt:
             await self._journals.head(Address.of(self._assignment.task_id, user))  # Any read confirms or clears it.
             if full_users.is_suspected(user, name):
                 reason = (
-                    f"the state of user {user!r} is full, so task {name!r} stopped before its next step; delete some "
-                    "keys or trim a log, or raise the limit that `clusterctl state describe` shows"
+                    f"the state of user {user!r} is full, so task {name!r} stopped before its next step or model call; "
+                    "delete some keys or trim a log, or raise the limit that `clusterctl state describe` shows"
                 )
                 self.stop(task_pb2.ATTEMPT_OUTCOME_REJECTED, reason)
                 raise TaskCancelled(reason)
@@ -464,7 +472,8 @@ class Attempt:
             )
             for each in found
         ]
-        return entries, f"{log}/{found[-1].index}" if found else ""
+        is_last = not found or self._journal.is_last(log, found[-1].index)
+        return entries, "" if is_last else f"{log}/{found[-1].index}"
 
     def _check_lease(self) -> None:
         """Refuse new work once the lease has ended. After a freeze, this can come before the lease's own timer."""

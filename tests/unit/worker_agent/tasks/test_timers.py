@@ -15,16 +15,19 @@ import pytest
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.blob_pb2 import BlobHolder
+from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
-from coordinator.api.v1.state_pb2 import Mutation
+from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
 from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
     InvalidArguments,
+    InvalidRequest,
     QueueFull,
     TaskNotFound,
     TooManySchedules,
+    UserErased,
 )
 from coordinator.common.model.keys import SCHEDULES_MAX, TIMER_PREFIX
 from coordinator.features.schedules.model import define, time_after
@@ -32,7 +35,7 @@ from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import TaskSettings
 from tests.sim.journal.network import Network, Process
 from tests.support.drivers.dispatcher import CATALOG, PARTITION
-from tests.support.fakes.grants import KEYS
+from tests.support.fakes.grants import KEYS, make_grants
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent.tasks.blob_holders import released_holders
 from worker_agent.tasks.dispatcher.admission import admit
@@ -40,10 +43,12 @@ from worker_agent.tasks.dispatcher.arguments.checker import ArgumentChecker
 from worker_agent.tasks.dispatcher.callers import Caller
 from worker_agent.tasks.journal.collector import NO_RECORD
 from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.state_access import check_access
 from worker_agent.tasks.timers.host import Timers
 from worker_agent.tasks.timers.layout import DEFINITION, turn_mutations
 from worker_agent.tasks.timers.outbox import forward
 from worker_agent.tasks.timers.scheduler import claim_replay, write_rows
+from worker_agent.users.rows import erase_step
 
 TASK_ID = f"{PARTITION}.{24 * '0'}"
 PARENT = TaskAssignment(task_id="parent")
@@ -209,6 +214,17 @@ def test_a_replayed_run_holds_back_its_schedule(primary: Primary, is_deleted: bo
     assert len(primary.queued) > runs
 
 
+async def test_a_replay_does_not_bring_back_an_erased_schedule() -> None:
+    """The dispatcher still has the dead run."""
+    shard, clock = FakeShard(Rows()), SimpleNamespace(wall_ms=lambda: 1000)
+    journals = Journals(LocalState(FakeHost(shard)).send, cast(Any, clock))
+    while not await erase_step(journals, "ann", 0):
+        pass
+    with pytest.raises(UserErased):
+        await claim_replay(journals, cast(Any, None), Task(id=TASK_ID, user="ann", schedule="beat"))
+    assert not shard.rows.scan("ann", "", TIMER_PREFIX, 1)
+
+
 def test_a_replay_is_refused_beside_an_unfinished_run(primary: Primary) -> None:
     """It is allowed as soon as that has ended, before the scheduler has noticed."""
     primary.schedule(every_s=3600)
@@ -282,6 +298,21 @@ def test_only_children_with_a_dispatchers_id_are_forwarded(primary: Primary) -> 
     primary.run(100)
     assert [(each.user, 370 <= each.delay_s <= 400) for each in primary.queued] == [("ann", True)]
     assert not primary.shard.rows.keys("ann", 10, TIMER_PREFIX)
+
+
+def test_an_instances_outbox_cannot_start_a_cross_user_task(primary: Primary) -> None:
+    """It may have read the child's id in the journal of an attempt that ran on a shard worker."""
+    child = TaskSubmission(name="work", user="ann", parent_id="parent", idempotency_key="k")
+    child.id = model.new_task_id(child, PARTITION, KEYS.task_id_key)
+    grants = make_grants(primary.clock)
+    request = WriteRequest(user="ann", mutations=turn_mutations(PARENT, {}, [child], primary.clock.wall_ms()))
+    request.grant = grants.issue(PARENT.task_id, Task(user="ann", priority_max=PARENT.priority_max), "s1")
+    check_access(grants, request, "s1")
+    primary.write(list(request.mutations))
+    primary.run(100)
+    catalog = Catalog(tasks={"work": TaskDefinition(name="work", cross_user=True)})
+    with pytest.raises(InvalidRequest, match="cross_user_instances"):
+        Caller("shard worker", "w1").restrict(primary.queued[0], PARTITION, catalog, TaskSettings())
 
 
 def test_a_child_that_is_cancelled_in_the_outbox_is_never_queued(primary: Primary) -> None:

@@ -1,4 +1,4 @@
-"""Match the calls of an attempt with the task's journal, and record new ones. README.md states the rules.
+"""Match the calls of an attempt with the task's journal, and record new ones.
 
 A step's path is the path of its enclosing step, its digest, and its occurrence among equal calls. The key of its entry
 is a JSON array: the path, whether the handler's own asyncio task made the call, and the ranges of its output.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
@@ -20,16 +21,19 @@ from weakref import WeakKeyDictionary
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, VALUE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import is_large, load_value, store_value
-from coordinator.features.tasks.children import Child
+from coordinator.features.tasks.children import ENTRY_PREFIX, Child
 from worker_agent.sdk.errors import NonDeterministic, StaleRead, StateChanged, Suspended, Throttled, current_throttles
-from worker_agent.sdk.failures import restore_failure, store_failure
-from worker_agent.sdk.identity import Identity, digest
 from worker_agent.sdk.invoke import current_caller
 from worker_agent.sdk.logs import current_logs
-from worker_agent.sdk.order import CompletionOrder
-from worker_agent.sdk.output import Output, Position, to_ranges
 from worker_agent.sdk.payloads import ResultType
-from worker_agent.sdk.reads import Reads
+from worker_agent.sdk.replay.failures import restore_failure, store_failure
+from worker_agent.sdk.replay.identity import Identity, digest
+from worker_agent.sdk.replay.kept import KeptValues
+from worker_agent.sdk.replay.order import CompletionOrder
+from worker_agent.sdk.replay.output import Output, Position, to_ranges
+from worker_agent.sdk.replay.reads import Reads
+from worker_agent.sdk.replay.survival import Survival, Survived
+from worker_agent.sdk.replay.waits import Waits
 from worker_agent.sdk.runtime import (
     Append,
     Changes,
@@ -43,14 +47,14 @@ from worker_agent.sdk.runtime import (
     Runtime,
     StartStep,
 )
-from worker_agent.sdk.survival import Survival, Survived
 from worker_agent.sdk.values import TaskBlobs, is_same_value, store_changes
-from worker_agent.sdk.waits import Waits
 
 APPEND_BYTES = 2 << 20
 """Entries beyond this size go into another request."""
 UNUSED_NAMES_MAX = 20
 CANCELLATION_MARGIN_S = 1.0
+CONFLICTS_MAX = 10
+"""After so many, a task that is not serial may no longer replace a child either."""
 
 
 class _Recorded(NamedTuple):
@@ -99,7 +103,10 @@ _current: ContextVar[tuple[Replay, _Scope] | None] = ContextVar("scope", default
 class Replay:
     """The journal as one attempt sees it. Create it in the handler's asyncio task."""
 
-    def __init__(self, runtime: Runtime, may_resume: bool = False) -> None:
+    def __init__(
+        self, runtime: Runtime, may_resume: bool = False, blob_bytes_max: float = math.inf, is_serial: bool = False
+    ) -> None:
+        self._is_serial = is_serial
         self.reads = Reads()
         self.waits = Waits(self, runtime)
         self.unsent: list[JournalEntry] = []
@@ -112,8 +119,15 @@ class Replay:
         self._stored_answers: dict[str, str] = {}
         """The references for the values of large `value` entries that are not written yet."""
         self._may_resume = may_resume
+        self._kept = KeptValues(blob_bytes_max)
         self._views: dict[object, str] = {}
         """The tag of each caller's reads; see reads.py."""
+        self._default_view = ""
+        self._has_unpinned_reads = False
+        self._last_step = ""
+        """The path of the latest step in the journal since the last commit point."""
+        self._left_after: dict[str, str] = {}
+        """For each attempt that stepped aside, its `_last_step`. A replay reads the state again from there on."""
         self._logs = current_logs.get()
         self._runtime = runtime
         self._root = _Scope(current_caller())
@@ -170,8 +184,9 @@ class Replay:
             await self.request(ForgetReads())
             return await fetch()
 
-        view = self._views.get(current_caller(), "")
+        view = self._views.get(current_caller(), self._default_view)
         text = await self.recall(f"{view} {key}", fetch_again if view else fetch)
+        self._has_unpinned_reads |= not self.reads.is_behind and f"{view} {key}" not in self.reads.pinned
         if key not in self._reads and not self.reads.is_behind:
             self._reads[key] = digest(text)
             self._unsent_reads.append(key)
@@ -255,6 +270,8 @@ class Replay:
         if recorded := self._unused.pop(path, None):
             entry = await self._in_order(scope, recorded)
             self._last_used = max(self._last_used, recorded.number)
+            if path in self._left_after.values():
+                self._views, self._default_view = {}, path
             failure = restore_failure(entry.value) if entry.kind == "failure" else None
             if failure is not None or entry.kind == "step":
                 originals = [index for start, stop in recorded.output for index in range(start, stop)]
@@ -267,8 +284,10 @@ class Replay:
                 return self._decode(entry, result_type)
             # The handler cancelled this call and went on, as after a timeout. Let it do so again.
             await asyncio.sleep(recorded.saved_s + CANCELLATION_MARGIN_S)
-        elif identity.is_checked and caller is self._root.owner:
-            self._check_determinism(identity.name)
+        else:
+            self._check_repetition(identity.name)
+            if identity.is_checked and caller is self._root.owner:
+                self._check_determinism(identity.name)
         step = _Scope(caller, scope, identity.name, path, step=path)
         return await self._execute(step, survived, function, result_type)
 
@@ -293,6 +312,10 @@ class Replay:
         key = digest(self._scope.peek_path(identity.digest))
 
         async def describe() -> dict[str, Any]:
+            while self._has_unpinned_reads and await self._store_answers():
+                pass  # Another branch may have read a large value meanwhile.
+            if self._has_unpinned_reads:
+                self.unsent += self._record_reads(JournalEntry("pin"))
             return Child(name, user, key, is_detached)._asdict()
 
         await self.step(identity, describe, ResultType())
@@ -349,20 +372,29 @@ class Replay:
         with self._enter(self._root):
             self.check()
         await self._verify_writes()
+        self._kept.add_segment(self.reads.answers, self._changes.writes)
+        self._kept.check()
         changes, entries = self._changes, [*self._output.unsent, *self.unsent, *self._survival.end(self._root)]
         self._output.unsent, self.unsent = [], []
         *earlier, last = _split([*entries, *self._record_reads(JournalEntry("commit"))])
-        self.pass_commit()
+        self._start_segment()
         self._recorded_reads.clear()
+        self._last_step = ""
         requests: list[Request[None]] = [*map(Append, earlier), Commit(changes, last)]
         self._committing = asyncio.gather(*map(self._runtime.call, requests))
         self._committing.add_done_callback(self._on_appended)
         await asyncio.shield(self._committing)
 
     def pass_commit(self) -> None:
-        """Start a new segment. The changes so far are committed, now or by an earlier attempt."""
+        """Start a new segment. An earlier attempt has committed the changes so far."""
+        self._kept.add_segment(self.reads.answers, self._changes.writes)
+        self._start_segment()
+
+    def _start_segment(self) -> None:
         self.reads.pass_commit(self._changes.writes)
+        self._kept.pass_commit()
         self._changes, self._views, self._reads, self._unsent_reads = Changes(), {}, {}, []
+        self._default_view = ""
         self._mute(self.reads.is_behind)
 
     async def pin(self) -> None:
@@ -370,11 +402,14 @@ class Replay:
         await self._store_answers()
         await self._append([*self._survival.end(self._root), *self._record_reads(JournalEntry("pin"))])
 
-    async def unpin(self) -> None:
-        """Let the next attempt read the state again."""
-        if self.reads.pinned:
-            self.reads.load(entry := JournalEntry("unpin"))
-            await self._runtime.call(Append([entry]))
+    async def pin_finished(self, attempt: int) -> None:
+        """Record the reads on which the finished steps rest, before the attempt steps aside for a message."""
+        pinned_step = ""
+        while self._reads and pinned_step != self._last_step:
+            if await self._store_answers():
+                continue
+            pinned_step = self._last_step
+            await self._append(self._record_reads(JournalEntry("pin", pinned_step, str(attempt))))
 
     async def append(self, entries: list[JournalEntry]) -> None:
         """Append entries of the step log, after the unsent ones, and wait until they are durable."""
@@ -412,18 +447,21 @@ class Replay:
         return bool(new)
 
     def _record_reads(self, last: JournalEntry) -> list[JournalEntry]:
-        stored, self._stored_answers = self._stored_answers, {}
+        stored, self._stored_answers, self._has_unpinned_reads = self._stored_answers, {}, False
         return [replace(each, value=stored.get(each.value, each.value)) for each in self.reads.record(last)]
 
     async def _verify_writes(self) -> None:
         """Check the reads that came from the journal. Fetching a key also makes the commit depend on its version."""
+        unpins = []
         for key, seen, is_pinned in self.reads.to_verify(self._changes.writes):
             if await is_same_value(self._runtime, await self._runtime.call(ReadState(key)), seen):
                 continue
-            if is_pinned:
-                await self.unpin()
-                raise StateChanged(f"another writer changed state key {key!r}")
-            raise StaleRead(f"state key {key!r} changed while the task was waiting; read it again after the wait")
+            if not is_pinned:
+                raise StaleRead(f"state key {key!r} changed while the task was waiting; read it again after the wait")
+            unpins.append(JournalEntry("unpin", key))
+        if unpins:
+            await self._runtime.call(Append(unpins))
+            raise StateChanged(f"another writer changed state key {unpins[0].key!r}")
 
     async def finish(self, is_retry: bool) -> list[str]:
         """Complete the journal after the handler has returned. Return the names of the steps that it did not use."""
@@ -482,12 +520,14 @@ class Replay:
             text, value = result_type.store(value, f"the result of step {step.name!r}", VALUE_BYTES_MAX)
             if is_large(text, ROW_INLINE_BYTES_MAX):
                 text = await self._required(store_value(TaskBlobs(self._runtime), text))
+                self._kept.add_step(text)
         except (Exception, asyncio.CancelledError) as error:
             self._survival.fail(step.owner, scope, entry("failure", store_failure(error)))
             raise
         finally:
             self._survival.end(step)  # The step's own outcome stands for the failures inside it.
             self._survival.touch(step.owner)
+        self._last_step = step.path
         await self._append([*self._survival.take(survived), entry("step", text)])
         return value
 
@@ -505,6 +545,24 @@ class Replay:
         finally:
             current_throttles.reset(throttles_token)
             _current.reset(scope_token)
+
+    def _check_repetition(self, name: str) -> None:
+        """Refuse to replace a child, or a step that may rest on an approval, because of a conflict.
+
+        The other writer may be the child itself, and then every run would start another one.
+        """
+        keys = self.reads.conflicts
+        if not keys or (not self._is_serial and max(Counter(keys).values()) < CONFLICTS_MAX):
+            return
+        is_guarded = name.startswith(ENTRY_PREFIX) or self.reads.commits
+        if is_guarded and any(entry.name == name for entry in self.unused(name)):
+            self._fail(
+                StaleRead(
+                    f"a child or another task changed state key {keys[-1]!r}, which this task read and writes, and "
+                    f"running again would repeat {name!r} with other arguments; append to a log instead, or let "
+                    "only one of them write the key"
+                )
+            )
 
     def _check_determinism(self, name: str) -> None:
         # Unused entries before the last used one are from a path that an earlier attempt has already left.
@@ -572,7 +630,10 @@ class Replay:
         elif entry.kind in ("step", "failure"):
             self._saved_s += max(0, entry.finished_unix_ms - entry.started_unix_ms) / 1000
             path, is_main, output = json.loads(entry.key)
+            self._kept.add_step(entry.value)
             self._unused[path] = _Recorded(entry, number, output, self._saved_s)
+            if entry.kind == "step":
+                self._last_step = path
             if is_main and path.count("/") == 1:
                 self._last_by_name[entry.name] = number
         elif entry.kind in ("output", "retraction"):
@@ -583,6 +644,9 @@ class Replay:
             self.reads.load(entry)
             if entry.kind == "commit":
                 self._recorded_reads.clear()
+                self._last_step = ""
+            elif entry.kind == "pin" and entry.key:
+                self._left_after[entry.name] = entry.key
 
     async def _append(self, steps: list[JournalEntry]) -> None:
         """Append the unsent output, and steps or failures with the reads that came before them."""
