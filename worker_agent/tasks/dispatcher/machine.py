@@ -468,9 +468,9 @@ class DispatchMachine:
                 self._balancer.record(instance.id, duration_ms, succeeded, self._now_s, entry.user)
         latency.on_end(entry, result, self._now_ms)
         lifecycle.end_attempt(entry.task, result, self._now_ms, self._settings, self._rng)
-        self.table.holdings.shorten_history(entry.task)
         if result.throttle or not self.table.throttled.is_empty:
             self.table.throttled.update(entry, entry.task)
+        self.table.holdings.shorten_history(entry.task)
         if result.steps_aside and entry.task.state == lifecycle.WAITING:
             self.table.step_aside(entry, self._now_ms)
         self.table.update(entry, self._now_ms)

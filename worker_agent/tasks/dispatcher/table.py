@@ -119,7 +119,7 @@ class TaskTable:
         entry = self.entries[task.id] = Entry(task)
         self.measure(entry)
         self._sequence = max(self._sequence, entry.sequence)
-        self.throttled.update(entry, task)
+        self.throttled.recover(entry, task)
         is_waiting = task.state == lifecycle.WAITING
         is_taken = task.state == lifecycle.TAKEN
         has_delay = task.due_unix_ms > task.submitted_unix_ms
@@ -386,8 +386,8 @@ class TaskTable:
     def _remove(self, entry: Entry, now_ms: int) -> None:
         self._set_phase(entry, None)
         del self.entries[entry.id]
-        self.holdings.replace(entry.holding, None)
         self.throttled.remove(entry)
+        self.holdings.replace(entry.holding, None)
         if entry.task.state == lifecycle.FAILED:
             self.add_dead(entry.id, DeadLetter(now_ms, entry.priority, Holding.of(entry.task)))
         self.leave_line(entry, now_ms)
