@@ -22,8 +22,8 @@ INDICATORS = {
 }
 """Each metric's title, and the values above which its level is warning, critical and emergency."""
 ALTERNATIVES = {
-    "cpu_percent": ("host_cpu_percent", "Host CPU usage"),
-    "memory_percent": ("host_memory_percent", "Host memory usage"),
+    "cpu_percent": ("host_cpu_percent", "CPU usage"),
+    "memory_percent": ("host_memory_percent", "Memory usage"),
     "queue_depth": ("tasks_throttled", "Throttled tasks"),
 }
 """The metric and title that replace an indicator while their value is higher."""

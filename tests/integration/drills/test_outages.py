@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import shutil
+import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.api.v1.alert_types_pb2 import Alert
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.monitoring import capacity
 from coordinator.features.monitoring.alerts.evaluation import NO_DATA_MS
@@ -184,16 +186,17 @@ def fill_the_disk(operator: Operator) -> None:
     disk = operator.cluster.directory / "data" / "w2"
     if shutil.disk_usage(disk).total > 1 << 30:
         pytest.skip("may not mount a small disk")
-    fill(disk)
-    operator.wait_for_page("critical_disk_usage", "node/w2")
+    if shutil.disk_usage(disk).free > 1 << 20:  # Again if the worker has freed space.
+        fill(Path(tempfile.mkdtemp(dir=disk)))
 
 
 def test_a_full_disk(operator: Operator) -> None:
     def write() -> None:
+        fill_the_disk(operator)
         with suppress(CoordinatorError):
             operator.client.state.put(f"user-{time.monotonic_ns()}", "key", bytes(20_000))
 
-    fill_the_disk(operator)
+    operator.wait_for_page("critical_disk_usage", "node/w2", write)
     operator.wait_for_first_problem("its disk is full", write)
 
 
@@ -201,7 +204,13 @@ def test_a_full_disk(operator: Operator) -> None:
 def test_a_dead_worker_and_a_dead_leader(shared: Operator) -> None:
     """Lost redundancy pages. The worker's own alert outlasts its metrics and the leader, until it is removed."""
     operator, cluster, client = shared, shared.cluster, shared.client
-    fill_the_disk(operator)
+
+    def disk_alerts() -> list[Alert]:
+        alerts = (each.alert for each in client.alerts.list().alerts if each.state == "firing")
+        return [each for each in alerts if (each.rule, each.subject) == ("critical_disk_usage", "node/w2")]
+
+    operator.wait_for_page("critical_disk_usage", "node/w2", lambda: fill_the_disk(operator))
+    wait_until(disk_alerts, "the alert fires")
     cluster.kill("w2")
     cluster.kill(leader := cluster.wait_leader())
     operator.wait_for_page("masters_unavailable", f"master {leader} does not respond")
@@ -209,11 +218,7 @@ def test_a_dead_worker_and_a_dead_leader(shared: Operator) -> None:
     operator.wait_for_first_problem(f"master {leader} at")
 
     def has_outlasted() -> bool:
-        (alert,) = (
-            each.alert
-            for each in client.alerts.list().alerts
-            if each.alert.rule == "critical_disk_usage" and each.alert.subject == "node/w2"
-        )
+        (alert,) = disk_alerts()
         return 0 < alert.no_data_since_unix_ms < time.time() * 1_000 - 1.2 * NO_DATA_MS / FACTOR
 
     wait_until(has_outlasted, "the worker has been silent for more than five minutes")

@@ -136,7 +136,8 @@ def test_real_pressure_triggers_its_signature(tmp_path: Path, task: str, signatu
     ) as (_, client):
 
         def overloaded() -> list[Bottleneck]:
-            return [each for each in active(client, signature) if each.indicators[0].is_met]
+            # w1 runs no app, but shares the host.
+            return [each for each in active(client, signature) if each.indicators[0].is_met and each.subject != "w1"]
 
         def increases() -> list[str]:
             return [each.reason for each in client.scaling.history().pools[0].decisions if each.after > each.before]

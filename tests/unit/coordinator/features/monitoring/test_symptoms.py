@@ -127,4 +127,4 @@ def test_a_full_host_colours_the_capacity() -> None:
     cpu, memory, *_ = capacity.assess(
         {"cpu_percent": 0.5, "host_cpu_percent": 100, "host_memory_percent": 91}
     ).indicators
-    assert (cpu.title, cpu.level, memory.level) == ("Host CPU usage", "emergency", "critical")
+    assert (cpu.value, cpu.level, memory.level) == (100, "emergency", "critical")
