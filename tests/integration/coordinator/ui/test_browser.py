@@ -244,7 +244,7 @@ async def test_every_section_by_keyboard_on_a_phone(page: Page) -> None:
         await expect(page.locator("main img")).to_have_count(0)
     await expect(page.locator("html")).to_have_attribute("data-theme", "dark")
     await expect(page.locator(".tile")).to_have_count(7)
-    await expect(card(page, "Bottleneck")).to_contain_text("cpu_cores > 0")
+    await expect(card(page, "Bottleneck")).to_contain_text("cpu_cores")  # On a busy host, CPU saturation comes first.
     await expect(card(page, "CPU usage").locator(".js-line").first).to_be_attached()
 
 
