@@ -426,9 +426,10 @@ def _disk_problems(state: State, inputs: StatusInputs) -> list[str]:
 def _node_problems(state: State, inputs: StatusInputs) -> list[str]:
     found, restarting = [], restarting_workers(state, inputs.now_ms)
     for node in sorted(state.nodes.values(), key=lambda node: node.id):
-        if (node.id in restarting and node.state is NodeState.DOWN) or _is_being_admitted(node, inputs):
-            continue
         has_shards = not node.is_serving and node.id in summarize_shards(state).holders
+        is_away = node.id in restarting and node.state is NodeState.DOWN and not has_shards
+        if is_away or _is_being_admitted(node, inputs):
+            continue
         message = _node_problem(node, inputs, has_shards=has_shards)
         if message:
             found.append(message)
