@@ -59,6 +59,8 @@ class Submission:
     trace_context: dict[str, str]
     generation: int | None = None
     """For another user: when the handler first asked for it, so that a replay cannot undo that user's erasure."""
+    id: str = ""
+    """Set once the handler knows it, so that it holds even if the task moves to another pool."""
 
 
 @dataclass

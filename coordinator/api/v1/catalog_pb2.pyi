@@ -423,10 +423,32 @@ class Catalog(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class FormerPoolsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___FormerPools: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___FormerPools | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     TASKS_FIELD_NUMBER: _builtins.int
     PIPELINES_FIELD_NUMBER: _builtins.int
     INSTANCES_FIELD_NUMBER: _builtins.int
     PARTITIONS_FIELD_NUMBER: _builtins.int
+    FORMER_POOLS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def tasks(self) -> _containers.MessageMap[_builtins.str, Global___TaskDefinition]:
         """By name."""
@@ -443,6 +465,10 @@ class Catalog(_message.Message):
     def partitions(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The number of partitions of every known pool. Fixed when the pool is first registered."""
 
+    @_builtins.property
+    def former_pools(self) -> _containers.MessageMap[_builtins.str, Global___FormerPools]:
+        """By the name of a task or pipeline that has moved or has been deleted."""
+
     def __init__(
         self,
         *,
@@ -450,14 +476,39 @@ class Catalog(_message.Message):
         pipelines: _abc.Mapping[_builtins.str, Global___PipelineDefinition] | None = ...,
         instances: _abc.Mapping[_builtins.str, Global___AppInstance] | None = ...,
         partitions: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        former_pools: _abc.Mapping[_builtins.str, Global___FormerPools] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "partitions", b"partitions", "pipelines", b"pipelines", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["former_pools", b"former_pools", "instances", b"instances", "partitions", b"partitions", "pipelines", b"pipelines", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Catalog: _TypeAlias = Catalog  # noqa: Y015
+
+@_typing.final
+class FormerPools(_message.Message):
+    """The pools that a name has left. They may still hold its tasks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POOLS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Sorted."""
+
+    def __init__(
+        self,
+        *,
+        pools: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pools", b"pools"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FormerPools: _TypeAlias = FormerPools  # noqa: Y015
 
 @_typing.final
 class GetCatalogRequest(_message.Message):
@@ -608,6 +659,7 @@ class PoolDefinition(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     PARTITIONS_FIELD_NUMBER: _builtins.int
     BROKER_LOSSES_FIELD_NUMBER: _builtins.int
+    FORMER_NAMES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name."""
     partitions: _builtins.int
@@ -616,16 +668,21 @@ class PoolDefinition(_message.Message):
     def broker_losses(self) -> _containers.MessageMap[_builtins.str, _metrics_pb2.BrokerLoss]:
         """The latest loss of each partition that has had one."""
 
+    @_builtins.property
+    def former_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The tasks and pipelines that have left it, sorted."""
+
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         partitions: _builtins.int = ...,
         broker_losses: _abc.Mapping[_builtins.str, _metrics_pb2.BrokerLoss] | None = ...,
+        former_names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["broker_losses", b"broker_losses", "name", b"name", "partitions", b"partitions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["broker_losses", b"broker_losses", "former_names", b"former_names", "name", b"name", "partitions", b"partitions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

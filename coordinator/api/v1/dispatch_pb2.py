@@ -26,7 +26,7 @@ from coordinator.api.v1 import catalog_pb2 as coordinator_dot_api_dot_v1_dot_cat
 from coordinator.api.v1 import task_pb2 as coordinator_dot_api_dot_v1_dot_task__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!coordinator/api/v1/dispatch.proto\x12\x12\x63oordinator.api.v1\x1a coordinator/api/v1/catalog.proto\x1a\x1d\x63oordinator/api/v1/task.proto\"6\n\x14GetTaskStatesRequest\x12\x0b\n\x03ids\x18\x01 \x03(\t\x12\x11\n\tpartition\x18\x02 \x01(\t\"\xac\x01\n\x15GetTaskStatesResponse\x12\x45\n\x06states\x18\x01 \x03(\x0b\x32\x35.coordinator.api.v1.GetTaskStatesResponse.StatesEntry\x1aL\n\x0bStatesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12,\n\x05value\x18\x02 \x01(\x0e\x32\x1d.coordinator.api.v1.TaskState:\x02\x38\x01\".\n\nAttemptRef\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\x8e\x01\n\rExecutorHello\x12\x11\n\tpartition\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\t\x12\x12\n\ntask_names\x18\x04 \x03(\t\x12,\n\x04held\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\"\xd9\x01\n\x0eInstanceStatus\x12\r\n\x05slots\x18\x01 \x01(\r\x12\x13\n\x0bis_draining\x18\x02 \x01(\x08\x12\x0e\n\x06health\x18\x03 \x01(\t\x12\x15\n\rhealth_reason\x18\x04 \x01(\t\x12\x0e\n\x06weight\x18\x05 \x01(\x01\x12\x13\n\x0b\x63pu_percent\x18\x06 \x01(\x01\x12\x16\n\x0ememory_percent\x18\x07 \x01(\x01\x12\x13\n\x0bthinking_ms\x18\x08 \x01(\x01\x12\x14\n\x0cis_dedicated\x18\t \x01(\x08\x12\x14\n\x0b\x65xtra_slots\x18\xba\x04 \x01(\r\"\xb1\x03\n\rAttemptResult\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x33\n\x07outcome\x18\x03 \x01(\x0e\x32\".coordinator.api.v1.AttemptOutcome\x12\x0e\n\x06result\x18\x04 \x01(\t\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x0f\n\x07outputs\x18\x08 \x01(\r\x12\x19\n\x11submitted_unix_ms\x18\t \x01(\x03\x12\x14\n\x0cunused_steps\x18\n \x03(\t\x12\x15\n\rretry_after_s\x18\x07 \x01(\x01\x12\x34\n\x08throttle\x18\x8c\x01 \x01(\x0e\x32!.coordinator.api.v1.ThrottleScope\x12\x0f\n\x06tokens\x18\xd2\x01 \x01(\x01\x12\x14\n\x0bsteps_aside\x18\x80\x05 \x01(\x08\x12\x30\n\x04wait\x18\xd8\x04 \x01(\x0b\x32!.coordinator.api.v1.WakeCondition\x12\x19\n\x10\x63onsumed_signals\x18\xd9\x04 \x03(\t\x12\x18\n\ngeneration\x18\xbc\x05 \x01(\x04H\x00\x88\x01\x01\x42\r\n\x0b_generation\"\x9c\x01\n\x0c\x41ttemptPause\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12/\n\x04wait\x18\x03 \x01(\x0b\x32!.coordinator.api.v1.WakeCondition\x12\x0f\n\x07is_idle\x18\x04 \x01(\x08\x12\x10\n\x08\x63onsumed\x18\x05 \x03(\t\x12\x16\n\x0ehas_progressed\x18\x06 \x01(\x08\"v\n\rAttemptNotice\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12/\n\x07signals\x18\x03 \x03(\x0b\x32\x1e.coordinator.api.v1.TaskSignal\x12\x12\n\nmust_yield\x18\x04 \x01(\x08\"=\n\nWaitReport\x12/\n\x08\x61ttempts\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.TaskWaits\"\xe9\x02\n\rExecutorFrame\x12\x30\n\x05hello\x18\x01 \x01(\x0b\x32!.coordinator.api.v1.ExecutorHello\x12\x32\n\x06status\x18\x02 \x01(\x0b\x32\".coordinator.api.v1.InstanceStatus\x12\x13\n\x0bheartbeat_s\x18\x03 \x01(\x01\x12/\n\x07\x65mitted\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12\x31\n\x06pauses\x18\xd8\x04 \x03(\x0b\x32 .coordinator.api.v1.AttemptPause\x12\x32\n\x07results\x18\x06 \x03(\x0b\x32!.coordinator.api.v1.AttemptResult\x12\x15\n\x0cpool_pause_s\x18\x8c\x01 \x01(\x01\x12.\n\x05waits\x18\x90\x03 \x01(\x0b\x32\x1e.coordinator.api.v1.WaitReport\"\xc1\x05\n\x0eTaskAssignment\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x11\n\targuments\x18\x05 \x01(\t\x12\x32\n\x08priority\x18\x06 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x11\n\ttimeout_s\x18\x07 \x01(\x01\x12K\n\rtrace_context\x18\t \x03(\x0b\x32\x34.coordinator.api.v1.TaskAssignment.TraceContextEntry\x12\x19\n\x11submitted_unix_ms\x18\n \x01(\x03\x12\x37\n\x0cpriority_max\x18\xfe\x03 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x11\n\x08schedule\x18\xc6\x05 \x01(\t\x12\x0f\n\x07isolate\x18\x14 \x01(\x08\x12\x13\n\x0brun_unix_ms\x18\x15 \x01(\x03\x12\x10\n\x08is_keyed\x18\x16 \x01(\x08\x12\x11\n\tcaller_id\x18\x17 \x01(\t\x12\x11\n\tparent_id\x18\x18 \x01(\t\x12\x14\n\x0c\x61ttempts_max\x18\x19 \x01(\r\x12\x36\n\x08pipeline\x18\x1a \x01(\x0b\x32$.coordinator.api.v1.PipelinePosition\x12\x18\n\x10\x64\x65\x61\x64line_unix_ms\x18\x1b \x01(\x03\x12\x0e\n\x05grant\x18\x92\x04 \x01(\x0c\x12\x30\n\x07signals\x18\xd8\x04 \x03(\x0b\x32\x1e.coordinator.api.v1.TaskSignal\x12\x11\n\x08restarts\x18\x80\x05 \x01(\r\x12\x13\n\ngeneration\x18\xbc\x05 \x01(\x04\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"h\n\x13\x41ttemptInterruption\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12/\n\x05\x63\x61use\x18\x03 \x01(\x0b\x32 .coordinator.api.v1.Interruption\"\xee\x03\n\x0f\x44ispatcherFrame\x12\x0f\n\x07lease_s\x18\x01 \x01(\x01\x12\x13\n\x0bheartbeat_s\x18\x02 \x01(\x01\x12\x33\n\x0bresult_acks\x18\x04 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12/\n\x07revoked\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12\x37\n\x0b\x61ssignments\x18\x06 \x03(\x0b\x32\".coordinator.api.v1.TaskAssignment\x12/\n\x07\x63\x61ncels\x18\x07 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12@\n\x06grants\x18\x92\x04 \x03(\x0b\x32/.coordinator.api.v1.DispatcherFrame.GrantsEntry\x12\x33\n\x07notices\x18\xd8\x04 \x03(\x0b\x32!.coordinator.api.v1.AttemptNotice\x12?\n\rinterruptions\x18\x80\x05 \x03(\x0b\x32\'.coordinator.api.v1.AttemptInterruption\x1a-\n\x0bGrantsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01*~\n\rThrottleScope\x12\x1e\n\x1aTHROTTLE_SCOPE_UNSPECIFIED\x10\x00\x12\x17\n\x13THROTTLE_SCOPE_USER\x10\x01\x12\x17\n\x13THROTTLE_SCOPE_POOL\x10\x02\x12\x1b\n\x17THROTTLE_SCOPE_INSTANCE\x10\x03\x32\xcd\x01\n\x0f\x44ispatchService\x12T\n\x06\x41ttach\x12!.coordinator.api.v1.ExecutorFrame\x1a#.coordinator.api.v1.DispatcherFrame(\x01\x30\x01\x12\x64\n\rGetTaskStates\x12(.coordinator.api.v1.GetTaskStatesRequest\x1a).coordinator.api.v1.GetTaskStatesResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!coordinator/api/v1/dispatch.proto\x12\x12\x63oordinator.api.v1\x1a coordinator/api/v1/catalog.proto\x1a\x1d\x63oordinator/api/v1/task.proto\"L\n\x14GetTaskStatesRequest\x12\x0b\n\x03ids\x18\x01 \x03(\t\x12\x11\n\tpartition\x18\x02 \x01(\t\x12\x14\n\x0bmoved_names\x18\xf8\x05 \x03(\t\"\xac\x01\n\x15GetTaskStatesResponse\x12\x45\n\x06states\x18\x01 \x03(\x0b\x32\x35.coordinator.api.v1.GetTaskStatesResponse.StatesEntry\x1aL\n\x0bStatesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12,\n\x05value\x18\x02 \x01(\x0e\x32\x1d.coordinator.api.v1.TaskState:\x02\x38\x01\".\n\nAttemptRef\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\x8e\x01\n\rExecutorHello\x12\x11\n\tpartition\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\t\x12\x12\n\ntask_names\x18\x04 \x03(\t\x12,\n\x04held\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\"\xd9\x01\n\x0eInstanceStatus\x12\r\n\x05slots\x18\x01 \x01(\r\x12\x13\n\x0bis_draining\x18\x02 \x01(\x08\x12\x0e\n\x06health\x18\x03 \x01(\t\x12\x15\n\rhealth_reason\x18\x04 \x01(\t\x12\x0e\n\x06weight\x18\x05 \x01(\x01\x12\x13\n\x0b\x63pu_percent\x18\x06 \x01(\x01\x12\x16\n\x0ememory_percent\x18\x07 \x01(\x01\x12\x13\n\x0bthinking_ms\x18\x08 \x01(\x01\x12\x14\n\x0cis_dedicated\x18\t \x01(\x08\x12\x14\n\x0b\x65xtra_slots\x18\xba\x04 \x01(\r\"\xb1\x03\n\rAttemptResult\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x33\n\x07outcome\x18\x03 \x01(\x0e\x32\".coordinator.api.v1.AttemptOutcome\x12\x0e\n\x06result\x18\x04 \x01(\t\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x0f\n\x07outputs\x18\x08 \x01(\r\x12\x19\n\x11submitted_unix_ms\x18\t \x01(\x03\x12\x14\n\x0cunused_steps\x18\n \x03(\t\x12\x15\n\rretry_after_s\x18\x07 \x01(\x01\x12\x34\n\x08throttle\x18\x8c\x01 \x01(\x0e\x32!.coordinator.api.v1.ThrottleScope\x12\x0f\n\x06tokens\x18\xd2\x01 \x01(\x01\x12\x14\n\x0bsteps_aside\x18\x80\x05 \x01(\x08\x12\x30\n\x04wait\x18\xd8\x04 \x01(\x0b\x32!.coordinator.api.v1.WakeCondition\x12\x19\n\x10\x63onsumed_signals\x18\xd9\x04 \x03(\t\x12\x18\n\ngeneration\x18\xbc\x05 \x01(\x04H\x00\x88\x01\x01\x42\r\n\x0b_generation\"\x9c\x01\n\x0c\x41ttemptPause\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12/\n\x04wait\x18\x03 \x01(\x0b\x32!.coordinator.api.v1.WakeCondition\x12\x0f\n\x07is_idle\x18\x04 \x01(\x08\x12\x10\n\x08\x63onsumed\x18\x05 \x03(\t\x12\x16\n\x0ehas_progressed\x18\x06 \x01(\x08\"v\n\rAttemptNotice\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12/\n\x07signals\x18\x03 \x03(\x0b\x32\x1e.coordinator.api.v1.TaskSignal\x12\x12\n\nmust_yield\x18\x04 \x01(\x08\"=\n\nWaitReport\x12/\n\x08\x61ttempts\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.TaskWaits\"\xe9\x02\n\rExecutorFrame\x12\x30\n\x05hello\x18\x01 \x01(\x0b\x32!.coordinator.api.v1.ExecutorHello\x12\x32\n\x06status\x18\x02 \x01(\x0b\x32\".coordinator.api.v1.InstanceStatus\x12\x13\n\x0bheartbeat_s\x18\x03 \x01(\x01\x12/\n\x07\x65mitted\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12\x31\n\x06pauses\x18\xd8\x04 \x03(\x0b\x32 .coordinator.api.v1.AttemptPause\x12\x32\n\x07results\x18\x06 \x03(\x0b\x32!.coordinator.api.v1.AttemptResult\x12\x15\n\x0cpool_pause_s\x18\x8c\x01 \x01(\x01\x12.\n\x05waits\x18\x90\x03 \x01(\x0b\x32\x1e.coordinator.api.v1.WaitReport\"\xc1\x05\n\x0eTaskAssignment\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x11\n\targuments\x18\x05 \x01(\t\x12\x32\n\x08priority\x18\x06 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x11\n\ttimeout_s\x18\x07 \x01(\x01\x12K\n\rtrace_context\x18\t \x03(\x0b\x32\x34.coordinator.api.v1.TaskAssignment.TraceContextEntry\x12\x19\n\x11submitted_unix_ms\x18\n \x01(\x03\x12\x37\n\x0cpriority_max\x18\xfe\x03 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x11\n\x08schedule\x18\xc6\x05 \x01(\t\x12\x0f\n\x07isolate\x18\x14 \x01(\x08\x12\x13\n\x0brun_unix_ms\x18\x15 \x01(\x03\x12\x10\n\x08is_keyed\x18\x16 \x01(\x08\x12\x11\n\tcaller_id\x18\x17 \x01(\t\x12\x11\n\tparent_id\x18\x18 \x01(\t\x12\x14\n\x0c\x61ttempts_max\x18\x19 \x01(\r\x12\x36\n\x08pipeline\x18\x1a \x01(\x0b\x32$.coordinator.api.v1.PipelinePosition\x12\x18\n\x10\x64\x65\x61\x64line_unix_ms\x18\x1b \x01(\x03\x12\x0e\n\x05grant\x18\x92\x04 \x01(\x0c\x12\x30\n\x07signals\x18\xd8\x04 \x03(\x0b\x32\x1e.coordinator.api.v1.TaskSignal\x12\x11\n\x08restarts\x18\x80\x05 \x01(\r\x12\x13\n\ngeneration\x18\xbc\x05 \x01(\x04\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"h\n\x13\x41ttemptInterruption\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12/\n\x05\x63\x61use\x18\x03 \x01(\x0b\x32 .coordinator.api.v1.Interruption\"\xee\x03\n\x0f\x44ispatcherFrame\x12\x0f\n\x07lease_s\x18\x01 \x01(\x01\x12\x13\n\x0bheartbeat_s\x18\x02 \x01(\x01\x12\x33\n\x0bresult_acks\x18\x04 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12/\n\x07revoked\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12\x37\n\x0b\x61ssignments\x18\x06 \x03(\x0b\x32\".coordinator.api.v1.TaskAssignment\x12/\n\x07\x63\x61ncels\x18\x07 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12@\n\x06grants\x18\x92\x04 \x03(\x0b\x32/.coordinator.api.v1.DispatcherFrame.GrantsEntry\x12\x33\n\x07notices\x18\xd8\x04 \x03(\x0b\x32!.coordinator.api.v1.AttemptNotice\x12?\n\rinterruptions\x18\x80\x05 \x03(\x0b\x32\'.coordinator.api.v1.AttemptInterruption\x1a-\n\x0bGrantsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01*~\n\rThrottleScope\x12\x1e\n\x1aTHROTTLE_SCOPE_UNSPECIFIED\x10\x00\x12\x17\n\x13THROTTLE_SCOPE_USER\x10\x01\x12\x17\n\x13THROTTLE_SCOPE_POOL\x10\x02\x12\x1b\n\x17THROTTLE_SCOPE_INSTANCE\x10\x03\x32\xcd\x01\n\x0f\x44ispatchService\x12T\n\x06\x41ttach\x12!.coordinator.api.v1.ExecutorFrame\x1a#.coordinator.api.v1.DispatcherFrame(\x01\x30\x01\x12\x64\n\rGetTaskStates\x12(.coordinator.api.v1.GetTaskStatesRequest\x1a).coordinator.api.v1.GetTaskStatesResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,40 +39,40 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_options = b'8\001'
   _globals['_DISPATCHERFRAME_GRANTSENTRY']._loaded_options = None
   _globals['_DISPATCHERFRAME_GRANTSENTRY']._serialized_options = b'8\001'
-  _globals['_THROTTLESCOPE']._serialized_start=3219
-  _globals['_THROTTLESCOPE']._serialized_end=3345
+  _globals['_THROTTLESCOPE']._serialized_start=3241
+  _globals['_THROTTLESCOPE']._serialized_end=3367
   _globals['_GETTASKSTATESREQUEST']._serialized_start=122
-  _globals['_GETTASKSTATESREQUEST']._serialized_end=176
-  _globals['_GETTASKSTATESRESPONSE']._serialized_start=179
-  _globals['_GETTASKSTATESRESPONSE']._serialized_end=351
-  _globals['_GETTASKSTATESRESPONSE_STATESENTRY']._serialized_start=275
-  _globals['_GETTASKSTATESRESPONSE_STATESENTRY']._serialized_end=351
-  _globals['_ATTEMPTREF']._serialized_start=353
-  _globals['_ATTEMPTREF']._serialized_end=399
-  _globals['_EXECUTORHELLO']._serialized_start=402
-  _globals['_EXECUTORHELLO']._serialized_end=544
-  _globals['_INSTANCESTATUS']._serialized_start=547
-  _globals['_INSTANCESTATUS']._serialized_end=764
-  _globals['_ATTEMPTRESULT']._serialized_start=767
-  _globals['_ATTEMPTRESULT']._serialized_end=1200
-  _globals['_ATTEMPTPAUSE']._serialized_start=1203
-  _globals['_ATTEMPTPAUSE']._serialized_end=1359
-  _globals['_ATTEMPTNOTICE']._serialized_start=1361
-  _globals['_ATTEMPTNOTICE']._serialized_end=1479
-  _globals['_WAITREPORT']._serialized_start=1481
-  _globals['_WAITREPORT']._serialized_end=1542
-  _globals['_EXECUTORFRAME']._serialized_start=1545
-  _globals['_EXECUTORFRAME']._serialized_end=1906
-  _globals['_TASKASSIGNMENT']._serialized_start=1909
-  _globals['_TASKASSIGNMENT']._serialized_end=2614
-  _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_start=2563
-  _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_end=2614
-  _globals['_ATTEMPTINTERRUPTION']._serialized_start=2616
-  _globals['_ATTEMPTINTERRUPTION']._serialized_end=2720
-  _globals['_DISPATCHERFRAME']._serialized_start=2723
-  _globals['_DISPATCHERFRAME']._serialized_end=3217
-  _globals['_DISPATCHERFRAME_GRANTSENTRY']._serialized_start=3172
-  _globals['_DISPATCHERFRAME_GRANTSENTRY']._serialized_end=3217
-  _globals['_DISPATCHSERVICE']._serialized_start=3348
-  _globals['_DISPATCHSERVICE']._serialized_end=3553
+  _globals['_GETTASKSTATESREQUEST']._serialized_end=198
+  _globals['_GETTASKSTATESRESPONSE']._serialized_start=201
+  _globals['_GETTASKSTATESRESPONSE']._serialized_end=373
+  _globals['_GETTASKSTATESRESPONSE_STATESENTRY']._serialized_start=297
+  _globals['_GETTASKSTATESRESPONSE_STATESENTRY']._serialized_end=373
+  _globals['_ATTEMPTREF']._serialized_start=375
+  _globals['_ATTEMPTREF']._serialized_end=421
+  _globals['_EXECUTORHELLO']._serialized_start=424
+  _globals['_EXECUTORHELLO']._serialized_end=566
+  _globals['_INSTANCESTATUS']._serialized_start=569
+  _globals['_INSTANCESTATUS']._serialized_end=786
+  _globals['_ATTEMPTRESULT']._serialized_start=789
+  _globals['_ATTEMPTRESULT']._serialized_end=1222
+  _globals['_ATTEMPTPAUSE']._serialized_start=1225
+  _globals['_ATTEMPTPAUSE']._serialized_end=1381
+  _globals['_ATTEMPTNOTICE']._serialized_start=1383
+  _globals['_ATTEMPTNOTICE']._serialized_end=1501
+  _globals['_WAITREPORT']._serialized_start=1503
+  _globals['_WAITREPORT']._serialized_end=1564
+  _globals['_EXECUTORFRAME']._serialized_start=1567
+  _globals['_EXECUTORFRAME']._serialized_end=1928
+  _globals['_TASKASSIGNMENT']._serialized_start=1931
+  _globals['_TASKASSIGNMENT']._serialized_end=2636
+  _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_start=2585
+  _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_end=2636
+  _globals['_ATTEMPTINTERRUPTION']._serialized_start=2638
+  _globals['_ATTEMPTINTERRUPTION']._serialized_end=2742
+  _globals['_DISPATCHERFRAME']._serialized_start=2745
+  _globals['_DISPATCHERFRAME']._serialized_end=3239
+  _globals['_DISPATCHERFRAME_GRANTSENTRY']._serialized_start=3194
+  _globals['_DISPATCHERFRAME_GRANTSENTRY']._serialized_end=3239
+  _globals['_DISPATCHSERVICE']._serialized_start=3370
+  _globals['_DISPATCHSERVICE']._serialized_end=3575
 # @@protoc_insertion_point(module_scope)

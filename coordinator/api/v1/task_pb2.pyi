@@ -1844,6 +1844,26 @@ class PartitionStats(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class UnofferedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     POOL_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     DISPATCHER_ID_FIELD_NUMBER: _builtins.int
@@ -1852,6 +1872,7 @@ class PartitionStats(_message.Message):
     QUEUES_FIELD_NUMBER: _builtins.int
     INSTANCES_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    UNOFFERED_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """The pool."""
     index: _builtins.int
@@ -1874,6 +1895,10 @@ class PartitionStats(_message.Message):
     def instances(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceStats]:
         """Sorted by id."""
 
+    @_builtins.property
+    def unoffered(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The number of ready tasks of each name that no instance offers."""
+
     def __init__(
         self,
         *,
@@ -1885,10 +1910,11 @@ class PartitionStats(_message.Message):
         queues: _abc.Iterable[Global___QueueStatus] | None = ...,
         instances: _abc.Iterable[Global___InstanceStats] | None = ...,
         problem: _builtins.str = ...,
+        unoffered: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "classes", b"classes", "dispatcher_id", b"dispatcher_id", "index", b"index", "instances", b"instances", "pool", b"pool", "problem", b"problem", "queues", b"queues"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "classes", b"classes", "dispatcher_id", b"dispatcher_id", "index", b"index", "instances", b"instances", "pool", b"pool", "problem", b"problem", "queues", b"queues", "unoffered", b"unoffered"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

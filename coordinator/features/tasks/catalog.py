@@ -63,12 +63,16 @@ def list_instances(state: State) -> list[AppInstance]:
 
 def build_catalog(state: State) -> Catalog:
     """Return the catalog as GetCatalog serves it."""
-    return Catalog(
+    catalog = Catalog(
         tasks=dict(TASKS.of(state)),
         pipelines=dict(PIPELINES.of(state)),
         instances={instance.id: instance for instance in list_instances(state)},
         partitions={pool.name: pool.partitions for pool in POOLS.of(state).values()},
     )
+    for pool in POOLS.sorted_rows(state):
+        for name in pool.former_names:
+            catalog.former_pools[name].pools.append(pool.name)
+    return catalog
 
 
 def pool_names(app: RegisterAppRequest) -> list[str]:
@@ -119,6 +123,7 @@ def _register_app(draft: Draft, command: RegisterApp) -> None:
         raise Refused(RefusalReason.STALE, f"another process is still registered as worker {node.id}")
     if command.HasField("terms"):
         check_ownership(app, command.terms, TASKS.of(draft), PIPELINES.of(draft))
+    before = _pools_by_name(draft)
     for task in app.tasks:
         PIPELINES.delete(draft, task.name)
         TASKS.put(draft, copy(task))
@@ -131,6 +136,7 @@ def _register_app(draft: Draft, command: RegisterApp) -> None:
     for pool in pool_names(app):
         if pool not in POOLS.of(draft):
             POOLS.put(draft, PoolDefinition(name=pool, partitions=command.partitions.get(pool) or 1))
+    _record_moves(draft, before)
     INSTANCES.put(draft, copy(app.instance))
     if draft.changes:
         slots = ", ".join(f"{pool}={count}" for pool, count in sorted(app.instance.slots.items()))
@@ -138,7 +144,7 @@ def _register_app(draft: Draft, command: RegisterApp) -> None:
 
 
 def _delete_definitions(draft: Draft, command: DeleteDefinitionsRequest) -> None:
-    names = sorted(set(command.names))
+    names, before = sorted(set(command.names)), _pools_by_name(draft)
     for name in names:
         if name not in TASKS.of(draft) and name not in PIPELINES.of(draft):
             advice = "see `clusterctl tasks catalog`"
@@ -150,6 +156,23 @@ def _delete_definitions(draft: Draft, command: DeleteDefinitionsRequest) -> None
         for stage in pipeline.stages:
             if stage.task in names:
                 raise Refused(RefusalReason.PRECONDITION, f"pipeline {name!r} uses {stage.task!r}; delete it too")
+    _record_moves(draft, before)
+
+
+def _pools_by_name(draft: Draft) -> dict[str, str]:
+    pools = {name: task.pool for name, task in TASKS.of(draft).items()}
+    return pools | {name: pools[pipeline.stages[0].task] for name, pipeline in PIPELINES.of(draft).items()}
+
+
+def _record_moves(draft: Draft, before: dict[str, str]) -> None:
+    if (after := _pools_by_name(draft)) == before:
+        return
+    for pool in POOLS.sorted_rows(draft):
+        names = {*pool.former_names, *(name for name in before if before[name] == pool.name)}
+        if (former := sorted(name for name in names if after.get(name) != pool.name)) != list(pool.former_names):
+            changed = copy(pool)
+            changed.former_names[:] = former
+            POOLS.put(draft, changed)
 
 
 def _check_definitions(draft: Draft) -> None:

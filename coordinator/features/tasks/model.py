@@ -6,7 +6,7 @@ import hashlib
 import json
 import re
 import secrets
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple, TypeAlias, TypeVar
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
@@ -123,6 +123,23 @@ def split_partition(partition: str) -> tuple[str, int]:
 def choose_partition(submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog) -> str:
     """Return a submission's partition. All tasks of one user in a pool share one. Raises UnknownTask."""
     return partition_in(find_definition(catalog, submission.name).pool, submission, catalog)
+
+
+def former_pools(catalog: catalog_pb2.Catalog, name: str) -> Sequence[str]:
+    """Return the pools that a task or pipeline has left."""
+    return catalog.former_pools[name].pools if name in catalog.former_pools else ()
+
+
+def possible_partitions(submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog) -> list[str]:
+    """Return a submission's partition, and then those that it had in former pools. Raises UnknownTask."""
+    former = former_pools(catalog, submission.name)
+    return [choose_partition(submission, catalog), *(partition_in(pool, submission, catalog) for pool in former)]
+
+
+def is_known_in(pool: str, name: str, catalog: catalog_pb2.Catalog) -> bool:
+    """Return whether a name is defined, and belongs or has belonged to a pool."""
+    is_defined = name in catalog.tasks or name in catalog.pipelines
+    return is_defined and (find_definition(catalog, name).pool == pool or pool in former_pools(catalog, name))
 
 
 def partition_in(pool: str, submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog) -> str:

@@ -127,11 +127,12 @@ class TaskRouter:
         futures = [self._enqueue(submission, catalog, trace_context) for submission in submissions]
         return [await future for future in futures]
 
-    async def requeue(self, submission: TaskSubmission) -> None:
+    async def requeue(self, submission: TaskSubmission) -> SubmitOutcome:
         """Submit a task under the id that it already has. Raises like `submit`."""
         (outcome,) = await self._send_batch(model.task_partition(submission.id), [submission])
         if isinstance(outcome, CoordinatorError):
             raise outcome
+        return outcome
 
     def _enqueue(
         self, original: TaskSubmission, catalog: catalog_pb2.Catalog, trace_context: dict[str, str]
@@ -420,7 +421,9 @@ class TaskRouter:
         partitions = set(map(model.task_partition, request.ids)) or await self._partitions(request.pool)
         return sum(response.count for response in await self._call_all(partitions, "ResolveDeadLetters", request))
 
-    async def states(self, task_ids: Iterable[str]) -> dict[str, task_pb2.TaskState.ValueType]:
+    async def states(
+        self, task_ids: Iterable[str], moved_names: Iterable[str] = ()
+    ) -> dict[str, task_pb2.TaskState.ValueType]:
         """Return each task's own state, which is unspecified if it has no record. For workers only.
 
         Tasks whose dispatcher cannot tell are left out, so that one unavailable pool does not hold up the others.
@@ -446,7 +449,7 @@ class TaskRouter:
 
         for partition, ids in by_partition.items():
             for batch in model.batches(ids, len):
-                await fetch(dispatch_pb2.GetTaskStatesRequest(ids=batch, partition=partition))
+                await fetch(dispatch_pb2.GetTaskStatesRequest(ids=batch, partition=partition, moved_names=moved_names))
         return states
 
     async def stats(self, pool: str = "", check_brokers: bool = False) -> list[task_pb2.PartitionStats]:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from typing import TypeVar
 
 from coordinator.api.v1.task_pb2 import PartitionStats
+from coordinator.common.model.formatting import format_names
 from coordinator.features.tasks.model import CLASSES, QUEUES
 
 T = TypeVar("T")
@@ -104,6 +106,11 @@ def _pool(partitions: Sequence[PartitionStats]) -> PoolSummary:
         start = "start a worker with --app, unless the pool is autoscaled"
         advice = f"see `clusterctl pools show {partitions[0].pool}`" if offers else start
         problems.append(f"no instance accepts tasks ({ready} ready); {advice}")
+    elif unoffered := sum((Counter(each.unoffered) for each in partitions), Counter[str]()):
+        problems.append(
+            f"no instance offers {format_names(sorted(unoffered))} ({unoffered.total()} ready); start a worker whose "
+            "app has that in this pool, or cancel the tasks"
+        )
     return PoolSummary(
         name=partitions[0].pool,
         balancer=_first(each.balancer for each in partitions),

@@ -30,3 +30,11 @@ def forget(ctx: BlockingContext, keep: int) -> list[object]:
     count = ctx.step("summarize", sum, [len(page.values) for page in ctx.state.pages("history", limit=7)])
     ctx.state.trim("history", keep=keep)
     return [count, ctx.state.length("history"), ctx.state.keys()]
+
+
+@app.task
+async def ask(ctx: Context, message: str, path: str) -> None:
+    """Call a model outside a step."""
+    await ctx.quota.reserve(10)
+    note(path, "call")
+    await ctx.state.append("history", message)

@@ -6,7 +6,7 @@ New instances wait while the file $SCALING_APP_WAIT exists, and crash if $SCALIN
 import os
 import time
 
-from worker_agent import App
+from worker_agent import App, Context
 
 while os.path.exists(os.environ.get("SCALING_APP_WAIT", "")):
     time.sleep(0.05)
@@ -23,3 +23,9 @@ def hold(until: str) -> int:
     while not os.path.exists(until):
         time.sleep(0.05)
     return os.getppid()
+
+
+@app.task(pool="gpt")
+async def nap(ctx: Context, sleep_s: float) -> None:
+    await ctx.wait_for("go")
+    await ctx.sleep(sleep_s)

@@ -67,7 +67,7 @@ class Caller(NamedTuple):
     def check_origin(self, submission: TaskSubmission) -> None:
         """Raise Forbidden if a submission claims an id, a parent or a pipeline position that is not the caller's."""
         if self.kind != "shard worker" and (
-            submission.id
+            (submission.id and self.kind != "grant")  # `Intake` checks that of a child.
             or submission.schedule
             or submission.is_committed
             or submission.HasField("pipeline")
@@ -92,7 +92,7 @@ class Caller(NamedTuple):
         submission.priority_max = model.parse_priority(self.scope.priority_max)
         if submission.idempotency_key.startswith(SYSTEM_PREFIX):
             raise InvalidRequest("the idempotency key starts with a reserved prefix; use another key")
-        if partition != model.choose_partition(submission, catalog):
+        if partition not in model.possible_partitions(submission, catalog):
             raise InvalidRequest(f"task {submission.name} does not belong to {partition}; submit it again")
         if self.kind == "token" and self.scope.user is not None:
             self._check_user_token(submission, catalog, settings)

@@ -67,9 +67,7 @@ class Cascade:
         while parents:
             # Newest first, and all before any wait, so that the slot of one does not go to a queued sibling.
             children = (await _persist(partial(self._children, parents.pop())))[::-1]
-            is_queued = await _each(self._cancel, children)
-            missing = [child for child, is_found in zip(children, is_queued, strict=True) if not is_found]
-            children += [each for moved in await _each(self._cancel_moved, missing) for each in moved]
+            await _each(self._cancel, children)
             parents += [stage for stages in await _each(self._finish, children) for stage in stages]
 
     async def _children(self, parent: Task) -> list[Task]:
@@ -102,13 +100,15 @@ class Cascade:
         return children
 
     def _ids(self, submission: TaskSubmission, catalog: Catalog) -> Iterator[str]:
-        """Yield a child's id. If its definition has been deleted, yield the id that it would have in each pool."""
-        is_defined = model.defines_all(catalog, [submission])
-        for pool in [model.find_definition(catalog, submission.name).pool] if is_defined else catalog.partitions:
-            yield model.new_task_id(submission, model.partition_in(pool, submission, catalog), self._secret)
+        """Yield the ids that a child may have. If its definition has been deleted, that is one in each pool."""
+        if model.defines_all(catalog, [submission]):
+            partitions = model.possible_partitions(submission, catalog)
+        else:
+            partitions = [model.partition_in(pool, submission, catalog) for pool in catalog.partitions]
+        for partition in partitions:
+            yield model.new_task_id(submission, partition, self._secret)
 
-    async def _cancel(self, child: Task) -> bool:
-        """Cancel a child, and return whether it has a record."""
+    async def _cancel(self, child: Task) -> None:
         try:
             await self._router.cancel(child.id)
         except TaskNotFound:  # Its submission may be on its way, so make sure that it cannot run.
@@ -116,23 +116,6 @@ class Cascade:
             closing.error, closing.run_unix_ms = lifecycle.CANCEL_REASON, self._journals.clock.wall_ms() + FENCED_MS
             with suppress(UserErased):
                 await self._journals.seal(closing)
-            return False
-        return True
-
-    async def _cancel_moved(self, child: Task) -> list[Task]:
-        """Cancel a child in the pools that its definition may have left, and return it under the ids that exist."""
-        catalog, found = await self._router.catalog.get(lambda _: True), []
-        if model.defines_all(catalog, [TaskSubmission(name=child.name)]):  # Otherwise `_ids` has tried every pool.
-            partition, _, token = child.id.rpartition(".")
-            for pool in catalog.partitions.keys() - {model.split_partition(partition)[0]}:
-                submission = TaskSubmission(user=child.user)
-                own = [model.partition_in(pool, submission, catalog)] if child.user else []
-                for other in own or model.pool_partitions(pool, catalog.partitions[pool]):
-                    moved = Task(id=f"{other}.{token}", name=child.name, user=child.user, generation=child.generation)
-                    with suppress(TaskNotFound):
-                        await self._router.cancel(moved.id)
-                        found.append(moved)
-        return found
 
     async def _finish(self, child: Task) -> list[Task]:
         """Wait until a child has ended. Return its stages whose children have not been cancelled."""

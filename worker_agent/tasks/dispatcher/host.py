@@ -63,7 +63,7 @@ class Dispatchers:
         self.arguments = ArgumentChecker(config.tasks.payload_bytes_max, router.blobs)
         self.metrics = TaskMetrics(self.stats)
         self._config = config
-        self._journals = journals
+        self.journals = journals
         self._shards = shards
         self._quotas = quotas
         self._clock = clock
@@ -149,7 +149,7 @@ class Dispatchers:
                 self._config,
                 EmbeddedStore(self._shards, key, self._config.state.min_in_sync),
                 self.router,
-                self._journals,
+                self.journals,
                 self._clock,
                 self._watches.setdefault(partition, BrokerWatch(partition, self._clock)),
                 self.grants,

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 
 from coordinator.api.v1.task_pb2 import SubmitOutcome, SubmitTasksRequest, TaskSubmission
-from coordinator.common.model.errors import CoordinatorError, Overloaded, QuotaExceeded
+from coordinator.common.model.errors import CoordinatorError, Forbidden, Overloaded, QuotaExceeded
 from coordinator.common.runtime.grpc_errors import encode_error
 from coordinator.common.tls.certificates import Identity
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import TaskSettings
+from worker_agent.tasks.dispatcher import moves
 from worker_agent.tasks.dispatcher.admission import admit
 from worker_agent.tasks.dispatcher.callers import Callers, audit_refusal
 from worker_agent.tasks.dispatcher.host import Dispatchers
@@ -34,7 +35,15 @@ class Intake:
         """Return the outcome of each submission. Raises the errors of `Dispatchers.get` and `Dispatcher.submit`."""
         tasks, partition = list(request.tasks), request.partition
         dispatcher = await self._dispatchers.get(partition)
-        catalog = await self._dispatchers.router.catalog.get(lambda catalog: model.defines_all(catalog, tasks))
+        router, pool, names = (
+            self._dispatchers.router,
+            model.split_partition(partition)[0],
+            {each.name for each in tasks},
+        )
+        catalog = await router.catalog.get(
+            lambda catalog: all(model.is_known_in(pool, name, catalog) for name in names)
+        )
+        unplaced = {index for index, task in enumerate(tasks) if not task.id}
         callers = await self._callers.identify_each(peer, [each.credential for each in tasks], "SubmitTasks")
         policy, secret = await self._quotas.policy_cache.get(), self._dispatchers.grants.keys().task_id_key
         outcomes: dict[int, SubmitOutcome] = {}
@@ -54,6 +63,8 @@ class Intake:
                 if task.HasField("generation"):  # Before its large arguments are found to be missing.
                     generations.check(task.user, task.generation)
                 caller.restrict(task, partition, catalog, self._settings)
+                if caller.kind == "grant" and task.id and task.id != model.new_task_id(task, partition, secret):
+                    raise Forbidden("a running task may only repeat the id that its child was given")
             except CoordinatorError as error:
                 outcomes[index] = SubmitOutcome(error=encode_error(error))
                 audit_refusal(caller.name, "SubmitTasks", error)
@@ -76,6 +87,9 @@ class Intake:
             for index, refusal in zip(indexes, refusals, strict=True):
                 if refusal:
                     outcomes[index] = SubmitOutcome(error=encode_error(refusal))
+        if router.catalog.current.former_pools:
+            moved = {index: tasks[index] for index in remaining() if index in unplaced}
+            outcomes |= await moves.redirect(moved, partition, router, self._dispatchers.journals)
         for index in remaining():
             if tasks[index].is_check:
                 try:

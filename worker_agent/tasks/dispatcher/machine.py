@@ -755,6 +755,8 @@ class DispatchMachine:
             row.dead = dead[row.priority]
         for lane in self.table.ready.lanes.values():
             row = stats.classes[lane.priority - P0]
+            if not any(lane.name in each.task_names for each in self.instances.values()):
+                stats.unoffered[lane.name] += lane.size
             if self._back_pressure(lane.stage):
                 row.ready -= lane.size
                 row.blocked += lane.size

@@ -83,6 +83,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         self, request: dispatch_pb2.GetTaskStatesRequest, context: Context
     ) -> dispatch_pb2.GetTaskStatesResponse:
         _check_count(request.ids)
+        await self._router.catalog.get(lambda catalog: set(request.moved_names) <= catalog.former_pools.keys())
         states = await queries.task_states(await self._dispatchers.get(request.partition), request.ids)
         return dispatch_pb2.GetTaskStatesResponse(states=states)
 

@@ -24,6 +24,7 @@ from coordinator.common.model import Clock
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.ticks import next_tick
+from coordinator.common.tls.terms import allows_pool
 from coordinator.features.tasks import model
 from coordinator.features.tasks.ownership import own_part
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement, app_directory
@@ -246,18 +247,35 @@ class Executor:
         _log.info("app %s registered: slots=%s", ours.app, dict(ours.slots))
 
     def _attach(self) -> None:
-        instance = self._registration.instance
+        instance, catalog, tasks = self._registration.instance, self._catalog.current, self._registration.tasks
         for pool, slots in instance.slots.items():
-            # A task that a deployment has moved leaves its unfinished runs in the old pool. One with `cross_user`
-            # needs the permission of the pool that runs it.
-            names = [task.name for task in self._registration.tasks if task.pool == pool or not task.cross_user]
-            count = self._catalog.current.partitions[pool]
-            for index, partition in enumerate(model.pool_partitions(pool, count)):
-                hello = dispatch_pb2.ExecutorHello(
-                    partition=partition, instance_id=instance.id, incarnation=instance.incarnation, task_names=names
-                )
-                status = partial(self._status, pool, max(1, (slots + index) // count))
-                self._streams.append(DispatcherStream(hello, status, self._services, self._clock, self._lease_s))
+            self._attach_to(pool, pool, slots, [task for task in tasks if self._may_run(task, pool)])
+        # A moved task leaves its unfinished runs in the old pool. If the app has dropped that, lend it a slot.
+        dropped: dict[str, list[catalog_pb2.TaskDefinition]] = {}
+        pools = {task.pool for task in tasks}
+        for task in tasks:
+            for pool in model.former_pools(catalog, task.name) if task.pool in instance.slots else ():
+                if pool not in pools and allows_pool(self._terms, pool) and self._may_run(task, pool):
+                    dropped.setdefault(pool, []).append(task)
+        for pool, moved in dropped.items():
+            self._attach_to(pool, moved[0].pool, 1, moved)
+
+    def _may_run(self, task: catalog_pb2.TaskDefinition, pool: str) -> bool:
+        is_trusted = self._terms is None or self._terms.holds_shards or self._pool_settings(pool).cross_user_instances
+        return task.pool == pool or not task.cross_user or is_trusted
+
+    def _attach_to(self, pool: str, process_pool: str, slots: int, tasks: list[catalog_pb2.TaskDefinition]) -> None:
+        instance, count = self._registration.instance, self._catalog.current.partitions[pool]
+        for index, partition in enumerate(model.pool_partitions(pool, count)):
+            hello = dispatch_pb2.ExecutorHello(
+                partition=partition,
+                instance_id=instance.id,
+                incarnation=instance.incarnation,
+                task_names=[task.name for task in tasks],
+            )
+            status = partial(self._status, process_pool, max(1, (slots + index) // count))
+            self._streams.append(stream := DispatcherStream(hello, status, self._services, self._clock, self._lease_s))
+            stream.pool = process_pool
 
     def _status(self, pool: str, slots: int) -> dispatch_pb2.InstanceStatus:
         metrics = self._metrics()

@@ -42,8 +42,6 @@ def outbox_mutations(changes: Changes, task: TaskAssignment, parent_key: str, no
         for name, text in changes.schedules.items()
     }
     children = [child_submission(each, task, parent_key) for each in changes.children.values()]
-    for child, task_id in zip(children, changes.children, strict=True):
-        child.id = task_id
     return turn_mutations(task, schedules, children, now_ms)
 
 

@@ -69,6 +69,7 @@ class DispatcherStream:
         self._wake = asyncio.Event()
         self._revoked = BackgroundTasks()
         self.pool = model.split_partition(hello.partition)[0]
+        """The pool whose handler processes run its attempts."""
         self.held: dict[tuple[str, int], Attempt] = {}
         self.idle_attempts: set[Attempt] = set()
         self.waits = Waits(self._wake.set)

@@ -34,7 +34,7 @@ async def forward(journals: Journals, queues: Queues, owner: str, key: str, secr
     children = [child for child in row.children if _is_authentic(row, child, secret)]
     if elapsed_s > LATE_S:
         children = await _not_cancelled(journals, children)
-    catalog = await queues.catalog.get(lambda catalog: model.defines_all(catalog, children))
+    catalog = await queues.catalog.get(lambda catalog: all(_is_in_place(child, catalog) for child in children))
     outcomes = await queues.submit_many([_submission(row, child, elapsed_s, catalog) for child in children])
     remaining: list[TaskSubmission] = []
     for child, outcome in zip(children, outcomes, strict=True):
@@ -78,12 +78,17 @@ def _is_authentic(row: Outbox, child: TaskSubmission, secret: bytes) -> bool:
     return False
 
 
+def _is_in_place(child: TaskSubmission, catalog: Catalog) -> bool:
+    partition = child.id.rpartition(".")[0]
+    return model.defines_all(catalog, [child]) and partition in model.possible_partitions(child, catalog)
+
+
 def _submission(row: Outbox, child: TaskSubmission, elapsed_s: float, catalog: Catalog) -> TaskSubmission:
     """Submit a child as if it had been queued at the commit, so that a later deployment cannot make it vanish."""
     submission = copy(child)
     for name in ("pipeline", "credential", "is_check", "is_scheduled", "schedule", "on_busy"):
         submission.ClearField(name)
-    if model.defines_all(catalog, [child]):  # The dispatcher derives the id again, in the pool that runs it now.
+    if model.defines_all(catalog, [child]) and not _is_in_place(child, catalog):  # An instance has changed the prefix.
         submission.ClearField("id")
     submission.is_committed = True
     submission.caller_id, submission.priority_max = row.parent_id, row.priority_max

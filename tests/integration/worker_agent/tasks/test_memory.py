@@ -70,6 +70,10 @@ def test_a_full_user_pays_once_and_recovers(client: ClusterClient, tmp_path: Pat
         tasks.append(client.tasks.submit("chat", {"message": message, "path": str(calls)}, user="full"))
         with pytest.raises(TaskFailed, match=error):
             tasks[-1].result(WAIT_S)
+    for error in ("above the limit", "is full"):  # Without a step, `quota.reserve` stops it.
+        with pytest.raises(TaskFailed, match=error):
+            client.tasks.submit("ask", {"message": message, "path": f"{calls}.ask"}, user="full").result(WAIT_S)
+    assert Path(f"{calls}.ask").read_text() == "call\n"
     wait_until(lambda: "user 'full' has used 99%" in str(list(client.status().problems)), "the status names the user")
     assert client.tasks.submit("forget", {"keep": 2}, user="full").result(WAIT_S) == [42, 2, ["history"]]
     client.queues.replay([tasks[0].id])

@@ -12,6 +12,7 @@ from coordinator.client import InvalidRequest
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.keys import GENERATION_KEY
 from coordinator.features.tasks.settings import QueueSettings
+from tests.integration.coordinator.features.scaling.test_autoscaling import FAST, start_pool
 from tests.support.app_cluster import app_cluster
 from tests.support.servers.brokers import RabbitServer, RedisServer
 from tests.support.waiting import WAIT_S, wait_until
@@ -90,3 +91,137 @@ def test_a_wait_survives_a_restore_and_a_deployment_that_moves_its_task(tmp_path
         task = cluster.client(timeout_s=WAIT_S).tasks.handle(task.id)
         task.signal("go")
         assert task.result(WAIT_S) == ["first", True, "new"]
+
+
+MOVING = """
+import asyncio, pathlib
+from worker_agent import App, Context
+app = App()
+
+@app.task(pool={pool!r}, cross_user=True)
+async def approve(ctx: Context) -> str:
+    await ctx.wait_for("go")
+    return {pool!r}
+
+@app.task(pool={pool!r})
+async def count(ctx: Context, label: str) -> str:
+    await ctx.state.append("runs", label)
+    return ctx.task_id
+
+@app.task
+async def parent(ctx: Context, marker: str) -> list:
+    child = await ctx.submit("count", {{"label": "child"}})
+    delayed = await ctx.submit("count", {{"label": "delayed"}}, delay_s=0.1)
+    pathlib.Path(marker + ".started").touch()
+    while not pathlib.Path(marker).exists():
+        await asyncio.sleep(0.05)
+    await ctx.sleep(0.01)
+    return [await ctx.result(each) == each for each in (child, delayed)]
+"""
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("is_restarted", [True, False])
+def test_nothing_runs_twice_or_is_stranded_when_a_task_moves(tmp_path: Path, is_restarted: bool) -> None:
+    """The old pool disappears. The parent is either retried, or commits its delayed child after the move."""
+    (module := tmp_path / "moving.py").write_text(MOVING.format(pool="old"))
+    with app_cluster(tmp_path, "moving:app", stop_grace_s=0.1) as cluster:
+        client, stale = cluster.client(timeout_s=WAIT_S), cluster.client(timeout_s=WAIT_S)
+        keyed = stale.tasks.submit("count", {"label": "keyed"}, user="ann", idempotency_key="k")
+        waiting = client.tasks.submit("approve", user="ann")
+        parent = client.tasks.submit("parent", {"marker": str(marker := tmp_path / "marker")}, user="ann")
+        wait_until(lambda: waiting.get().wait.signals and (tmp_path / "marker.started").exists(), "the tasks wait")
+        wait_until(lambda: len(client.state.tail("ann", "runs", 9)) == 2, "two tasks have run")
+        module.write_text(MOVING.format(pool="newer"))
+
+        def deploy(worker_id: str) -> None:
+            cluster.stop([worker_id])
+            cluster.start([worker_id])
+            wait_until(lambda: "newer" in client.tasks.catalog().instances[worker_id].slots, "it has registered")
+            cluster.wait_ready()
+
+        holder = parent.get().attempts[-1].instance_id
+        deploy(next(each for each in cluster.worker_ids if each != holder))
+        if not is_restarted:
+            marker.touch()
+            parent.wait(WAIT_S)
+        deploy(holder)
+        marker.touch()
+
+        assert parent.result(WAIT_S) == [True, True]
+        again = client.tasks.submit("count", {"label": "keyed"}, user="ann", idempotency_key="k")
+        assert (again.id, again.is_duplicate) == (keyed.id, True)
+        assert stale.tasks.submit("count", {"label": "late"}, user="ann").result(WAIT_S).startswith("newer.")
+        assert sorted(client.state.tail("ann", "runs", 9)) == [b'"child"', b'"delayed"', b'"keyed"', b'"late"']
+        waiting.signal("go")
+        assert waiting.result(WAIT_S) == "newer"
+
+
+@pytest.mark.campaign
+def test_waits_and_schedules_start_an_empty_pool(tmp_path: Path) -> None:
+    """A waiting task is not demand. A signal, the end of a sleep and a due schedule are."""
+    with start_pool(tmp_path, replace(FAST, instances_min=0, instances_max=1)) as pool:
+        client = pool.client
+        wait_until(lambda: "nap" in client.tasks.catalog().tasks, "the app is registered")
+        task = client.tasks.submit("nap", {"sleep_s": 25}, user="ann")
+        wait_until(lambda: task.get().wait.signals, "the task waits")
+        pool.wait_size(0)
+        task.signal("go")
+        wait_until(lambda: task.get().wait.until_unix_ms, "the task sleeps")
+        pool.wait_size(0)
+        task.result(2 * WAIT_S)
+        pool.wait_size(0)
+        client.schedules.create("beat", "hold", {"until": str(tmp_path)}, user="ann", every_s=5)
+        wait_until(lambda: client.tasks.list(name="hold", state="succeeded"), "the schedule has run")
+
+
+@pytest.mark.campaign
+def test_waits_and_schedules_survive_shard_moves_and_are_erased_after_a_restore(tmp_path: Path) -> None:
+    """A user who was erased before the backup stays erased, and can start again."""
+    with app_cluster(tmp_path, "tests.support.apps.erasure:app", workers=3) as cluster:
+        client = cluster.client(timeout_s=WAIT_S)
+        command, backup = ["--config", str(cluster.config_path)], str(tmp_path / "backup")
+        texts = {"kept": "kept", "early": SECRET, "late": SECRET}
+        waiting = {user: client.tasks.submit("wait", {"text": text}, user=user) for user, text in texts.items()}
+        woken = client.tasks.submit("wait", {"text": "woken"}, user="woken")
+        for user, text in texts.items():
+            client.schedules.create("beat", "remember", {"text": text}, user=user, every_s=1)
+        wait_until(lambda: all(each.get().wait.signals for each in [woken, *waiting.values()]), "the tasks wait")
+
+        def wait_for_beat(user: str) -> None:
+            before = len(client.state.tail(user, "history", 1000))
+            wait_until(lambda: len(client.state.tail(user, "history", 1000)) > before + 1, f"{user} has a heartbeat")
+
+        for shard in client.shards.list().shards:
+            (target,) = set(cluster.worker_ids) - set(shard.in_sync)
+            assert run([*command, "shards", "move", str(shard.id), "--from", shard.primary, "--to", target]) == 0
+            wait_until(
+                lambda old=shard: all(
+                    old.primary != each.primary for each in client.shards.list().shards if each.id == old.id
+                ),
+                "the shard has moved",
+            )
+        woken.signal("never")
+        woken.result(WAIT_S)
+        wait_for_beat("kept")
+        client.users.erase("early")
+
+        assert run([*command, "backup", "create", backup]) == 0
+        for daemon_id in (*cluster.worker_ids, "m1"):
+            cluster.kill(daemon_id)
+        shutil.rmtree(cluster.directory / "data")
+        assert run([*command, "restore", backup, "--all", "--user-state"]) == 0
+        cluster.start()
+        cluster.wait_leader()
+        assert run([*command, "restore", backup, "--load"]) == 0
+        client = cluster.client(timeout_s=WAIT_S)
+        wait_for_beat("late")
+        client.users.erase("late")
+        wait_for_beat("kept")
+        (task := client.tasks.handle(waiting["kept"].id)).signal("never")
+        task.result(WAIT_S)
+        for shard in client.shards.list().shards:
+            assert not any(SECRET.encode() in each.SerializeToString() for each in client.state.export_shard(shard.lo))
+        for user in ("early", "late"):
+            assert not client.users.show(user).exists
+            assert client.tasks.submit("remember", {"text": "new"}, user=user).result(WAIT_S) == [[], None]

@@ -75,6 +75,7 @@ async def test_a_child_is_cancelled_after_its_definition_has_moved() -> None:
         moved = copy(CATALOG)
         moved.partitions.update({POOL: 1, "new": 1})
         moved.tasks["second"].pool = "new"
+        moved.former_pools["second"].pools.append(POOL)
         with mock.patch.object(pool.catalog, "get", mock.AsyncMock(return_value=moved)):
             await pool.cancel(parent.task_id)
             executor.finish(parent, "CANCELLED")

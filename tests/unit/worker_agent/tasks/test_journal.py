@@ -156,6 +156,17 @@ async def test_one_journal_cannot_exceed_the_budget(shard: Shard) -> None:
         await shard.start("a", size=SETTINGS.history_bytes_max)
 
 
+async def test_a_sleeping_loop_fails_before_it_fills_the_budget(shard: Shard) -> None:
+    """One wait after a large journal is allowed."""
+    wait = [JournalEntry(kind="step", value="x" * 1000)]
+    await (await shard.start("once", "bob", SETTINGS.history_bytes_max // 2)).commit_point(wait, [])
+    loop = await shard.start("loop")
+    while loop.head.bytes <= SETTINGS.history_bytes_max // 4:
+        await loop.commit_point(wait, [])
+    with pytest.raises(PayloadTooLarge, match="waits again"):
+        await loop.commit_point(wait, [])
+
+
 @pytest.mark.parametrize("state", [WAITING, RUNNING, FAILED, EXPIRED, None])
 async def test_a_journal_stays_while_its_task_or_its_caller_can_run(shard: Shard, state: State | None) -> None:
     """This holds for dead letters too, whatever their age and the budget."""
