@@ -172,7 +172,7 @@ def test_waits_and_schedules_start_an_empty_pool(tmp_path: Path) -> None:
         task.result(2 * WAIT_S)
         pool.wait_size(0)
         client.schedules.create("beat", "hold", {"until": str(tmp_path)}, user="ann", every_s=5)
-        wait_until(lambda: client.tasks.list(name="hold", state="succeeded"), "the schedule has run")
+        wait_until(lambda: client.tasks.list(name="hold", states=["succeeded"]).tasks, "the schedule has run")
 
 
 @pytest.mark.campaign
@@ -192,15 +192,15 @@ def test_waits_and_schedules_survive_shard_moves_and_are_erased_after_a_restore(
             before = len(client.state.tail(user, "history", 1000))
             wait_until(lambda: len(client.state.tail(user, "history", 1000)) > before + 1, f"{user} has a heartbeat")
 
-        for shard in client.shards.list().shards:
-            (target,) = set(cluster.worker_ids) - set(shard.in_sync)
-            assert run([*command, "shards", "move", str(shard.id), "--from", shard.primary, "--to", target]) == 0
+        def move_shards_off(worker_id: str) -> None:
+            client.nodes.drain(worker_id)
             wait_until(
-                lambda old=shard: all(
-                    old.primary != each.primary for each in client.shards.list().shards if each.id == old.id
-                ),
-                "the shard has moved",
+                lambda: all(worker_id not in each.in_sync for each in client.shards.list().shards), "it is empty"
             )
+            client.nodes.undrain(worker_id)
+
+        for worker_id in cluster.worker_ids:
+            move_shards_off(worker_id)
         woken.signal("never")
         woken.result(WAIT_S)
         wait_for_beat("kept")

@@ -13,6 +13,7 @@ from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.task_pb2 import JournalEntry, TaskSubmission
 from coordinator.common.model.errors import Unreachable
 from coordinator.features.tasks.children import ENTRY_PREFIX, Child
+from coordinator.features.tasks.summary import summarize_pools
 from tests.support.drivers.dispatcher import CATALOG, POOL, LocalPool, submission
 from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, SEALING, WAITING
 from worker_agent.tasks.journal.writer import AlreadyEnded
@@ -81,3 +82,14 @@ async def test_a_child_is_cancelled_after_its_definition_has_moved() -> None:
             executor.finish(parent, "CANCELLED")
             await pool.wait(parent.task_id)
         assert (await pool.get(child_id)).state == CANCELLED
+
+
+async def test_a_task_that_no_instance_offers_is_a_problem_of_its_pool() -> None:
+    """The pool's other tasks have an instance."""
+    async with LocalPool() as pool:
+        executor = pool.executor(names=("work",))
+        await pool.submit(submission("second"))
+        await pool.submit(submission())
+        await executor.take()
+        (summary,) = summarize_pools([(await pool.dispatcher()).stats()])
+        assert summary.problems[0].startswith("no instance offers second (1 ready)")

@@ -62,6 +62,20 @@ def test_the_latest_definition_wins(driver: MachineDriver) -> None:
     assert not catalog.pipelines
 
 
+def test_former_pools_are_remembered(driver: MachineDriver) -> None:
+    """A pipeline moves with its first stage, and deleting a name first does not hide its move."""
+
+    def former() -> dict[str, list[str]]:
+        return {name: list(each.pools) for name, each in build_catalog(driver.state).former_pools.items()}
+
+    assert not former()
+    driver.accept(register_app=registration(tasks=[CHAT | {"pool": "new"}]))
+    assert former() == {"chat": ["gpt"], "voice": ["gpt"]}
+    driver.accept(delete_definitions={"names": ["chat", "voice"]})
+    driver.accept(register_app=registration(tasks=[CHAT]))
+    assert former() == {"chat": ["new"], "voice": ["gpt", "new"]}
+
+
 def test_an_instance_follows_its_worker_and_definitions_outlive_it(driver: MachineDriver) -> None:
     """Drain, restart and removal show in the catalog."""
 
