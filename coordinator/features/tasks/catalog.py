@@ -165,9 +165,9 @@ def _pools_by_name(draft: Draft) -> dict[str, str]:
 
 
 def _record_moves(draft: Draft, before: dict[str, str]) -> None:
-    if (after := _pools_by_name(draft)) == before:
+    if draft.cluster_version < 2 or (after := _pools_by_name(draft)) == before:
         return
-    for pool in POOLS.sorted_rows(draft):
+    for _, pool in sorted(POOLS.of(draft).items()):
         names = {*pool.former_names, *(name for name in before if before[name] == pool.name)}
         if (former := sorted(name for name in names if after.get(name) != pool.name)) != list(pool.former_names):
             changed = copy(pool)

@@ -90,7 +90,7 @@ class JournalWriter:
         self._appended = self._written = 0
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._is_flush_due = self._is_closed = self._has_waited = False
+        self._is_flush_due = self._is_closed = False
 
     def close(self) -> None:
         """Abandon what is unwritten. The next attempt or the seal decides about a write that is in flight."""
@@ -160,16 +160,16 @@ class JournalWriter:
 
         async def write() -> None:
             await self._open()
-            if self._has_waited and self.head.bytes > (limit := self._bytes_max // WAITING_SHARE):
+            if self.head.has_waited and self.head.bytes > (limit := self._bytes_max // WAITING_SHARE):
                 raise PayloadTooLarge(
                     f"the task waits again with a journal of over {limit} bytes (tasks.history_bytes_max / "
                     f"{WAITING_SHARE}); record less, or replace an endless loop with ctx.schedule"
                 )
-            self._has_waited = True
             self._add(entries[:-1])
             while self._backlog_bytes > BACKLOG_BYTES_MAX:
                 await self._write()
             self._add(entries[-1:])
+            self.head.has_waited = True
             await self._write(None, changes)
 
         await self._exclusively(write)

@@ -156,13 +156,17 @@ async def test_one_journal_cannot_exceed_the_budget(shard: Shard) -> None:
         await shard.start("a", size=SETTINGS.history_bytes_max)
 
 
-async def test_a_sleeping_loop_fails_before_it_fills_the_budget(shard: Shard) -> None:
-    """One wait after a large journal is allowed."""
+@pytest.mark.parametrize("is_suspended", [False, True])
+async def test_a_sleeping_loop_fails_before_it_fills_the_budget(shard: Shard, is_suspended: bool) -> None:
+    """After a long sleep, each turn is a new attempt. One wait after a large journal is allowed."""
     wait = [JournalEntry(kind="step", value="x" * 1000)]
     await (await shard.start("once", "bob", SETTINGS.history_bytes_max // 2)).commit_point(wait, [])
     loop = await shard.start("loop")
     while loop.head.bytes <= SETTINGS.history_bytes_max // 4:
         await loop.commit_point(wait, [])
+        if is_suspended:
+            loop.close()
+            await (loop := await shard.start("loop", attempt=loop.head.steps + 2)).flush()
     with pytest.raises(PayloadTooLarge, match="waits again"):
         await loop.commit_point(wait, [])
 

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from coordinator.api.v1.catalog_pb2 import Catalog, FormerPools, TaskDefinition
-from coordinator.api.v1.task_pb2 import TASK_STATE_WAITING, JournalHead, SubmitOutcome, TaskSubmission
+from coordinator.api.v1.task_pb2 import TASK_STATE_WAITING, SubmitOutcome, TaskSubmission
 from worker_agent.tasks.dispatcher.moves import redirect
 
 CATALOG = Catalog(tasks={"t": TaskDefinition(name="t", pool="new")}, former_pools={"t": FormerPools(pools=["old"])})
@@ -35,7 +35,7 @@ async def test_a_submission_goes_to_its_record_or_journal_or_else_to_the_new_poo
         states=AsyncMock(return_value=states),
         requeue=AsyncMock(side_effect=lambda task: SubmitOutcome(id=task.id)),
     )
-    journals: Any = SimpleNamespace(head=AsyncMock(return_value=(JournalHead(), fence)))
+    journals: Any = SimpleNamespace(head=AsyncMock(return_value=(None, fence)))
     task = TaskSubmission(id=arrival, name="t", user="ann", idempotency_key=key)
     outcomes = await redirect({0: task}, arrival.rpartition(".")[0], router, journals)
     assert ((outcomes[0].id or "refused") if outcomes else "here") == expected

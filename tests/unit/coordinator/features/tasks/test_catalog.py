@@ -68,6 +68,7 @@ def test_former_pools_are_remembered(driver: MachineDriver) -> None:
     def former() -> dict[str, list[str]]:
         return {name: list(each.pools) for name, each in build_catalog(driver.state).former_pools.items()}
 
+    driver.accept(set_cluster_version={"version": 2})
     assert not former()
     driver.accept(register_app=registration(tasks=[CHAT | {"pool": "new"}]))
     assert former() == {"chat": ["gpt"], "voice": ["gpt"]}
