@@ -35,6 +35,7 @@ def forget(ctx: BlockingContext, keep: int) -> list[object]:
 @app.task
 async def ask(ctx: Context, message: str, path: str) -> None:
     """Call a model outside a step."""
+    await ctx.state.tail("history", 1)
     await ctx.quota.reserve(10)
     note(path, "call")
     await ctx.state.append("history", message)
