@@ -24,7 +24,7 @@ pytestmark = pytest.mark.full
 
 BASELINES = [
     pytest.param("c056980", False, id="state"),  # It has an earlier task protocol.
-    pytest.param("e0558d6", True, id="tasks", marks=pytest.mark.campaign),
+    pytest.param("d244566", True, id="tasks", marks=pytest.mark.campaign),
 ]
 """Each commit, and whether to run tasks. Replace these with the tag of the last release once there is one."""
 PREVIOUS_CLUSTER_VERSION = 2
