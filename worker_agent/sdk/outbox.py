@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 
@@ -10,6 +11,7 @@ from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
 from coordinator.common.model.errors import Forbidden, InvalidRequest, PayloadTooLarge, TooManySchedules
 from coordinator.common.model.keys import SCHEDULES_MAX, SYSTEM_PREFIX
 from coordinator.features.schedules.model import check_name
+from coordinator.features.schedules.rate import check_rate, runs_per_minute
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.replay.failures import restore_failure, store_failure
 from worker_agent.sdk.replay.identity import digest
@@ -18,6 +20,11 @@ from worker_agent.sdk.state import WRITE_BYTES_MAX
 
 CHILD_OVERHEAD_BYTES = 300
 """The id, key and options of a child."""
+
+
+def changed_rates(schedules: Mapping[str, str | None]) -> dict[str, float]:
+    """Return the `runs_per_minute` of `Changes.schedules`."""
+    return {name: runs_per_minute(bytes.fromhex(text or "")) for name, text in schedules.items()}
 
 
 class Outbox:
@@ -36,13 +43,16 @@ class Outbox:
         await self._check(
             Submission(definition.task, definition.arguments, self._user, definition.priority, 0, 0, 0, "check", {})
         )
-        stored = await self._replay.read(f"{SYSTEM_PREFIX}schedules", partial(self._runtime.call, ListSchedules()))
-        exists = dict.fromkeys(json.loads(stored or "[]"), "stored") | self._replay.changes.schedules
+        fetch = partial(self._runtime.call, ListSchedules())
+        stored = json.loads(await self._replay.read(f"{SYSTEM_PREFIX}schedule-rates", fetch) or "{}")
+        exists = dict.fromkeys(stored, "stored") | self._replay.changes.schedules
         if not exists.get(name) and sum(map(bool, exists.values())) >= SCHEDULES_MAX:
             raise TooManySchedules(
                 f"cannot add schedule {name!r}: a user can have {SCHEDULES_MAX} schedules; remove one first"
             )
-        self._set(name, definition.SerializeToString().hex())
+        if rate := runs_per_minute(data := definition.SerializeToString()):
+            check_rate(stored, changed_rates(self._replay.changes.schedules) | {name: rate})
+        self._set(name, data.hex())
 
     def unschedule(self, name: str) -> None:
         """Delete a schedule."""

@@ -291,7 +291,7 @@ class CheckSubmission(Request[str]):
 
 @dataclass(frozen=True)
 class ListSchedules(Request[str]):
-    """Return the names of the user's committed schedules, as a JSON list."""
+    """Return the `runs_per_minute` of the user's committed schedules by name, as a JSON object."""
 
 
 @dataclass(frozen=True)

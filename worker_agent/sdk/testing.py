@@ -400,6 +400,7 @@ class AppTester:
             self._clock.begin(task_id)
 
     def _apply(self, user: str, changes: Changes) -> None:
+        self._schedules.check(user, changes.schedules)
         names = {key: text for key, text in changes.writes.items() if key.startswith(NAME_PREFIX)}
         writes = {key: text and self._blobs.load(text) for key, text in changes.writes.items() if key not in names}
         if writes or changes.logs:
@@ -617,8 +618,8 @@ class _MemoryRuntime:
                 tester._check_child(child)
                 return request.respond(self._child_id(child.idempotency_key) if child.delay_s else "")
             case ListSchedules():
-                names = json.dumps(tester._schedules.names(user))
-                return request.respond(self.reads.setdefault(SCHEDULE_PREFIX, names) or "")
+                rates = json.dumps(tester._schedules.rates(user))
+                return request.respond(self.reads.setdefault(SCHEDULE_PREFIX, rates) or "")
             case Result(task_id):
                 if not (known := tester.children.get(task_id)) or not self._scope.covers(known[2], known[0]):
                     raise TaskNotFound(f"task {task_id} not found")

@@ -44,6 +44,7 @@ from coordinator.common.model.keys import (
 )
 from coordinator.common.model.logs import LOG_MARKER, POSITION_MAX, WRITE_ENTRIES_MAX, WRITE_LOGS_MAX, holds_log
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, parse_reference
+from coordinator.features.schedules.rate import check_rate, runs_per_minute
 from worker_agent.state import generation, logs
 from worker_agent.state.limits import FULL_ROOM_BYTES, NEAR_SHARE, over_limit, state_size, used_share
 from worker_agent.state.references import with_holders
@@ -197,18 +198,33 @@ def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, 
 def _check_schedules(
     request: state_pb2.WriteRequest, reader: Reader, pending: Sequence[PendingWrite]
 ) -> WaitFor | Refuse | None:
-    """Enforce the limit on a user's schedules, which concurrent turns cannot check for themselves."""
+    """Enforce the limits on a user's schedules, which concurrent turns cannot check for themselves."""
     is_put = {each.key: each.HasField("put") for each in request.mutations if each.key.startswith(SCHEDULE_PREFIX)}
-    # A put on condition of an existing version adds nothing.
-    if not any(is_put.get(each.key) and not each.expected_version for each in request.mutations):
+    rates = {each.key: runs_per_minute(each.put) for each in request.mutations if each.key in is_put}
+    # A put on condition of an existing version does not add to their number.
+    if not any(rates.values()) and not any(
+        is_put.get(each.key) and not each.expected_version for each in request.mutations
+    ):
         return None
     if others := tuple(write for write in pending if any(key.startswith(SCHEDULE_PREFIX) for key in write.keys)):
         return WaitFor(others)
     stored = reader.keys(request.user, SCHEDULES_MAX + 1, SCHEDULE_PREFIX)
-    if (count := sum((dict.fromkeys(stored, True) | is_put).values())) <= SCHEDULES_MAX:
-        return None
-    message = f"the user would have {count} schedules, above the limit of {SCHEDULES_MAX}; remove one first"
-    return Refuse(TooManySchedules(message))
+    if (count := sum((dict.fromkeys(stored, True) | is_put).values())) > SCHEDULES_MAX:
+        message = f"the user would have {count} schedules, above the limit of {SCHEDULES_MAX}; remove one first"
+        return Refuse(TooManySchedules(message))
+
+    def stored_rates(keys: Sequence[str]) -> dict[str, float]:
+        return {item.key: runs_per_minute(item.value) for item in reader.get(request.user, keys) if item.version}
+
+    # Most writes repeat a schedule or add a slow one, and need not read the others.
+    if frequent := [key for key, rate in rates.items() if rate]:
+        old = stored_rates(frequent)
+        if any(rates[key] > old.get(key, 0) for key in frequent):
+            try:
+                check_rate(stored_rates(stored), rates)
+            except TooManySchedules as error:
+                return Refuse(error)
+    return None
 
 
 def _touching(pending: Sequence[PendingWrite], mutations: Sequence[state_pb2.Mutation]) -> tuple[PendingWrite, ...]:

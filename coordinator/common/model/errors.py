@@ -7,7 +7,7 @@
     │   │   ├── UnknownTask       no application defines the task name
     │   │   ├── InvalidArguments  the arguments do not match the handler
     │   │   ├── InvalidSchedule   a schedule's name or time is invalid
-    │   │   ├── TooManySchedules  the user has as many schedules as allowed
+    │   │   ├── TooManySchedules  the user's schedules are too many or too frequent
     │   │   ├── QuotaTooSmall     the amount exceeds what a quota can ever allow
     │   │   ├── UserErased        the task's user has been erased since it was submitted
     │   │   ├── WaitCycle         tasks wait for each other
@@ -126,7 +126,7 @@ class InvalidSchedule(InvalidRequest):
 
 
 class TooManySchedules(InvalidRequest):
-    """The user has as many schedules as allowed. Replacing one is still possible."""
+    """The user would have too many schedules, or they would run too often in total."""
 
 
 class UserErased(InvalidRequest):

@@ -19,6 +19,7 @@ from coordinator.common.rpc.masters import new_request_id
 from coordinator.features.blobs.reference import Reference, name_key, parse_reference
 from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.schedules.model import check_definition, check_name
+from coordinator.features.schedules.rate import check_rate, runs_per_minute
 from coordinator.features.users.file import Record, corrupt, decode_data, read_records
 from coordinator.features.users.model import IMPORT_KEY, Contents
 
@@ -38,8 +39,11 @@ _Step = list[Mutation] | _Part | Reference
 
 def verify(path: Path) -> Contents:
     """Read a whole file, and return what it holds. Blocks. Raises CorruptData or InvalidRequest."""
-    for _ in _steps(path, contents := Contents()):
-        pass
+    rates: dict[str, float] = {}
+    for step in _steps(path, contents := Contents()):
+        if isinstance(step, list) and step[0].key.startswith(SCHEDULE_PREFIX):
+            rates[step[0].key] = runs_per_minute(step[0].put)
+    check_rate({}, rates)
     return contents
 
 

@@ -1,36 +1,61 @@
 """One user's large or bad input leaves the other users of a pool alone."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
-from coordinator.client import ClusterClient, QueueFull, TaskFailed
+from coordinator.api.v1.task_pb2 import TASK_STATE_CANCELLED
+from coordinator.client import ClusterClient, QueueFull, TaskFailed, TaskNotFound, TooManySchedules
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.features.tasks.client import TaskHandle
+from coordinator.features.tasks.settings import PoolSettings, QueueSettings
+from coordinator.features.users.file import Writer
 from tests.support.app_cluster import app_cluster
-from tests.support.waiting import WAIT_S
+from tests.support.servers.brokers import RedisServer, running
+from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full
 
 
 @pytest.fixture(scope="module")
-def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterClient]:
+def client(tmp_path_factory: pytest.TempPathFactory, redis_binary: Path) -> Iterator[ClusterClient]:
     def change(config: ClusterConfig) -> ClusterConfig:
-        return replace(config, tasks=replace(config.tasks, user_bytes_max=1 << 20))
+        tasks = replace(config.tasks, user_bytes_max=1 << 20, history_bytes_max=1 << 20)
+        pools = (PoolSettings("small", waiting_max=20),)
+        return replace(config, tasks=replace(tasks, pools=pools, queues=QueueSettings(normal=redis.url)))
 
     directory = tmp_path_factory.mktemp("shares")
-    with app_cluster(directory, "tests.support.apps.shares:app", workers=1, change=change) as cluster:
+    with (
+        running(RedisServer(redis_binary, tmp_path_factory.mktemp("redis"))) as redis,
+        app_cluster(directory, "tests.support.apps.shares:app", workers=1, change=change) as cluster,
+    ):
         yield cluster.client()
 
 
-def test_a_user_with_a_full_share_is_refused(client: ClusterClient) -> None:
+def submit_when_there_is_room(client: ClusterClient, name: str, user: str, number: int = 0) -> TaskHandle:
+    accepted = []
+
+    def is_accepted() -> bool:
+        with suppress(QueueFull):
+            accepted.append(client.tasks.submit(name, {"number": number}, user=user))
+        return bool(accepted)
+
+    wait_until(is_accepted, f"{name} has room for {user}")
+    return accepted[0]
+
+
+@pytest.mark.parametrize("priority", ["P2", "P4"], ids=["embedded", "redis"])
+def test_a_user_with_a_full_share_is_refused(client: ClusterClient, priority: str) -> None:
     """Another user is admitted."""
     arguments = {"rows": [], "text": "x" * 400_000}
     for _ in range(3):
-        client.tasks.submit("process_id", arguments, user="hoarder", delay_s=600)
+        client.tasks.submit("process_id", arguments, user=f"hoarder-{priority}", priority=priority, delay_s=600)
     with pytest.raises(QueueFull, match="user_bytes_max"):
-        client.tasks.submit("process_id", arguments, user="hoarder")
-    assert client.tasks.submit("process_id", arguments, user="ann").result(timeout_s=WAIT_S)
+        client.tasks.submit("process_id", arguments, user=f"hoarder-{priority}", priority=priority)
+    assert client.tasks.submit("process_id", arguments, user="ann", priority=priority).result(timeout_s=WAIT_S)
 
 
 def test_arguments_with_very_many_items_are_decoded_in_another_process(client: ClusterClient) -> None:
@@ -47,3 +72,87 @@ def test_the_error_of_a_batch_reaches_only_the_user_who_caused_it(client: Cluste
     assert good.result(timeout_s=WAIT_S) == 7
     with pytest.raises(TaskFailed, match="secret"):
         bad.result(timeout_s=WAIT_S)
+
+
+def test_a_schedule_that_would_exceed_the_user_s_rate_is_refused(client: ClusterClient, tmp_path: Path) -> None:
+    """A client, a handler and an import get the same error, and change nothing."""
+    for name in "abc":
+        client.schedules.create(name, "process_id", {"rows": []}, user="busy", cron="* 0 0 1 1 *")
+    client.schedules.create("slow", "process_id", {"rows": []}, user="busy", cron="@yearly")
+    for name in ("slow", "new"):
+        with pytest.raises(TooManySchedules, match="240 times a minute"):
+            client.schedules.create(name, "process_id", {"rows": []}, user="busy", every_s=1)
+    with pytest.raises(TaskFailed, match="240 times a minute"):
+        client.tasks.submit("plan", {"name": "new"}, user="busy").result(timeout_s=WAIT_S)
+    writer = Writer(tmp_path / "export", "busy")
+    definition = {"task": "process_id", "timing": {"everyMs": 1000}}
+    writer.write({"type": "schedule", "name": name, "definition": definition} for name in "wxyz")
+    writer.finish()
+    with pytest.raises(TooManySchedules):
+        client.users.import_("busy", tmp_path / "export", replace=True)
+    assert [each.every_s for each in client.schedules.list(user="busy")] == [None] * 4
+
+
+def test_a_flood_of_finished_tasks_pushes_out_only_its_own(client: ClusterClient) -> None:
+    """The other user's result is older than all of them."""
+    kept = client.tasks.submit("left", {"number": 1}, user="ann")
+    kept.result(timeout_s=WAIT_S)
+    flood = []
+    for _ in range(30):
+        flood.append(client.tasks.submit("padded", {"text": "x" * 100_000}, user="flood"))
+        flood[-1].result(timeout_s=WAIT_S)
+
+    def is_trimmed() -> bool:
+        try:
+            flood[15].get()
+        except TaskNotFound:
+            return True
+        return False
+
+    wait_until(is_trimmed, "half of the flood is deleted")
+    assert kept.result(timeout_s=WAIT_S) == 2
+
+
+@pytest.mark.parametrize("pipeline", ["serial_stage", "delayed_stage"])
+def test_one_user_s_stuck_items_leave_a_later_stage_open(client: ClusterClient, pipeline: str) -> None:
+    """They are more than the stage's buffer holds."""
+    stuck = [submit_when_there_is_room(client, pipeline, "stuck") for _ in range(6)]
+    wait_until(lambda: any("this user" in each.get().waiting_reason for each in stuck), "an item is held back")
+    for _ in range(6):
+        assert submit_when_there_is_room(client, pipeline, "ann").result(timeout_s=WAIT_S) == 1
+    for each in stuck:
+        each.cancel()
+
+
+def test_pipelines_whose_buffers_form_a_cycle_finish(client: ClusterClient) -> None:
+    """Two cross the same pools in opposite directions, and one calls itself."""
+    crossing = [submit_when_there_is_room(client, name, f"u{n}") for n in range(4) for name in ("there", "back")]
+    recursive = [submit_when_there_is_room(client, "recursive", f"u{n}", 1) for n in range(4)]
+    assert [each.result(timeout_s=WAIT_S) for each in crossing + recursive] == [4] * 8 + [1] * 4
+
+
+def test_a_queue_that_is_full_of_first_stages_admits_later_ones(client: ClusterClient) -> None:
+    """Otherwise back pressure would stop the only stage that can drain it."""
+    outcomes = client.tasks.submit_many(
+        {"name": "wide", "arguments": {"number": 0}, "user": f"u{n}"} for n in range(30)
+    )
+    assert {each.result(timeout_s=WAIT_S) for each in outcomes if isinstance(each, TaskHandle)} == {2}
+
+
+def test_open_journals_stop_growing_and_other_users_go_on(client: ClusterClient) -> None:
+    """Each journal is within its own limit, and all have started before the shard is over its budget."""
+    tasks = [client.tasks.submit("record", {"steps": 45, "waits": True}, user="writer") for _ in range(8)]
+    wait_until(lambda: all("signal" in each.get().waiting_reason for each in tasks), "all journals are open")
+    for each in tasks:
+        each.signal("go")
+
+    def is_stopped() -> bool:
+        return any("history_bytes_max in shard" in attempt.error for each in tasks for attempt in each.get().attempts)
+
+    wait_until(is_stopped, "the user's writes are refused")
+    others = [client.tasks.submit("record", {"steps": 1}, user=f"u{number}") for number in range(16)]
+    assert [each.result(timeout_s=WAIT_S) for each in others] == [1] * 16
+    assert {len(each.get().attempts) for each in others} == {1}
+    for each in tasks:
+        each.cancel()
+    assert {each.wait(timeout_s=WAIT_S).state for each in tasks} == {TASK_STATE_CANCELLED}

@@ -15,8 +15,10 @@ from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleStatus
 from coordinator.features.schedules import status as decide
 from coordinator.features.schedules.model import Schedule
+from coordinator.features.schedules.rate import check_rate, runs_per_minute
 from coordinator.features.schedules.status import Rows
 from worker_agent.sdk.in_memory.clock import VirtualClock
+from worker_agent.sdk.outbox import changed_rates
 from worker_agent.sdk.runner import describe_error
 
 Start = Callable[[str, Mapping[str, Any], str, str, Callable[[asyncio.Task[Any]], None]], None]
@@ -31,9 +33,15 @@ class VirtualSchedules:
         self._start = start
         self._rows: defaultdict[str, dict[str, Rows]] = defaultdict(dict)
 
-    def names(self, user: str) -> list[str]:
-        """Return the names that count towards a user's limit."""
-        return [name for name, rows in self._rows[user].items() if rows.definition is not None]
+    def rates(self, user: str) -> dict[str, float]:
+        """Return the `runs_per_minute` of the schedules that count towards a user's limits."""
+        found = self._rows[user].values()
+        return {each.name: runs_per_minute(each.definition.SerializeToString()) for each in found if each.definition}
+
+    def check(self, user: str, changes: Mapping[str, str | None]) -> None:
+        """Raise TooManySchedules if concurrent turns have left no room for `Changes.schedules`."""
+        if changes:
+            check_rate(self.rates(user), changed_rates(changes))
 
     def describe(self, user: str) -> dict[str, Schedule]:
         """Return a user's schedules by name."""

@@ -12,7 +12,7 @@ import sys
 from collections import Counter
 from typing import NamedTuple
 
-from coordinator.api.v1.task_pb2 import TASK_STATE_FAILED, Task
+from coordinator.api.v1.task_pb2 import TASK_STATE_FAILED, Task, WakeCondition
 from coordinator.common.model.errors import QueueFull, QuotaExceeded
 
 TASK_OVERHEAD_BYTES = 256
@@ -22,6 +22,7 @@ CHILD_SHARES = 3
 """Parents that fill one share can each pass their arguments on, with room to spare."""
 AWAITED_SIGNAL_SHARES = 4
 FULL_ERROR_CHARS = 200
+FULL_WAIT_BYTES = 512
 
 
 class Holding(NamedTuple):
@@ -66,6 +67,12 @@ class Holdings:
     def check_signal(self, user: str, is_awaited: bool) -> None:
         """Raise QueueFull if a user has no room for a signal."""
         self._check(user, AWAITED_SIGNAL_SHARES if is_awaited else 1)
+
+    def wait_refusal(self, user: str, wait: WakeCondition) -> str:
+        """Return why a user has no room for a wake condition, or "". An ordinary one always fits."""
+        if wait.ByteSize() <= FULL_WAIT_BYTES or self.used_bytes[user] < CHILD_SHARES * self._share(user):
+            return ""
+        return f"cannot wait for {len(wait.signals) + len(wait.children)} things at once: {self._refusal(user)}"
 
     def shorten_history(self, task: Task) -> None:
         """Keep only the start of a full user's latest error, because errors grow a record that is already accepted."""

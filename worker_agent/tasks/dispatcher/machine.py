@@ -174,7 +174,8 @@ class DispatchMachine:
 
     def _check_room(self, entry: Entry) -> None:
         table, position = self.table, entry.task.pipeline
-        limits = [(entry.queue, self.pool.waiting_max, table.queue_sizes[entry.queue])]
+        # Only its buffer limits a later stage. The queue may be full of earlier stages that wait for it to accept.
+        limits = [] if position.stage else [(entry.queue, self.pool.waiting_max, table.queue_sizes[entry.queue])]
         if entry.stage:
             buffer = position.definition.stages[position.stage].buffer or DEFAULT_STAGE_BUFFER
             waiting = sum(table.stage_counts[entry.stage, phase] for phase in WAITING_PHASES)
@@ -432,6 +433,8 @@ class DispatchMachine:
 
     def _end_attempt(self, instance: Instance, entry: Entry, result: dispatch_pb2.AttemptResult) -> None:
         del instance.running[entry.id]
+        if result.HasField("wait") and (refusal := self.table.holdings.wait_refusal(entry.user, result.wait)):
+            result.outcome, result.error = task_pb2.ATTEMPT_OUTCOME_REJECTED, refusal
         succeeded = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
         if succeeded or result.outcome in _ERROR_OUTCOMES:
             self._observe("error_rate", entry, 0 if succeeded else 100)

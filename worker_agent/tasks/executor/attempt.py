@@ -400,8 +400,8 @@ class Attempt:
                 return request.respond(await self._submit(submission, is_check=True))
             case ListSchedules():
                 if DEFINITION not in self._reads:
-                    names = await outbox.schedule_names(self._journals, self._assignment.user)
-                    self._reads.setdefault(DEFINITION, names)
+                    rates = await outbox.schedule_rates(self._journals, self._assignment.user)
+                    self._reads.setdefault(DEFINITION, rates)
                 return request.respond(self._reads[DEFINITION].value.decode())
             case Result(task_id):
                 return request.respond(await self._wait_for_child(task_id))

@@ -11,6 +11,7 @@ from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
 from coordinator.api.v1.state_pb2 import Item, Mutation, ScanRequest
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.features.schedules.rate import runs_per_minute
 from coordinator.features.tasks.router import TaskRouter
 from worker_agent.sdk.runtime import Changes, Submission
 from worker_agent.state.writes import SCAN_ITEMS_MAX
@@ -29,10 +30,11 @@ def child_submission(submission: Submission, parent: TaskAssignment, parent_key:
     return child
 
 
-async def schedule_names(journals: Journals, user: str) -> Item:
-    """Return the names of a user's schedules, as a JSON list."""
+async def schedule_rates(journals: Journals, user: str) -> Item:
+    """Return the answer to `ListSchedules`."""
     page = await journals.send(ScanRequest(user=user, prefix=DEFINITION, limit=SCAN_ITEMS_MAX, include_hidden=True))
-    return Item(value=json.dumps([schedule_name(item.key) for item in page.items]).encode())
+    rates = {schedule_name(item.key): runs_per_minute(item.value) for item in page.items}
+    return Item(value=json.dumps(rates).encode())
 
 
 def outbox_mutations(changes: Changes, task: TaskAssignment, parent_key: str, now_ms: int) -> list[Mutation]:

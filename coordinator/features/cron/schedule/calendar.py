@@ -133,6 +133,11 @@ class CronCalendar:
         return after_s
 
 
+def count_seconds(field: str) -> int:
+    """Return how many seconds of a minute the first of six fields matches. Raises ValueError."""
+    return len(_parse(f"{field} * * * * *").seconds)
+
+
 def _parse(expression: str) -> CronSim:
     fields = expression.split()
     if len(fields) not in (5, 6):

@@ -31,6 +31,17 @@ def start(ctx: BlockingContext, count: int = 1, task: str = "", arguments: dict[
 
 
 @app.task
+async def plan(ctx: Context, crons: dict[str, str]) -> list[str]:
+    refused = []
+    for name, cron in crons.items():
+        try:
+            await ctx.schedule(name, "tick", cron=cron)
+        except TooManySchedules:
+            refused.append(name)
+    return refused
+
+
+@app.task
 async def stop(ctx: Context) -> None:
     await ctx.unschedule("beat0")
 
@@ -70,6 +81,16 @@ async def test_a_schedule_runs_until_it_is_deleted() -> None:
         await tester.run("stop", user="ann")
         await tester.advance(600)
         assert (tester.state["ann"]["ticks"], tester.schedules("ann")) == (10, {})
+
+
+async def test_a_user_s_schedules_have_a_total_rate() -> None:
+    """It covers stored and uncommitted ones, and a replacement counts once."""
+    async with AppTester(app) as tester:
+        crons = {"a": "* * * * * *", "b": "TZ=Asia/Tokyo 0-59 0 9 * * *", "c": "*/2 * * * * *"}
+        assert await tester.run("plan", {"crons": crons}, user="ann") == []
+        crons |= {"d": "* * * * * *", "e": "*/2 * * * * *", "f": "0,30 * * * * *", "g": "5 * * * * *", "h": "@daily"}
+        assert await tester.run("plan", {"crons": crons}, user="ann") == ["d", "f"]
+        assert await tester.run("plan", {"crons": {"d": "* * * * * *"}}, user="bob") == []
 
 
 async def test_a_waiting_run_holds_back_the_next() -> None:

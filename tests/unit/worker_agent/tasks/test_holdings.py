@@ -5,7 +5,7 @@ import json
 import pytest
 
 from coordinator.api.v1.catalog_pb2 import PipelineDefinition, PipelineStage
-from coordinator.api.v1.task_pb2 import PipelinePosition
+from coordinator.api.v1.task_pb2 import TASK_STATE_FAILED, PipelinePosition, WakeCondition
 from coordinator.common.model.errors import QueueFull, QuotaExceeded
 from coordinator.features.tasks.settings import TaskSettings
 from coordinator.features.tasks.waits import new_signal
@@ -62,3 +62,17 @@ def test_items_that_are_held_back_after_filling_a_stage_leave_room(pool: Machine
     with pytest.raises(QuotaExceeded):
         pool.submit("second", user="ann", pipeline=position)
     pool.submit("second", user="bob", pipeline=position)
+
+
+def test_wake_conditions_cannot_grow_accepted_tasks_without_bound(pool: MachineDriver) -> None:
+    """An ordinary wait still works."""
+    for _ in range(5):
+        pool.submit(user="ann")
+    pool.attach(slots=5)
+    until_ms = pool.clock.wall_ms() + 60_000
+    names = [f"{number:0100}" for number in range(300)]
+    waits = [WakeCondition(until_unix_ms=until_ms, signals=each) for each in [names] * 4 + [["approval"]]]
+    tasks = [pool.stored[task_id] for task_id in [pool.finish("SUSPENDED", wait=each) for each in waits]]
+    assert [task.state == TASK_STATE_FAILED for task in tasks] == [False, False, True, True, False]
+    assert "user_bytes_max" in tasks[2].error
+    assert pool.machine.table.holdings.used_bytes["ann"] < 70_000

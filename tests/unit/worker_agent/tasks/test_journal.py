@@ -56,13 +56,17 @@ class Shard:
         self.requeued: list[TaskSubmission] = []
         self.refusal: Exception | None = None
         self.writes_left = 1 << 30
+        self.task_name = ""
+        """Set while the writes are those of attempts."""
         shard = FakeShard(self.rows)
         self.state = LocalState(FakeHost(shard), StateSettings(user_keys_max=2, user_bytes_max=2000))
         self.journals = Journals(self._send, self.clock)
         self._collector = Collector(lambda: [shard], self.state.core, self.journals, self, SETTINGS)
 
     async def _send(self, request: Any) -> Any:
-        self.writes_left -= isinstance(request, WriteRequest)
+        if isinstance(request, WriteRequest):
+            self.writes_left -= 1
+            request.task_name = self.task_name
         if self.writes_left < 0:
             raise Unreachable("interrupted")
         return await self.state.send(request)
@@ -148,6 +152,34 @@ async def test_a_budget_full_of_live_journals_refuses_new_ones(shard: Shard) -> 
     shard.records["a"] = SUCCEEDED
     assert "a" not in await shard.collect(YOUNG_S)
     await shard.start("e")
+
+
+async def test_journals_that_grow_fast_are_stopped_between_passes(shard: Shard) -> None:
+    """Only their user is stopped, whose tasks can still be sealed. That ends the refusal."""
+    writers = {name: await shard.start(name) for name in "abcdefgh"}
+    other = await shard.start("other", "bob")
+    step = [JournalEntry(kind="step", value="x" * 10_000)]
+
+    async def fill() -> None:
+        for writer in [*writers.values()] * 9:
+            await writer.append(step)
+            for _ in range(20):  # The collector's turn.
+                await asyncio.sleep(0)
+
+    shard.task_name = "chat"
+    collecting = asyncio.create_task(shard._collector.run())
+    with pytest.raises(QuotaExceeded, match="history_bytes_max"):
+        await fill()
+    collecting.cancel()
+    assert 4 < shard.rows.size("ann").bytes / SETTINGS.history_bytes_max < 4.5
+    await other.append(step)
+    await shard.finish("new", "bob")
+    shard.task_name = ""
+    for name in writers:
+        await shard.journals.seal(Task(id=name, user="ann", closing_state=CANCELLED))
+        shard.records[name] = CANCELLED
+    await shard.collect(YOUNG_S)
+    await shard.start("later")
 
 
 async def test_one_journal_cannot_exceed_the_budget(shard: Shard) -> None:

@@ -1,0 +1,48 @@
+"""Bound how often the schedules of one user run in total. Pure, and cheap enough for a shard's loop.
+
+Only schedules that run more than once a minute count. The limit on their number bounds the others.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from functools import lru_cache
+
+from google.protobuf.message import DecodeError
+
+from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
+from coordinator.common.model.errors import TooManySchedules
+from coordinator.features.cron.schedule import parser
+from coordinator.features.cron.schedule.calendar import count_seconds
+
+RUNS_PER_MINUTE_MAX = 180
+
+
+def runs_per_minute(definition: bytes) -> float:
+    """Return what a serialized ScheduleDefinition counts: the runs in its busiest minute, or 0 if at most one."""
+    try:
+        timing = ScheduleDefinition.FromString(definition).timing
+    except DecodeError:
+        return 0
+    runs = 60_000 / timing.every_ms if timing.every_ms else _cron_runs(timing.cron[: parser.EXPRESSION_LENGTH_MAX])
+    return runs if runs > 1 else 0
+
+
+@lru_cache(maxsize=4_096)
+def _cron_runs(cron: str) -> int:
+    fields = parser.split_zone(cron)[1].split()
+    try:
+        return 60 if parser.EVERY in fields else count_seconds(fields[0]) if len(fields) == 6 else 1
+    except ValueError:  # It never runs.
+        return 0
+
+
+def check_rate(stored: Mapping[str, float], changed: Mapping[str, float]) -> None:
+    """Raise TooManySchedules if changes raise a user's total above the limit. Both are `runs_per_minute` by name."""
+    total = math.fsum({**stored, **changed}.values())
+    if round(total, 6) > RUNS_PER_MINUTE_MAX and total > math.fsum(stored.values()):
+        raise TooManySchedules(
+            f"the user's schedules that run more than once a minute would run {total:g} times a minute, above the "
+            f"limit of {RUNS_PER_MINUTE_MAX}; use longer intervals, or remove a schedule first"
+        )
