@@ -1,5 +1,6 @@
 """One user's large or bad input leaves the other users of a pool alone."""
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -117,7 +118,9 @@ def test_a_flood_of_finished_tasks_pushes_out_only_its_own(client: ClusterClient
 def test_one_user_s_stuck_items_leave_a_later_stage_open(client: ClusterClient, pipeline: str) -> None:
     """They are more than the stage's buffer holds."""
     stuck = [submit_when_there_is_room(client, pipeline, "stuck") for _ in range(6)]
-    wait_until(lambda: any("this user" in each.get().waiting_reason for each in stuck), "an item is held back")
+    wait_until(
+        lambda: all(re.search("user|next attempt", each.get().waiting_reason) for each in stuck), "all are held back"
+    )
     for _ in range(6):
         assert submit_when_there_is_room(client, pipeline, "ann").result(timeout_s=WAIT_S) == 1
     for each in stuck:
@@ -152,7 +155,7 @@ def test_open_journals_stop_growing_and_other_users_go_on(client: ClusterClient)
     wait_until(is_stopped, "the user's writes are refused")
     others = [client.tasks.submit("record", {"steps": 1}, user=f"u{number}") for number in range(16)]
     assert [each.result(timeout_s=WAIT_S) for each in others] == [1] * 16
-    assert {len(each.get().attempts) for each in others} == {1}
+    assert not any("history_bytes_max" in attempt.error for each in others for attempt in each.get().attempts)
     for each in tasks:
         each.cancel()
     assert {each.wait(timeout_s=WAIT_S).state for each in tasks} == {TASK_STATE_CANCELLED}

@@ -34,8 +34,8 @@ async def record(ctx: Context, steps: int, waits: bool = False) -> int:
     for _ in range(steps):
         await ctx.step("fill", secrets.token_hex, 10_000)
     await ctx.state.put("steps", steps)
-    if waits:
-        await asyncio.Event().wait()
+    while waits:
+        await ctx.step("idle", asyncio.sleep, 0.2)
     return steps
 
 

@@ -17,7 +17,7 @@ from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.blob_pb2 import BlobHolder
 from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
-from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
+from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleTiming
 from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
 from coordinator.common.model.errors import (
@@ -347,7 +347,7 @@ async def test_concurrent_commits_cannot_exceed_the_rate() -> None:
     journals = Journals(LocalState(FakeHost(FakeShard(Rows()))).send, cast(Any, None))
 
     async def put(name: str, every_s: int) -> None:
-        definition = ScheduleDefinition(timing={"every_ms": 1000 * every_s})
+        definition = ScheduleDefinition(timing=ScheduleTiming(every_ms=1000 * every_s))
         await write_rows(journals, "ann", [Mutation(key=DEFINITION + name, put=definition.SerializeToString())])
 
     outcomes = await asyncio.gather(*(put(name, 1) for name in "aabcd"), return_exceptions=True)
