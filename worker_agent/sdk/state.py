@@ -180,7 +180,20 @@ class State:
 
     async def _ask(self, request: ReadLog | ReadKeys) -> str:
         question = SYSTEM_PREFIX + json.dumps([type(request).__name__, *vars(request).values()])
-        return await self._replay.read(question, lambda: self._runtime.call(request)) or ""
+        return await self._replay.read(question, partial(self._answer, request)) or ""
+
+    async def _answer(self, request: ReadLog | ReadKeys) -> str | None:
+        """Fetch an answer. If a deployment has changed a read before a wait, the log still ends where it did then."""
+        if isinstance(request, ReadKeys):
+            return await self._runtime.call(request)
+        if not (seen := self._replay.recorded_like(SYSTEM_PREFIX + json.dumps(["ReadLog", request.key])[:-1])):
+            return await self._runtime.call(request)
+        end = json.loads(seen)[1]
+        start = min(end, request.start if request.last is None else max(0, end - request.last))
+        if not (answer := await self._runtime.call(ReadLog(request.key, start, None, min(request.limit, end - start)))):
+            return None
+        first, _, found_at, texts = json.loads(answer)
+        return json.dumps([min(first, end), end, min(found_at, end), texts[: max(0, end - found_at)]])
 
     async def _get_list(self, key: str) -> list[Any]:
         if not isinstance(items := await self.get(key, []), list):

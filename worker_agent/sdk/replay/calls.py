@@ -26,6 +26,7 @@ from worker_agent.sdk.errors import NonDeterministic, StaleRead, StateChanged, S
 from worker_agent.sdk.invoke import current_caller
 from worker_agent.sdk.logs import current_logs
 from worker_agent.sdk.payloads import ResultType
+from worker_agent.sdk.replay.committed import Committed, outline
 from worker_agent.sdk.replay.failures import restore_failure, store_failure
 from worker_agent.sdk.replay.identity import Identity, digest
 from worker_agent.sdk.replay.kept import KeptValues
@@ -115,6 +116,9 @@ class Replay:
         self.now_ms = 0
         """The cluster's time when the last step started."""
         self._changes = Changes()
+        self._committed = Committed()
+        self._drawn: set[str] = set()
+        """The digests of the replayed calls that have no inputs, such as `ctx.uuid`."""
         self._committing: asyncio.Future[Any] | None = None
         self._stored_answers: dict[str, str] = {}
         """The references for the values of large `value` entries that are not written yet."""
@@ -207,6 +211,12 @@ class Replay:
             answers.setdefault(question, recorded[question] if question in recorded else await fetch())
         return answers[question]
 
+    def recorded_like(self, key_prefix: str) -> str | None:
+        """Return any answer to such a read, if the handler is repeating committed work."""
+        start = f"{self._views.get(current_caller(), self._default_view)} {key_prefix}"
+        recorded = self.reads.recorded if self.reads.is_behind else {}
+        return next((text for question, text in recorded.items() if question.startswith(start)), None)
+
     def renew_view(self, tag: str) -> None:
         """Let the current branch read the state again, although there has been no commit point."""
         self._views[current_caller()] = tag
@@ -270,6 +280,8 @@ class Replay:
         if recorded := self._unused.pop(path, None):
             entry = await self._in_order(scope, recorded)
             self._last_used = max(self._last_used, recorded.number)
+            if identity.is_opaque and not identity.is_checked and scope is self._root and entry.kind == "step":
+                self._drawn.add(identity.digest)
             if path in self._left_after.values():
                 self._views, self._default_view = {}, path
             failure = restore_failure(entry.value) if entry.kind == "failure" else None
@@ -285,6 +297,13 @@ class Replay:
             # The handler cancelled this call and went on, as after a timeout. Let it do so again.
             await asyncio.sleep(recorded.saved_s + CANCELLATION_MARGIN_S)
         else:
+            if self.reads.is_behind and scope is self._root and identity.digest in self._drawn:
+                self._fail(
+                    NonDeterministic(
+                        f"the handler calls {identity.name} more often than when the task passed this point, so the "
+                        "calls may get each other's results; give the new call a name of its own"
+                    )
+                )
             self._check_repetition(identity.name)
             if identity.is_checked and caller is self._root.owner:
                 self._check_determinism(identity.name)
@@ -376,7 +395,8 @@ class Replay:
         self._kept.check()
         changes, entries = self._changes, [*self._output.unsent, *self.unsent, *self._survival.end(self._root)]
         self._output.unsent, self.unsent = [], []
-        *earlier, last = _split([*entries, *self._record_reads(JournalEntry("commit"))])
+        entry = JournalEntry("commit", value=json.dumps(outline(changes), separators=(",", ":")))
+        *earlier, last = _split([*entries, *self._record_reads(entry)])
         self._start_segment()
         self._recorded_reads.clear()
         self._last_step = ""
@@ -386,9 +406,13 @@ class Replay:
         await asyncio.shield(self._committing)
 
     def pass_commit(self) -> None:
-        """Start a new segment. An earlier attempt has committed the changes so far."""
+        """Start a new segment. An earlier attempt has committed the changes so far, unless a deployment added them."""
+        rest = self._committed.uncommitted(self._changes)
+        for key in rest.writes:
+            del self._changes.writes[key]
         self._kept.add_segment(self.reads.answers, self._changes.writes)
         self._start_segment()
+        self._changes = rest
 
     def _start_segment(self) -> None:
         self.reads.pass_commit(self._changes.writes)
@@ -452,6 +476,7 @@ class Replay:
 
     async def _verify_writes(self) -> None:
         """Check the reads that came from the journal. Fetching a key also makes the commit depend on its version."""
+        self._committed.check(self._changes, self._reads)
         unpins = []
         for key, seen, is_pinned in self.reads.to_verify(self._changes.writes):
             if await is_same_value(self._runtime, await self._runtime.call(ReadState(key)), seen):
@@ -643,6 +668,7 @@ class Replay:
         else:
             self.reads.load(entry)
             if entry.kind == "commit":
+                self._committed.load(entry.value)
                 self._recorded_reads.clear()
                 self._last_step = ""
             elif entry.kind == "pin" and entry.key:

@@ -1,0 +1,85 @@
+"""Compare a replay's changes with those that were committed at the same point. A deployment can alter them. No I/O.
+
+A `commit` entry holds an *outline*: what was changed, and how many entries each log got. Values are left out, so that
+a deployment may reword them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import Container
+from typing import TypeVar
+
+from worker_agent.sdk.errors import NonDeterministic
+from worker_agent.sdk.replay.identity import digest
+from worker_agent.sdk.runtime import Changes
+
+T = TypeVar("T")
+
+_ADVICE = "roll back and replay the task, and deploy the new version under another name"
+
+
+def outline(changes: Changes) -> dict[str, int]:
+    """Return the outline of some changes."""
+    named = {"key": changes.writes, "schedule": changes.schedules, "child": changes.children}
+    logs = {_label("log", key): len(change.values) for key, change in changes.logs.items()}
+    return {_label(kind, name): 1 for kind, names in named.items() for name in names} | logs
+
+
+def _label(kind: str, name: str) -> str:
+    return digest([kind, name])[:12]
+
+
+class Committed:
+    """The outlines that a replay has not passed yet, and the committed changes that it did not make."""
+
+    def __init__(self) -> None:
+        self._outlines = deque[dict[str, int]]()
+        self._omitted: set[str] = set()
+
+    def load(self, value: str) -> None:
+        """Take the value of the next `commit` entry."""
+        self._outlines.append(json.loads(value))
+
+    def uncommitted(self, changes: Changes) -> Changes:
+        """Pass a commit point, and return the changes that it lacks. They belong to the next one.
+
+        Raises:
+            NonDeterministic: It is unclear which those are.
+        """
+        recorded, made = self._outlines.popleft(), outline(changes)
+        if made == recorded:
+            return Changes()
+        omitted = {label for label, count in recorded.items() if made.get(label, -1) < count}
+        added = {label for label, count in made.items() if recorded.get(label, -1) < count}
+        if added and (omitted or any(recorded.get(label) for label in added)):
+            raise NonDeterministic(
+                "before a wait that the task has passed, the handler now changes other keys, or appends more to a log; "
+                f"take keys from ctx.uuid(), ctx.now() or a step. After a deployment, {_ADVICE}"
+            )
+        self._omitted |= omitted
+
+        def select(kind: str, items: dict[str, T]) -> dict[str, T]:
+            return {name: item for name, item in items.items() if _label(kind, name) in added}
+
+        return Changes(
+            writes=select("key", changes.writes),
+            size_bytes=changes.size_bytes if added else 0,
+            logs=select("log", changes.logs),
+            deleted=select("key", changes.deleted),
+            schedules=select("schedule", changes.schedules),
+            children=select("child", changes.children),
+        )
+
+    def check(self, changes: Changes, read_keys: Container[str]) -> None:
+        """Raise NonDeterministic for an append or update that may have moved from before a commit point."""
+        if not self._omitted:
+            return
+        appended = [("log", key) for key, change in changes.logs.items() if change.values]
+        for kind, key in (*appended, *(("key", key) for key in changes.writes if key in read_keys)):
+            if _label(kind, key) in self._omitted:
+                raise NonDeterministic(
+                    f"the task has already changed {kind} {key!r} before a wait, and the handler now does so only "
+                    f"after it; {_ADVICE}"
+                )
