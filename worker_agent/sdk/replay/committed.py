@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections import deque
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from typing import TypeVar
 
 from worker_agent.sdk.errors import NonDeterministic
@@ -22,7 +22,7 @@ _ADVICE = "roll back and replay the task, and deploy the new version under anoth
 
 def outline(changes: Changes) -> dict[str, int]:
     """Return the outline of some changes."""
-    named = {"key": changes.writes, "schedule": changes.schedules, "child": changes.children}
+    named: dict[str, Iterable[str]] = {"key": changes.writes, "schedule": changes.schedules, "child": changes.children}
     logs = {_label("log", key): len(change.values) for key, change in changes.logs.items()}
     return {_label(kind, name): 1 for kind, names in named.items() for name in names} | logs
 
