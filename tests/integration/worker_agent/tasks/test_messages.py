@@ -163,8 +163,9 @@ def test_messages_stay_taken_through_a_wait_and_share_a_cancellation(user: User)
 
 
 def test_a_turn_that_is_suspended_for_a_child_is_interrupted(user: User) -> None:
-    """It still holds its user's line."""
+    """It still holds its user's line. It steps aside, because starting again could submit a second child."""
     turn = user.client.tasks.submit("delegate", {"gate": str(user.gate)}, user=user.name)
     wait_until(lambda: (task := turn.get()).wait.children and state_name(task.state) == "waiting", "it is suspended")
-    assert user.client.tasks.submit("delegate", {"gate": ""}, user=user.name).result(WAIT_S) == 2
+    assert user.client.tasks.submit("delegate", {"gate": ""}, user=user.name).result(WAIT_S) == 1
     user.gate.touch()
+    assert turn.result(WAIT_S) == 1
