@@ -93,6 +93,8 @@ async def test_many_queued_tasks_end_and_the_history_of_others_stays() -> None:
 async def test_a_pool_that_starts_after_an_erasure_runs_new_tasks_and_refuses_a_generation_that_is_too_low() -> None:
     async with LocalPool() as pool:
         generation = await erase_rows(pool)
+        # Each step of an erasure adds 1, so one in memory can get ahead of the clock's milliseconds.
+        await asyncio.sleep(max(0, generation + 1 - pool.journals.clock.wall_ms()) / 1000)
         task = await pool.get((await pool.submit(submission(user="ann"))).id)
         await write(pool, Mutation(key="a", put=b""), generation=task.generation)
         response = await (await pool.dispatcher()).erase_user("ann", generation, WAIT_S)
