@@ -67,6 +67,8 @@ class Submission:
     trace_context: dict[str, str]
     generation: int | None = None
     """For another user: when the handler first asked for it, so that a replay cannot undo that user's erasure."""
+    id: str = ""
+    """Set once the handler knows it, so that it holds even if the task moves to another pool."""
 
 
 @dataclass
@@ -311,7 +313,7 @@ class CheckSubmission(Request[str]):
 
 @dataclass(frozen=True)
 class ListSchedules(Request[str]):
-    """Return the names of the user's committed schedules, as a JSON list."""
+    """Return the `runs_per_minute` of the user's committed schedules by name, as a JSON object."""
 
 
 @dataclass(frozen=True)
