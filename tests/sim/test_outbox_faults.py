@@ -56,6 +56,11 @@ def test_the_primary_forwards_the_child_of_an_executor_that_died() -> None:
     play(Scenario(), Fault(play(Scenario()).messages.index("commit reply"), "lost", "kill executor"))
 
 
+def test_a_cancelled_turn_leaves_no_child() -> None:
+    """The cancellation looks for a child that the journal names, but that was never committed."""
+    play(Scenario(), Fault(play(Scenario()).messages.index("assign"), "late", "cancel"))
+
+
 def test_a_late_submission_of_an_abandoned_run_does_not_start() -> None:
     """It arrives during a run of the new schedule, and finds its journal sealed."""
     play(Scenario(), Fault(play(Scenario()).messages.index("fire"), "late", "delete and create"))

@@ -170,5 +170,11 @@ class OutboxWorld(World):
             return [error]
         return [error_of_detail(outcome.error) if outcome.HasField("error") else outcome]
 
+    async def cancel(self, task_id: str) -> None:
+        await self._ask("", lambda each: each.cancel(task_id))
+
+    async def stages(self, task_id: str) -> list[Task]:
+        return [await self.get(task_id)]
+
     async def get(self, task_id: str) -> Task:
         return await self._ask("poll", lambda each: queries.get_task(each, task_id))

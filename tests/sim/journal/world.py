@@ -49,7 +49,7 @@ from worker_agent.tasks.executor.commands import AnnounceMessage
 from worker_agent.tasks.executor.full_users import FullUsers
 from worker_agent.tasks.executor.stream import DispatcherStream
 from worker_agent.tasks.journal.collector import LEASES_KEPT, NO_RECORD, Collector
-from worker_agent.tasks.journal.layout import HEAD, OPEN, ROWS, STEPS
+from worker_agent.tasks.journal.layout import DONE, HEAD, OPEN, ROWS, STEPS
 from worker_agent.tasks.journal.store import Journals
 
 T = TypeVar("T")
@@ -314,8 +314,22 @@ class World(logging.Handler):
         count, self._is_expiring = self._rows("count"), True
         for executor in self._executors:
             executor.freeze(math.inf)
-        self._clock.step_wall(self._config.tasks.dead_letter_ttl_s + self._config.tasks.result_ttl_s)
-        self._run_until(lambda: not self._record() and not self._rows(JOURNAL_PREFIX), "it was not collected")
+
+        def is_collected() -> bool:
+            return not self._record() and not self._rows(JOURNAL_PREFIX)
+
+        def has_ended_since(time_ms: int) -> bool:
+            keys = self._shard.rows.keys(USER, 1000, DONE)
+            return any(int(key.removeprefix(DONE).split("/")[0]) >= time_ms for key in keys)
+
+        # A taken message whose record was lost is settled late, and its journal's time to live starts only then.
+        for _ in range(2):
+            self._clock.step_wall(self._config.tasks.dead_letter_ttl_s + self._config.tasks.result_ttl_s)
+            now_ms = self._clock.wall_ms()
+            self._run_until(lambda: is_collected() or has_ended_since(now_ms), "it was not collected")  # noqa: B023
+            if is_collected():
+                break
+        assert is_collected()
         assert self._rows("count") == count
 
     # Faults
@@ -403,7 +417,7 @@ class World(logging.Handler):
                     1,
                     self._config,
                     home,
-                    cast(Any, None),
+                    cast(Any, self),
                     journals,
                     self._clock,
                     watch,
