@@ -51,7 +51,8 @@ class Port(AsyncExitStack):
 
     async def send(self, data: bytes = b"") -> Stream:
         reader, writer = await asyncio.open_connection(*split_address(self.address))
-        self.callback(writer.transport.abort)
+        # Keep the writer itself: newer versions of Python close the connection when it is collected.
+        self.callback(lambda: writer.transport.abort())
         writer.write(data)
         return reader, writer
 
