@@ -74,10 +74,10 @@ from worker_agent.shards.host import Shards
 from worker_agent.state.service import StateService
 from worker_agent.state.upkeep import Upkeep
 from worker_agent.tasks.blob_holders import released_holders
-from worker_agent.tasks.dispatcher.callers import Callers
 from worker_agent.tasks.dispatcher.host import Dispatchers
-from worker_agent.tasks.dispatcher.intake import Intake
-from worker_agent.tasks.dispatcher.service import TaskService
+from worker_agent.tasks.dispatcher.rpc.callers import Callers
+from worker_agent.tasks.dispatcher.rpc.intake import Intake
+from worker_agent.tasks.dispatcher.rpc.service import TaskService
 from worker_agent.tasks.journal.collector import Collector
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.tasks.schedule_service import ScheduleService

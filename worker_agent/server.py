@@ -42,7 +42,7 @@ from coordinator.common.runtime.grpc_errors import ErrorInterceptor
 from coordinator.common.runtime.grpc_handlers import Continuation, generic_handlers_only, wrap_handler
 from coordinator.common.tls.credentials import Credentials, add_port
 from coordinator.features.auth.access.guard import SERVICE_NAME, Guard
-from worker_agent.tasks.dispatcher.service import TaskService
+from worker_agent.tasks.dispatcher.rpc.service import TaskService
 
 STOP_GRACE_S = 1.0
 """Grace period for in-flight calls at shutdown."""

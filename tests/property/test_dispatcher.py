@@ -14,7 +14,7 @@ from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import FINAL_STATES
 from tests.support.drivers.dispatch_machine import MachineDriver
 from tests.support.drivers.dispatcher import hello, result_frame
-from worker_agent.tasks.dispatcher.lifecycle import RUNNING, SUCCEEDED
+from worker_agent.tasks.dispatcher.decisions.lifecycle import RUNNING, SUCCEEDED
 
 SLOTS = 2
 INSTANCES = st.sampled_from(["w1", "w2"])

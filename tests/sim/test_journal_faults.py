@@ -12,7 +12,7 @@ from collections.abc import Iterable
 import pytest
 
 from tests.sim.journal.world import BROKER_EVENTS, DELAYS_S, PROCESS_EVENTS, Fault, Scenario, World
-from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, SUCCEEDED
+from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, SUCCEEDED
 
 SCENARIOS = {
     "turn": Scenario(),

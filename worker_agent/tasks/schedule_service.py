@@ -20,7 +20,7 @@ from coordinator.features.schedules.status import Rows
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.router import TaskRouter
 from worker_agent.state.writes import SCAN_ITEMS_MAX, check_user
-from worker_agent.tasks.dispatcher.callers import Callers
+from worker_agent.tasks.dispatcher.rpc.callers import Callers
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.tasks.timers.layout import SCHEDULES, parse_rows, replace_rows, schedule_name
 from worker_agent.tasks.timers.scheduler import calculate, final_record, read_rows, write_rows

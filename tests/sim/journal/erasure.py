@@ -17,8 +17,8 @@ from tests.sim.journal.world import LONG_S, USER, Fault, Scenario, World
 from tests.support.drivers.dispatcher import POOL
 from worker_agent import Context
 from worker_agent.tasks.dispatcher import records
+from worker_agent.tasks.dispatcher.decisions.lifecycle import SUCCEEDED
 from worker_agent.tasks.dispatcher.driver import Dispatcher
-from worker_agent.tasks.dispatcher.lifecycle import SUCCEEDED
 from worker_agent.tasks.journal.layout import DONE, HEAD, OPEN
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.users.rows import erase_step

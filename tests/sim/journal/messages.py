@@ -16,9 +16,10 @@ from coordinator.features.tasks.model import FINAL_STATES, ON_BUSY
 from tests.sim.journal.world import BROKER_EVENTS, USER, Fault, Scenario, World
 from tests.support.drivers.dispatcher import POOL, submission
 from worker_agent import App, Context
-from worker_agent.tasks.dispatcher import queries, records
+from worker_agent.tasks.dispatcher import records
+from worker_agent.tasks.dispatcher.decisions.lifecycle import FAILED, SUCCEEDED
 from worker_agent.tasks.dispatcher.driver import Dispatcher
-from worker_agent.tasks.dispatcher.lifecycle import FAILED, SUCCEEDED
+from worker_agent.tasks.dispatcher.rpc import queries
 from worker_agent.tasks.journal.layout import OPEN
 
 

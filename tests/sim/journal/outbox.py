@@ -27,8 +27,9 @@ from tests.support.drivers.dispatcher import PARTITION, POOL
 from tests.support.fakes.grants import KEYS
 from tests.support.fakes.state import FakeHost
 from worker_agent import Context
-from worker_agent.tasks.dispatcher import queries, records
-from worker_agent.tasks.dispatcher.lifecycle import SUCCEEDED
+from worker_agent.tasks.dispatcher import records
+from worker_agent.tasks.dispatcher.decisions.lifecycle import SUCCEEDED
+from worker_agent.tasks.dispatcher.rpc import queries
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.tasks.schedule_service import ScheduleService
 from worker_agent.tasks.timers.host import Timers

@@ -40,10 +40,11 @@ from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner
 from worker_agent.sdk.runtime import Changes, Invocation, StartStep
 from worker_agent.tasks.backends import brokers
-from worker_agent.tasks.dispatcher import queries, records
+from worker_agent.tasks.dispatcher import records
 from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch
+from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, FAILED, SUCCEEDED
 from worker_agent.tasks.dispatcher.driver import Dispatcher
-from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, FAILED, SUCCEEDED
+from worker_agent.tasks.dispatcher.rpc import queries
 from worker_agent.tasks.executor.attempt import Attempt, Services
 from worker_agent.tasks.executor.commands import AnnounceMessage
 from worker_agent.tasks.executor.full_users import FullUsers

@@ -15,9 +15,9 @@ from coordinator.common.model.clock import ManualClock
 from coordinator.features.tasks.model import FINAL_STATES
 from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from tests.support.drivers.dispatcher import CATALOG, PARTITION, POOL, hello, result_frame, submission
-from worker_agent.tasks.dispatcher.admission import admit
-from worker_agent.tasks.dispatcher.machine import DispatchMachine
-from worker_agent.tasks.dispatcher.table import Turn
+from worker_agent.tasks.dispatcher.decisions.admission import admit
+from worker_agent.tasks.dispatcher.decisions.machine import DispatchMachine
+from worker_agent.tasks.dispatcher.decisions.table import Turn
 
 T = TypeVar("T")
 

@@ -23,10 +23,10 @@ from tests.support.fakes.grants import KEYS, make_grants
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from tests.support.waiting import WAIT_S
 from worker_agent.state.embedded import EmbeddedStore
-from worker_agent.tasks.dispatcher import queries
 from worker_agent.tasks.dispatcher.arguments.checker import ArgumentChecker
 from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch
 from worker_agent.tasks.dispatcher.driver import Attachment, Dispatcher
+from worker_agent.tasks.dispatcher.rpc import queries
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.tasks.journal.writer import JournalWriter
 

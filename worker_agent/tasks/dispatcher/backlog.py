@@ -11,8 +11,8 @@ from coordinator.common.model.errors import BackendUnavailable
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.features.tasks.model import batches
 from worker_agent.tasks.backends.interface import Backlog
-from worker_agent.tasks.dispatcher.machine import DispatchMachine
-from worker_agent.tasks.dispatcher.queues import Entry, Phase
+from worker_agent.tasks.dispatcher.decisions.machine import DispatchMachine
+from worker_agent.tasks.dispatcher.decisions.queues import Entry, Phase
 
 REPUBLISH_S = 10.0
 """If the broker delivers nothing for this long while tasks wait for it, their messages are presumed lost."""

@@ -20,7 +20,7 @@ from coordinator.common.model.options import DAY_S
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.features.tasks import model
 from coordinator.features.tasks.children import Child
-from worker_agent.tasks.dispatcher import lifecycle
+from worker_agent.tasks.dispatcher.decisions import lifecycle
 from worker_agent.tasks.journal.layout import STEPS, Address
 from worker_agent.tasks.journal.store import Journals
 

@@ -47,18 +47,18 @@ from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.tasks import model
 from worker_agent.tasks.backends import brokers
 from worker_agent.tasks.backends.interface import RecordStore
-from worker_agent.tasks.dispatcher import lifecycle, messages
-from worker_agent.tasks.dispatcher.admission import admit, interrupts
 from worker_agent.tasks.dispatcher.backlog import BacklogPump
 from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch, WatchedStore
 from worker_agent.tasks.dispatcher.children import Cascade, Relatives
+from worker_agent.tasks.dispatcher.decisions import lifecycle, messages
+from worker_agent.tasks.dispatcher.decisions.admission import admit, interrupts
+from worker_agent.tasks.dispatcher.decisions.load import LoadMeter
+from worker_agent.tasks.dispatcher.decisions.machine import LEASE_MARGIN, DispatchMachine
+from worker_agent.tasks.dispatcher.decisions.queues import Phase
+from worker_agent.tasks.dispatcher.decisions.table import Turn
 from worker_agent.tasks.dispatcher.erasure import Erasures
-from worker_agent.tasks.dispatcher.load import LoadMeter
-from worker_agent.tasks.dispatcher.machine import LEASE_MARGIN, DispatchMachine
-from worker_agent.tasks.dispatcher.queues import Phase
 from worker_agent.tasks.dispatcher.records import DONE, EXPIRED_INDEX, OPEN, PAGE_ROWS, Records
 from worker_agent.tasks.dispatcher.suspended import Children, ChildWatch
-from worker_agent.tasks.dispatcher.table import Turn
 from worker_agent.tasks.journal import taken
 from worker_agent.tasks.journal.collector import LEASES_KEPT
 from worker_agent.tasks.journal.layout import Address

@@ -13,8 +13,8 @@ import asyncio
 
 from coordinator.api.v1.task_pb2 import Task
 from worker_agent.tasks.backends.interface import RecordStore
-from worker_agent.tasks.dispatcher.generations import user_digest
-from worker_agent.tasks.dispatcher.machine import DispatchMachine
+from worker_agent.tasks.dispatcher.decisions.generations import user_digest
+from worker_agent.tasks.dispatcher.decisions.machine import DispatchMachine
 from worker_agent.tasks.dispatcher.records import DONE, OPEN, PAGE_ROWS, Records, scan_rows
 
 ERASED, PURGED = "erased/", "purged"

@@ -13,7 +13,7 @@ from coordinator.api.v1.task_pb2 import PartitionStats
 from coordinator.features.monitoring.histograms.buckets import Observations, bucket_of
 from coordinator.features.monitoring.histograms.slices import SLA
 from coordinator.features.tasks.model import CLASSES, FINAL_STATES, state_name
-from worker_agent.tasks.dispatcher.table import Turn
+from worker_agent.tasks.dispatcher.decisions.table import Turn
 from worker_agent.telemetry.health import PREFIX
 
 BUCKETS_S = sorted({0.005, 0.02, 0.05, 0.1, 1, 10, 3600, *(each.sla_s for each in CLASSES.values())})

@@ -31,9 +31,9 @@ from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.options import DAY_S
 from coordinator.features.tasks.model import BATCH_TASKS_MAX, CLASSES, FINAL_STATES, Priority, batches
 from worker_agent.tasks.backends.interface import RecordStore
-from worker_agent.tasks.dispatcher.holdings import Holding
-from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, EXPIRED, FAILED, FORWARDED, SUCCEEDED
-from worker_agent.tasks.dispatcher.table import DeadLetter, Turn
+from worker_agent.tasks.dispatcher.decisions.holdings import Holding
+from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, EXPIRED, FAILED, FORWARDED, SUCCEEDED
+from worker_agent.tasks.dispatcher.decisions.table import DeadLetter, Turn
 
 OPEN, DONE, DEAD = "open/", "done/", "dead/"
 INDEXES = FINISHED_INDEX, FORWARDED_INDEX, EXPIRED_INDEX = "finished/", "forwarded/", "expired/"

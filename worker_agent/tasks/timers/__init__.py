@@ -8,7 +8,7 @@ changes of a schedule, whether a turn or a client made them. Rows move, fail ove
 2. An outbox row is deleted after the dispatchers have accepted its children. Their ids make a repetition harmless.
 3. A run is claimed, under a fixed task id, before it is submitted. The next one is claimed only after that task has
    ended, whichever pool it was in. A claim that is given up seals the task's journal, which stops a late submission.
-4. The replay of a dead run is claimed in the same way, by ../dispatcher/replays.py.
+4. The replay of a dead run is claimed in the same way, by ../dispatcher/rpc/replays.py.
 
 `layout` names the rows, and `host` keeps the timers. `outbox` forwards children. `scheduler` carries out the
 decisions of coordinator/features/schedules/status.py. Clients go through ../schedule_service.py.

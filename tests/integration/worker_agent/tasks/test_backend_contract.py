@@ -16,7 +16,7 @@ from tests.support.drivers.dispatcher import CATALOG, LocalPool, ScriptedExecuto
 from tests.support.servers.brokers import ENCODED_PASSWORD, PASSWORD, Broker, RedisCluster, RedisServer
 from tests.support.waiting import eventually
 from worker_agent.tasks.backends.brokers import check_settings
-from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.dispatcher.decisions.queues import Phase
 
 BROKERS = REDIS, _, RABBITMQ = [
     pytest.param(name, marks=pytest.mark.full) for name in ("redis", "redis_cluster", "rabbitmq")

@@ -15,7 +15,7 @@ from coordinator.common.model.errors import Unreachable
 from coordinator.features.tasks.children import ENTRY_PREFIX, Child
 from coordinator.features.tasks.summary import summarize_pools
 from tests.support.drivers.dispatcher import CATALOG, POOL, LocalPool, submission
-from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, SEALING, WAITING
+from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, SEALING, WAITING
 from worker_agent.tasks.journal.writer import AlreadyEnded
 
 

@@ -20,8 +20,8 @@ from coordinator.features.tasks.settings import QueueSettings, TaskSettings
 from tests.support.drivers.dispatcher import CATALOG, PARTITION, LocalPool, submission
 from worker_agent.state import bulk, writes
 from worker_agent.state.embedded import EmbeddedStore
-from worker_agent.tasks.dispatcher import queries
-from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, FAILED, RUNNING, SUCCEEDED, WAITING
+from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, FAILED, RUNNING, SUCCEEDED, WAITING
+from worker_agent.tasks.dispatcher.rpc import queries
 from worker_agent.tasks.journal.layout import HEAD
 
 

@@ -30,7 +30,7 @@ from coordinator.common.model.errors import (
 from coordinator.features.tasks.settings import TaskSettings
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent.state import bulk, writes
-from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, EXPIRED, FAILED, RUNNING, SUCCEEDED, WAITING
+from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, EXPIRED, FAILED, RUNNING, SUCCEEDED, WAITING
 from worker_agent.tasks.journal import collector, lines
 from worker_agent.tasks.journal.collector import LEASES_KEPT, NO_RECORD, SAMPLE_TASKS, Collector, State, fair_share
 from worker_agent.tasks.journal.layout import HEAD, OUTPUTS, Address, row_key

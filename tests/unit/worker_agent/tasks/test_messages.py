@@ -15,9 +15,9 @@ from coordinator.features.tasks.model import INTERRUPTIONS_MAX, ON_BUSY
 from tests.support.drivers.dispatch_machine import MachineDriver
 from tests.support.drivers.dispatcher import CATALOG, PARTITION, LocalPool, hello, submission
 from tests.support.fakes.grants import make_grants
-from worker_agent.tasks.dispatcher import messages
-from worker_agent.tasks.dispatcher.admission import admit
-from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, FAILED, RUNNING, SUCCEEDED, TAKEN, WAITING
+from worker_agent.tasks.dispatcher.decisions import messages
+from worker_agent.tasks.dispatcher.decisions.admission import admit
+from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, FAILED, RUNNING, SUCCEEDED, TAKEN, WAITING
 from worker_agent.tasks.journal.layout import Address
 from worker_agent.tasks.journal.taken import taken_rows
 from worker_agent.tasks.state_access import check_access

@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.api.v1.catalog_pb2 import Catalog, FormerPools, TaskDefinition
 from coordinator.api.v1.task_pb2 import TASK_STATE_WAITING, SubmitOutcome, TaskSubmission
-from worker_agent.tasks.dispatcher.moves import redirect
+from worker_agent.tasks.dispatcher.rpc.moves import redirect
 
 CATALOG = Catalog(tasks={"t": TaskDefinition(name="t", pool="new")}, former_pools={"t": FormerPools(pools=["old"])})
 OLD, NEW = (f"{pool}.0.{24 * 'a'}" for pool in ("old", "new"))

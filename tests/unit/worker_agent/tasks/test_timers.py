@@ -39,9 +39,9 @@ from tests.support.drivers.dispatcher import CATALOG, PARTITION
 from tests.support.fakes.grants import KEYS, make_grants
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent.tasks.blob_holders import released_holders
-from worker_agent.tasks.dispatcher.admission import admit
 from worker_agent.tasks.dispatcher.arguments.checker import ArgumentChecker
-from worker_agent.tasks.dispatcher.callers import Caller
+from worker_agent.tasks.dispatcher.decisions.admission import admit
+from worker_agent.tasks.dispatcher.rpc.callers import Caller
 from worker_agent.tasks.journal.collector import NO_RECORD
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.tasks.state_access import check_access

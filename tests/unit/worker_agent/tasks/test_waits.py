@@ -13,8 +13,8 @@ from coordinator.features.monitoring.samples import Sample
 from coordinator.features.tasks.waits import new_signal
 from tests.support.drivers.dispatch_machine import MachineDriver
 from worker_agent.sdk.runtime import Wait
-from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, EXPIRED, FAILED, RUNNING, SUCCEEDED, WAITING
-from worker_agent.tasks.dispatcher.load import LoadMeter
+from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, EXPIRED, FAILED, RUNNING, SUCCEEDED, WAITING
+from worker_agent.tasks.dispatcher.decisions.load import LoadMeter
 from worker_agent.tasks.executor.pause import resident_s
 
 DAY_S = 86_400

@@ -11,10 +11,10 @@ from coordinator.common.tls.certificates import Identity
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.tasks.dispatcher import moves
-from worker_agent.tasks.dispatcher.admission import admit
-from worker_agent.tasks.dispatcher.callers import Callers, audit_refusal
+from worker_agent.tasks.dispatcher.decisions.admission import admit
 from worker_agent.tasks.dispatcher.host import Dispatchers
+from worker_agent.tasks.dispatcher.rpc import moves
+from worker_agent.tasks.dispatcher.rpc.callers import Callers, audit_refusal
 
 QUOTA_TIMEOUT_S = 2.0
 """The rest of the batch waits for the ledger too."""

@@ -23,7 +23,7 @@ from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
 from coordinator.api.v1.dispatch_pb2 import AttemptTiming
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import CLASSES, Priority
-from worker_agent.tasks.dispatcher.holdings import Holding
+from worker_agent.tasks.dispatcher.decisions.holdings import Holding
 
 AGEING_CLAIMS = 9
 

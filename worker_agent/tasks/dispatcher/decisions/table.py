@@ -21,10 +21,10 @@ from typing import NamedTuple
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptPause, DispatcherFrame
 from coordinator.api.v1.task_pb2 import Task, TaskWaits
 from coordinator.features.tasks.model import CLASSES, FINAL_STATES, Priority
-from worker_agent.tasks.dispatcher import lifecycle
-from worker_agent.tasks.dispatcher.holdings import Holding, Holdings
-from worker_agent.tasks.dispatcher.queues import HELD_PHASES, WAITING_PHASES, Entry, Phase, ReadyQueues
-from worker_agent.tasks.dispatcher.throttles import FlowGates, ThrottledTasks
+from worker_agent.tasks.dispatcher.decisions import lifecycle
+from worker_agent.tasks.dispatcher.decisions.holdings import Holding, Holdings
+from worker_agent.tasks.dispatcher.decisions.queues import HELD_PHASES, WAITING_PHASES, Entry, Phase, ReadyQueues
+from worker_agent.tasks.dispatcher.decisions.throttles import FlowGates, ThrottledTasks
 
 CACHED_TASKS_MAX = 2_000
 CACHED_RECORD_BYTES_MAX = 8 << 10

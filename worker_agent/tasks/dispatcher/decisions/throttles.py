@@ -17,7 +17,7 @@ from itertools import takewhile
 
 from coordinator.api.v1.task_pb2 import Task, TaskAttempt
 from worker_agent.sdk.llm.errors import describe_fault
-from worker_agent.tasks.dispatcher.queues import Entry, Phase
+from worker_agent.tasks.dispatcher.decisions.queues import Entry, Phase
 
 STEP_MS = 250
 STEPS_MAX = 20

@@ -8,10 +8,10 @@ from coordinator.api.v1.metrics_pb2 import PartitionSamples
 from coordinator.features.monitoring.registry import Subject
 from coordinator.features.monitoring.samples import ActiveUsers, EventWindow, Sample
 from coordinator.features.tasks.model import CLASSES, Priority
-from worker_agent.tasks.dispatcher.machine import DispatchMachine
-from worker_agent.tasks.dispatcher.queues import Phase
-from worker_agent.tasks.dispatcher.symptoms import SymptomMeter
-from worker_agent.tasks.dispatcher.table import Turn
+from worker_agent.tasks.dispatcher.decisions.machine import DispatchMachine
+from worker_agent.tasks.dispatcher.decisions.queues import Phase
+from worker_agent.tasks.dispatcher.decisions.symptoms import SymptomMeter
+from worker_agent.tasks.dispatcher.decisions.table import Turn
 
 ARRIVAL_WINDOW_S = 10.0
 _PHASE_METRICS = {

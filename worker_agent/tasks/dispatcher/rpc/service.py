@@ -18,11 +18,11 @@ from coordinator.common.tls.interceptor import caller_of, terms_of_caller
 from coordinator.common.tls.terms import require_pools
 from coordinator.features.tasks import model
 from coordinator.features.tasks.waits import check_signal
-from worker_agent.tasks.dispatcher import queries, replays
-from worker_agent.tasks.dispatcher.callers import Caller, Callers
 from worker_agent.tasks.dispatcher.host import Dispatchers
-from worker_agent.tasks.dispatcher.intake import Intake
-from worker_agent.tasks.dispatcher.terms import confine_frame
+from worker_agent.tasks.dispatcher.rpc import queries, replays
+from worker_agent.tasks.dispatcher.rpc.callers import Caller, Callers
+from worker_agent.tasks.dispatcher.rpc.intake import Intake
+from worker_agent.tasks.dispatcher.rpc.terms import confine_frame
 
 PARSED_HERE_BYTES = 2 << 10
 """A larger signal is checked off the loop that serves shards."""

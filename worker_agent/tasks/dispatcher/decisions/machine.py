@@ -36,11 +36,11 @@ from coordinator.common.model.errors import (
 from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
 from coordinator.features.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Priority
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.tasks.dispatcher import latency, lifecycle, messages, waits
-from worker_agent.tasks.dispatcher.generations import Generations
-from worker_agent.tasks.dispatcher.queues import WAITING_PHASES, Entry, Lane, Phase
-from worker_agent.tasks.dispatcher.table import TaskTable
-from worker_agent.tasks.dispatcher.throttles import Gate
+from worker_agent.tasks.dispatcher.decisions import latency, lifecycle, messages, waits
+from worker_agent.tasks.dispatcher.decisions.generations import Generations
+from worker_agent.tasks.dispatcher.decisions.queues import WAITING_PHASES, Entry, Lane, Phase
+from worker_agent.tasks.dispatcher.decisions.table import TaskTable
+from worker_agent.tasks.dispatcher.decisions.throttles import Gate
 
 LEASE_MARGIN = 1.25
 RECHECK_S = 0.5

@@ -16,9 +16,9 @@ from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.task_pb2 import PendingTask, TakePendingRequest, Task
 from coordinator.features.blobs.reference import split_reference
 from coordinator.features.tasks.model import CLASSES, INTERRUPTIONS_MAX, TAKEN_MAX, state_name
-from worker_agent.tasks.dispatcher import lifecycle, waits
-from worker_agent.tasks.dispatcher.queues import Entry, Phase
-from worker_agent.tasks.dispatcher.table import TaskTable
+from worker_agent.tasks.dispatcher.decisions import lifecycle, waits
+from worker_agent.tasks.dispatcher.decisions.queues import Entry, Phase
+from worker_agent.tasks.dispatcher.decisions.table import TaskTable
 
 SEARCHED_MAX = 1_000
 """How far into a line one request looks."""

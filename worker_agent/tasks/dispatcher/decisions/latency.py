@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, AttemptTiming
 from coordinator.api.v1.task_pb2 import ATTEMPT_OUTCOME_FAILED, ATTEMPT_OUTCOME_SUSPENDED, Task
-from worker_agent.tasks.dispatcher.queues import Entry
+from worker_agent.tasks.dispatcher.decisions.queues import Entry
 
 
 def on_claim(entry: Entry) -> None:

@@ -11,9 +11,9 @@ from coordinator.api.v1 import task_pb2
 from coordinator.features.monitoring.samples import EventWindow, Sample
 from coordinator.features.tasks.model import CLASSES
 from worker_agent.sdk.llm.errors import describe_fault
-from worker_agent.tasks.dispatcher.machine import DispatchMachine
-from worker_agent.tasks.dispatcher.queues import Entry, Lane, Phase
-from worker_agent.tasks.dispatcher.table import Turn
+from worker_agent.tasks.dispatcher.decisions.machine import DispatchMachine
+from worker_agent.tasks.dispatcher.decisions.queues import Entry, Lane, Phase
+from worker_agent.tasks.dispatcher.decisions.table import Turn
 
 FAILURES_MIN = 5
 """More than the attempts of one task, so that a single bad input is not a failing handler."""

@@ -15,9 +15,9 @@ from coordinator.api.v1.task_pb2 import Task, TaskSignal, WakeCondition
 from coordinator.common.model.errors import TaskFinished
 from coordinator.features.tasks.model import FINAL_STATES, state_name
 from coordinator.features.tasks.waits import check_room
-from worker_agent.tasks.dispatcher import lifecycle
-from worker_agent.tasks.dispatcher.queues import Entry, Phase
-from worker_agent.tasks.dispatcher.table import TaskTable
+from worker_agent.tasks.dispatcher.decisions import lifecycle
+from worker_agent.tasks.dispatcher.decisions.queues import Entry, Phase
+from worker_agent.tasks.dispatcher.decisions.table import TaskTable
 
 
 def add_signal(table: TaskTable, task: Task, signal: TaskSignal, now_ms: int) -> None:

@@ -19,11 +19,11 @@ from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.grpc_errors import encode_error
 from coordinator.common.tls import audit
 from coordinator.features.tasks import model
-from worker_agent.tasks.dispatcher import lifecycle
+from worker_agent.tasks.dispatcher.decisions import lifecycle
+from worker_agent.tasks.dispatcher.decisions.queues import Entry, Phase
+from worker_agent.tasks.dispatcher.decisions.waits import describe
 from worker_agent.tasks.dispatcher.driver import Dispatcher
-from worker_agent.tasks.dispatcher.queues import Entry, Phase
 from worker_agent.tasks.dispatcher.records import EXPIRED_INDEX, FINISHED_INDEX, FORWARDED_INDEX, PAGE_ROWS
-from worker_agent.tasks.dispatcher.waits import describe
 from worker_agent.tasks.journal.layout import LINES, STEPS, Address
 from worker_agent.tasks.journal.output import OutputReader
 

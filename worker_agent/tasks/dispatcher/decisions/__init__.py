@@ -1,0 +1,1 @@
+"""What a dispatcher decides: the lifecycle of a task, the order of the queues, leases and limits. Pure."""
