@@ -44,6 +44,10 @@ class EmbeddedStore:
         """Return the latest writer's fence, or 0."""
         return self._read_fence(await self._readable_shard())
 
+    async def lineage(self) -> str:
+        """Return the shard's `lineage`."""
+        return (await self._readable_shard()).lineage
+
     async def confirm(self) -> None:
         """Raise NotPrimary unless this object is still the writer."""
         self._check_fence(await self._readable_shard())

@@ -237,7 +237,10 @@ def connect_reader(path: Path) -> sqlite3.Connection:
     connection = sqlite3.connect(
         f"{path.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None, check_same_thread=False
     )
-    connection.executescript("PRAGMA query_only=ON; PRAGMA cell_size_check=ON; PRAGMA trusted_schema=OFF")
+    # Every commit empties a reader's cache, so it only has to hold the upper levels of the trees.
+    connection.executescript(
+        "PRAGMA query_only=ON; PRAGMA cell_size_check=ON; PRAGMA trusted_schema=OFF; PRAGMA cache_size=-256"
+    )
     return connection
 
 
@@ -349,6 +352,8 @@ class Writer:
                 connection.execute("ROLLBACK")
             raise
         self._pages += 2 + (connection.total_changes - changes if pages is None else pages)
+        # The cache keeps a transaction from writing a page twice. Between them, the operating system's is enough.
+        connection.executescript("PRAGMA shrink_memory")
 
     def checkpoint_if_due(self, written: Iterable[LogRecord] = ()) -> None:
         """Checkpoint if the WAL is large enough. A failed checkpoint does not affect committed data.

@@ -101,6 +101,9 @@ class Store:
     async def stored_fence(self) -> int:
         return 0
 
+    async def lineage(self) -> str:
+        return "0"
+
     async def open(self, fence: int) -> None:
         self._world.writers[id(self._rows)] = self
 

@@ -37,6 +37,7 @@ from coordinator.common.model.errors import (
     Overloaded,
     TaskFinished,
     TaskNotFound,
+    TooFewReplicas,
     TooManySignals,
     UserErased,
 )
@@ -78,6 +79,8 @@ CANCEL_WAIT_S = 1.0
 """How long a cancellation waits for the seal, so that it normally returns the final state."""
 REWIND_CHECK_S = 1.0
 """The pause after each page of suspended tasks whose journals a new dispatcher checks."""
+CHECKED_LINEAGE = "checked_lineage"
+"""The row with the home store's lineage as of the last complete check."""
 
 _log = logging.getLogger(__name__)
 
@@ -86,6 +89,8 @@ class HomeStore(RecordStore, Protocol):
     """The embedded store. It decides who the dispatcher is, even if every queue uses a broker."""
 
     async def stored_fence(self) -> int: ...
+
+    async def lineage(self) -> str: ...
 
     async def confirm(self) -> None: ...
 
@@ -654,15 +659,25 @@ class Dispatcher:
                 await asyncio.sleep(0)
 
     async def _wake_rewound(self) -> None:
-        """Wake the tasks whose records wait for a signal that, by their journals, they have already had."""
+        """Wake the tasks whose records wait for a signal that, by their journals, they have already had.
+
+        That reads each task's journal, so it is skipped if no record can have been rewound. A broker's always can.
+        """
+        is_embedded = self.records.stores == [self._home] and not self.machine.table.is_partial
+        lineage = (await self._home.lineage()).encode()
+        if is_embedded and await self._home.read([CHECKED_LINEAGE]) == [lineage]:
+            return
         task_ids = [entry.id for entry in self.machine.table.entries.values() if entry.phase is Phase.SUSPENDED]
         for start in range(0, len(task_ids), PAGE_ROWS):
             for task in (await self.records.find(task_ids[start : start + PAGE_ROWS])).values():
                 if task.wait.signals:
                     head, _ = await self._call_journal(partial(self.journals.head, Address.of(task.id, task.user)))
                     if head.steps != task.wait.steps or head.state:
-                        self._wake_task(task.id)
+                        await self._request(partial(self.machine.wake, task.id), [task.id])
             await asyncio.sleep(REWIND_CHECK_S)
+        if is_embedded:
+            with suppress(TooFewReplicas):  # The next dispatcher checks again.
+                await self._home.commit({CHECKED_LINEAGE: lineage})
 
     def _wake_task(self, task_id: str) -> None:
         self._post(_Event(partial(self.machine.wake, task_id), [task_id]))

@@ -260,7 +260,9 @@ class Attempt:
         self._is_interruptible = True
         try:
             await self.quotas.allocate()
-            if assignment.attempt > 1 or assignment.is_keyed:
+            if assignment.is_resumed:
+                await self._journal.resume()
+            elif assignment.attempt > 1 or assignment.is_keyed:
                 await self._journal.open()
             pool = self._stream.pool
             process = await (supervisor.pick_isolated(self.user) if assignment.isolate else supervisor.pick(pool))
@@ -361,9 +363,17 @@ class Attempt:
         assert call is not None
         self._calls.add(call)
         try:
+            if self._journal.is_fence_due and self._needs_fence(request):
+                await self._journal.fence()
             return await self._dispatch(request)
         finally:
             self._calls.remove(call)
+
+    def _needs_fence(self, request: RuntimeRequest) -> bool:
+        """Return False for what a replay asks up to its first write, which raises the fence itself."""
+        if isinstance(request, Wait):
+            return not self.pause.is_over(request)
+        return not isinstance(request, ReadJournal | Now | DropSignals | ForgetReads | Append | Commit)
 
     async def _dispatch(self, request: RuntimeRequest) -> Response:
         cache = self._services.cache

@@ -138,6 +138,11 @@ class Pause:
             self._has_progressed = True
             self._report()
 
+    def is_over(self, request: Wait) -> bool:
+        """Return whether a wait would end at once, by a signal or its time."""
+        wakeup = self._outcome(request, math.inf)
+        return wakeup is not None and not wakeup.must_suspend
+
     async def wait(self, request: Wait, stay_s: float) -> Wakeup:
         """Serve a request, and advise to suspend after `stay_s`."""
         self.condition, loop = None, asyncio.get_running_loop()

@@ -81,6 +81,8 @@ class JournalWriter:
         self._on_failure = on_failure
         self._is_open = assignment.attempt == 1 and not assignment.is_keyed and not may_be_rewound
         self._fence = 0
+        self.is_fence_due = False
+        """Whether it has resumed the journal and not written yet."""
         self._earlier = JournalHead()
         """The head that earlier attempts left."""
         self._lock = asyncio.Lock()
@@ -104,6 +106,31 @@ class JournalWriter:
         """Fence earlier attempts, unless that is done or not needed."""
         if not self._is_open:
             await self._exclusively(self._open)
+
+    async def resume(self) -> None:
+        """Like `open`, but leave the fencing to the first write, which fails if another has come before it.
+
+        That write is normally the end of the wait, so waking takes one commit less. Until then the attempt may only
+        replay; call `fence` before anything else.
+        """
+
+        async def read_head() -> None:
+            head, fence = await self._retry(partial(self._journals.head, self._address))
+            if fence and not head.state and head.run_unix_ms >= self._assignment.run_unix_ms:
+                self.head = self._earlier = head
+                self._fence, self._is_open, self.is_fence_due = fence, True, True
+            await self._open()
+
+        await self._exclusively(read_head)
+
+    async def fence(self) -> None:
+        """Make the first write after `resume`, unless that is done."""
+
+        async def write() -> None:
+            if self.is_fence_due:
+                await self._write()
+
+        await self._exclusively(write)
 
     @property
     def may_have_steps(self) -> bool:
@@ -267,6 +294,7 @@ class JournalWriter:
             if conflict.key.startswith(HEAD):
                 raise Fenced("another attempt has taken over the task's journal, or a taken message's") from None
             raise
+        self.is_fence_due = False
         has_output, self.head = new.outputs > self.head.outputs, new
         for _ in range(appends):
             self._backlog.popleft()

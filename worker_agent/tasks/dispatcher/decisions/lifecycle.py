@@ -91,6 +91,7 @@ def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -
     _move(task, RUNNING)
     task.ClearField("wait")
     task.has_left_line, number = False, 1
+    is_resumed = bool(task.attempts) and task.attempts[-1].outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED
     if task.attempts:
         number += task.attempts[-1].number
         del task.attempts[: 1 - ATTEMPTS_KEPT]
@@ -117,6 +118,7 @@ def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -
         pipeline=task.pipeline if task.HasField("pipeline") else None,
         deadline_unix_ms=task.expires_unix_ms if task.has_deadline else 0,
         signals=task.signals,
+        is_resumed=is_resumed,
         generation=task.generation,
     )
 
