@@ -92,6 +92,14 @@ def test_a_replay_that_the_broker_forgets_still_succeeds(label: str, fate: str) 
     assert world.outcome.state == SUCCEEDED
 
 
+def test_waking_takes_no_write_of_its_own_to_fence() -> None:
+    """The end of the wait is the resumed attempt's first write."""
+    world = play(SCENARIOS["long_waits_on_redis"])
+    assert world.outcome
+    assert len(world.outcome.attempts) > 1
+    assert "open" not in world.messages
+
+
 @each_scenario
 def test_a_sample_of_faults(scenario: Scenario) -> None:
     """The campaign runs all of them."""

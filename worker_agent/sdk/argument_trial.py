@@ -38,6 +38,8 @@ BLOCKED_S_MAX = 10
 """Ends a copy that waits for a lock whose thread was not copied."""
 SHARED_ITEMS_MAX = 500_000
 """Decoding this many small values takes a few tenths of a second and up to 100 MB."""
+COUNTED_CHARS = 256 << 10
+"""Counting the items in this much text holds the loop for under a millisecond."""
 USER_BYTES_MAX = 256 << 20
 """The large arguments of one user's attempts in a shared process."""
 
@@ -73,7 +75,7 @@ class ArgumentDecoder:
         async with self._turns.hold(user):
             if user and user in self._refused:
                 raise Throttled(PENALTY_S, "the user's previous arguments took too long to validate")
-            if is_shared and _has_many_items(arguments):
+            if is_shared and await _has_many_items(arguments):
                 raise NeedsOwnProcess("its arguments have very many items")
             if await _exceeds_limit(lambda: handler.decode(arguments), CPU_S_MAX if is_shared else cpu_s):
                 if is_shared and cpu_s > CPU_S_MAX:
@@ -87,9 +89,16 @@ class ArgumentDecoder:
                 await asyncio.sleep(2 * (time.thread_time() - started_s))  # Leave most of the time to other tasks.
 
 
-def _has_many_items(text: str) -> bool:
+async def _has_many_items(text: str) -> bool:
     """Return whether JSON has over SHARED_ITEMS_MAX items. Punctuation in a long string can also make this true."""
-    return len(text) > 2 * SHARED_ITEMS_MAX and sum(map(text.count, ",[{")) > SHARED_ITEMS_MAX
+    if len(text) <= 2 * SHARED_ITEMS_MAX:
+        return False
+    items = 0
+    for start in range(0, len(text), COUNTED_CHARS):
+        piece = text[start : start + COUNTED_CHARS]
+        items += sum(piece.count(mark) for mark in ",[{" if mark in piece)  # Searching is 20 times as fast.
+        await asyncio.sleep(0)
+    return items > SHARED_ITEMS_MAX
 
 
 async def _exceeds_limit(work: Callable[[], object], cpu_s: float) -> bool:

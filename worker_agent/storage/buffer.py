@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import key_hash
 from worker_agent.storage.codec import add_digests, row_digest
+from worker_agent.storage.database import BULK_RECORD_BYTES
 from worker_agent.storage.files import corruption_error
 from worker_agent.storage.interface import Digest, LogRecord, StateItem, StorePosition, StoreStats, UserSize
 from worker_agent.storage.reader import StoreReader
@@ -56,6 +57,8 @@ class WriteBuffer:
         """Latest time of any applied record."""
         self.is_dirty = False
         """Whether there is anything to flush."""
+        self.has_bulk = False
+        """Whether a large record has been applied, which should be flushed without waiting for more."""
         self.added_users = 0
         self._added_bytes = 0
         self._digest = store.digest()
@@ -125,6 +128,7 @@ class WriteBuffer:
             self.added_users += (user.keys > 0) - (keys_before > 0)
             self._added_bytes += user.size_bytes - bytes_before
             self.newest_ms = max(self.newest_ms, record.time_ms)
+            self.has_bulk |= len(record.payload) >= BULK_RECORD_BYTES
         self.position = StorePosition(
             old.epoch_seen, old.first, old.last, old.last_epoch, up_to, records[-1].epoch, is_complete=True
         )
@@ -157,6 +161,7 @@ class WriteBuffer:
     def clear(self) -> None:
         """Forget what was flushed."""
         self._users.clear()
+        self.has_bulk = False
         self.is_dirty, self.added_users, self._added_bytes, self._record_bytes = False, 0, 0, 0
         self.refresh(self.store)
 

@@ -54,6 +54,11 @@ BATCH_SIZES = (64, 8, 1)
 releases the GIL, which costs more than a row.
 """
 
+BULK_RECORD_BYTES = 128 << 10
+"""Batching saves nothing for a record of this size, and the shard's small writes wait for the batch."""
+BULK_WEIGHT = 4
+"""The pages of such records count this many times towards a checkpoint, which keeps it short."""
+
 SCHEMA = """
 CREATE TABLE meta(
     id INTEGER PRIMARY KEY CHECK (id = 1), format INTEGER, shard_id INTEGER, lo INTEGER, through INTEGER,
@@ -360,7 +365,8 @@ class Writer:
 
         `written` holds the latest transaction's records, since large values take more than one page per row.
         """
-        self._pages += sum(len(record.payload) >> 12 for record in written)
+        sizes = [len(record.payload) for record in written]
+        self._pages += sum((size >> 12) * (BULK_WEIGHT if size >= BULK_RECORD_BYTES else 1) for size in sizes)
         if self._pages < self._checkpoint_pages or self._failure is not None:
             return
         self._pages = 0

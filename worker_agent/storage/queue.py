@@ -228,6 +228,8 @@ class StoreQueue:
             return False
         if self.buffer.is_dirty:
             self._commits.pin(self)
+        if self.buffer.has_bulk:
+            self.request_flush()
         self._on_event(StoreDone(operation, self.buffer.position, digest))
         return True
 

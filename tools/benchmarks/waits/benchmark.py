@@ -1,7 +1,8 @@
 """Measure waits, on the systems of `tools/bench turn`.
 
 - `signal_ms`: from a signal to the handler continuing, in memory and parked. The systems alternate; see signals.py.
-- `slots_used`, `idle_cpu`, `memory_each_kib`, `created_per_s`: our cost of waiting tasks and schedules; see idle.py.
+- `slots_used`, `idle_cpu`, `memory_each_kib`, `memory_marginal_kib`, `created_per_s`: our cost of waiting tasks and
+  schedules; see idle.py.
 - `failover_s`, `lost`: the same after kill -9 of the dispatcher's worker.
 - `failed`: a case that has no result. The reason goes to standard error.
 """
@@ -39,12 +40,12 @@ class Sizes:
     signals: int
     """For each system, in memory and again parked."""
     idle: int
-    """Waiting tasks, and as many schedules; a multiple of `idle.BATCH`."""
+    """Waiting tasks, and as many schedules; a multiple of twice `idle.BATCH`."""
     rest_s: float
-    """How long idle CPU time is counted."""
+    """How long idle CPU time is counted. A minute includes one round of the collectors."""
 
 
-FULL = Sizes(signals=200, idle=100_000, rest_s=30)
+FULL = Sizes(signals=200, idle=100_000, rest_s=60)
 QUICK = Sizes(signals=20, idle=1_000, rest_s=2)
 
 

@@ -40,14 +40,19 @@ class Fleet:
 
     def measure(self, emit: Emit, count: int, rest_s: float) -> None:
         """Emit the cost of `count` of each, and how many survive. Raises TurnError and WaitTimeout."""
-        self._rest(emit, {"holds": "nothing"}, rest_s)
+        self._rest(emit, {"holds": "nothing"}, rest_s / 4, rest_s)
         for kind, add in (("waiting tasks", self._add_waits), ("schedules", self._add_schedules)):
             add(BATCH)  # The first ones pay for imports, connections and buffers.
-            before_bytes, begun_s = self._memory_bytes(), time.perf_counter()
-            add(count)
-            emit(OURS, "created_per_s", count / (time.perf_counter() - begun_s), "1/s", {kind: count})
-            self._rest(emit, {kind: count}, rest_s)
-            emit(OURS, "memory_each_kib", (self._memory_bytes() - before_bytes) / count / 1_024, "KiB", {kind: count})
+            before_bytes, adding_s = self._memory_bytes(), _time_s(add, count // 2)
+            time.sleep(rest_s / 2)
+            halfway_bytes = self._memory_bytes()
+            adding_s += _time_s(add, count // 2)
+            emit(OURS, "created_per_s", count / adding_s, "1/s", {kind: count})
+            # The collectors pass over new rows once, within a minute. That belongs to creating them.
+            self._rest(emit, {kind: count}, 1.1 * rest_s, rest_s)
+            after_bytes = self._memory_bytes()
+            emit(OURS, "memory_each_kib", (after_bytes - before_bytes) / count / 1_024, "KiB", {kind: count})
+            emit(OURS, "memory_marginal_kib", (after_bytes - halfway_bytes) / (count / 2) / 1_024, "KiB", {kind: count})
         self._fail_over(emit, count)
 
     def _add_waits(self, count: int) -> None:
@@ -68,8 +73,8 @@ class Fleet:
         _each(create, range(self._schedules, self._schedules + count, PER_USER))
         self._schedules += count
 
-    def _rest(self, emit: Emit, params: Params, rest_s: float) -> None:
-        time.sleep(rest_s / 2)  # Let deferred flushes finish.
+    def _rest(self, emit: Emit, params: Params, settle_s: float, rest_s: float) -> None:
+        time.sleep(settle_s)
         before_s, begun_s = self._cpu_s(), time.perf_counter()
         time.sleep(rest_s)
         emit(OURS, "idle_cpu", 100 * (self._cpu_s() - before_s) / (time.perf_counter() - begun_s), "% core", params)
@@ -121,6 +126,12 @@ class Fleet:
     def _memory_bytes(self) -> int:
         """Return the resident memory of all processes, without mapped files, which the system can reclaim."""
         return sum(each.rss - getattr(each, "shared", 0) for each in map(psutil.Process.memory_info, self._processes()))
+
+
+def _time_s(add: Callable[[int], None], count: int) -> float:
+    begun_s = time.perf_counter()
+    add(count)
+    return time.perf_counter() - begun_s
 
 
 def _user(number: int) -> str:

@@ -30,7 +30,7 @@ from worker_agent.replication.interface import (
     TryWrite,
 )
 from worker_agent.storage.commit_log import COMMIT_LOG_NAME, CommitLog
-from worker_agent.storage.database import SyncFailed
+from worker_agent.storage.database import BULK_RECORD_BYTES, SyncFailed
 from worker_agent.storage.interface import Reader, StoreFull
 from worker_agent.storage.retention import SET_ASIDE, move_store
 from worker_agent.storage.store import ShardStore, create_store, delete_store
@@ -127,6 +127,15 @@ async def test_applied_position_survives_a_process_crash(tmp_path: Path, is_flus
         await store.run(ApplyLog(1, keeps_tombstones=False))
         async with queued_stores(crash_image(tmp_path), 1) as [restarted]:
             assert restarted.queue.buffer.position == store.queue.buffer.position
+
+
+@pytest.mark.parametrize("size_bytes", [1, BULK_RECORD_BYTES])
+async def test_a_large_record_is_flushed_at_once(tmp_path: Path, size_bytes: int) -> None:
+    """The shard's writes would otherwise wait for one long flush of several."""
+    async with queued_stores(tmp_path, 1) as [store]:
+        await store.write({"a": bytes(size_bytes)})
+        await store.append({"b": b"1"})
+        assert store.queue.store.position().applied == (size_bytes > 1)
 
 
 async def test_snapshot_keeps_buffered_rows(tmp_path: Path) -> None:

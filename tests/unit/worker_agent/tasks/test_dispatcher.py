@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from coordinator.api.v1 import state_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptRef, ExecutorFrame
-from coordinator.api.v1.task_pb2 import JournalEntry, ListTasksRequest, TaskOutput
+from coordinator.api.v1.task_pb2 import JournalEntry, ListTasksRequest, TaskOutput, WakeCondition
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.clock import ManualClock
@@ -21,6 +22,7 @@ from tests.support.drivers.dispatcher import CATALOG, PARTITION, LocalPool, subm
 from worker_agent.state import bulk, writes
 from worker_agent.state.embedded import EmbeddedStore
 from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, FAILED, RUNNING, SUCCEEDED, WAITING
+from worker_agent.tasks.dispatcher.driver import CHECKED_LINEAGE
 from worker_agent.tasks.dispatcher.rpc import queries
 from worker_agent.tasks.journal.layout import HEAD
 
@@ -69,12 +71,31 @@ async def test_an_idempotency_key_lives_exactly_as_long_as_its_task() -> None:
         assert (await pool.submit(request)).is_duplicate
         assert (await pool.wait(request.id)).result == "1"
         clock.advance(pool.config.tasks.dead_letter_ttl_s)
-        while await pool.store().scan("", "", 1):
+        while dict(await pool.store().scan("", "", 2)).keys() - {CHECKED_LINEAGE}:
             await (await pool.dispatcher()).submit([], CATALOG)
         with pytest.raises(TaskNotFound):
             await pool.wait(request.id)
         assert not (await pool.submit(request)).is_duplicate
         assert (await executor.take()).task_id == request.id
+
+
+async def test_waiting_tasks_are_checked_against_their_journals_only_after_a_rewind(
+    pool: LocalPool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An ordinary failover reads no journal. In a rewound shard, a task whose journal has gone further wakes."""
+    monkeypatch.setattr("worker_agent.tasks.dispatcher.driver.REWIND_CHECK_S", 0)
+    executor, task = pool.executor(), await pool.submit(submission())
+    await pool.writer(assignment := await executor.take()).append([JournalEntry(kind="wake")])
+    executor.finish(assignment, "SUSPENDED", wait=WakeCondition(signals=["go"], until_unix_ms=10**13))
+    while (await pool.get(task.id)).state != WAITING:  # noqa: ASYNC110
+        await asyncio.sleep(0)
+    monkeypatch.setattr(pool.journals, "head", head := AsyncMock(wraps=pool.journals.head))
+    await pool.restart()
+    await (await pool.dispatcher())._wake_rewound()
+    head.assert_not_called()
+    pool.shard.lineage = "recovered"
+    await pool.restart()
+    assert (await executor.take()).task_id == task.id
 
 
 async def test_a_deposed_dispatcher_cannot_write(pool: LocalPool) -> None:

@@ -36,7 +36,7 @@ from worker_agent.tasks.journal.collector import LEASES_KEPT, NO_RECORD, SAMPLE_
 from worker_agent.tasks.journal.layout import HEAD, OUTPUTS, Address, row_key
 from worker_agent.tasks.journal.output import OutputReader
 from worker_agent.tasks.journal.store import Journals
-from worker_agent.tasks.journal.writer import JournalWriter
+from worker_agent.tasks.journal.writer import Fenced, JournalWriter
 
 SETTINGS = TaskSettings(history_bytes_max=100_000)
 YOUNG_S = LEASES_KEPT * SETTINGS.lease_s
@@ -81,7 +81,13 @@ class Shard:
 
     async def start(self, task_id: str, user: str = "ann", size: int = 10, **fields: Any) -> JournalWriter:
         """Record one step of a running task."""
-        writer = JournalWriter(
+        writer = self.writer(task_id, user, **fields)
+        await writer.append([JournalEntry(kind="step", value="x" * size)])
+        self.records[task_id] = RUNNING
+        return writer
+
+    def writer(self, task_id: str, user: str = "ann", **fields: Any) -> JournalWriter:
+        return JournalWriter(
             self.journals,
             TaskAssignment(task_id=task_id, user=user, **{"attempt": 1, **fields}),
             SETTINGS.history_bytes_max,
@@ -90,9 +96,6 @@ class Shard:
             on_output=lambda: None,
             on_failure=lambda _: None,
         )
-        await writer.append([JournalEntry(kind="step", value="x" * size)])
-        self.records[task_id] = RUNNING
-        return writer
 
     async def finish(self, task_id: str, user: str = "ann", size: int = 10, **fields: Any) -> None:
         await (await self.start(task_id, user, size, **fields)).commit("1")
@@ -113,6 +116,21 @@ class Shard:
 @pytest.fixture
 async def shard() -> Shard:
     return Shard()
+
+
+@pytest.mark.parametrize("winner", ["append", "fence", "earlier attempt"])
+async def test_a_resumed_attempt_fences_with_its_first_write(shard: Shard, winner: str) -> None:
+    """Resuming writes nothing. Whichever attempt writes first shuts the other out."""
+    earlier, resumed = await shard.start("a"), shard.writer("a", attempt=2)
+    writes_left = shard.writes_left
+    await resumed.resume()
+    assert (len(await resumed.read("steps", 0)), shard.writes_left) == (1, writes_left)
+    first, second = (earlier, resumed) if winner == "earlier attempt" else (resumed, earlier)
+    await (first.fence() if winner == "fence" else first.append([JournalEntry(kind="wake")]))
+    await first.fence()
+    assert shard.writes_left == writes_left - 1
+    with pytest.raises(Fenced):
+        await second.append([JournalEntry(kind="wake")])
 
 
 @pytest.mark.parametrize("user", ["ann", ""])
