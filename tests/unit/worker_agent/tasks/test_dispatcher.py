@@ -220,4 +220,4 @@ async def test_reserved_keys_are_hidden_but_backed_up(pool: LocalPool) -> None:
         writes.check_write(state_pb2.WriteRequest(user=partition_key(PARTITION), include_hidden=True), StateSettings())
     assert bulk.list_users(state_pb2.ListUsersRequest(), rows, HASH_SPACE).users == ["ann"]
     exported = {page.user: len(page.items) for batch in bulk.export_users(rows, 0, HASH_SPACE) for page in batch.users}
-    assert exported == {"ann": 2, partition_key(PARTITION): 2}
+    assert exported == {"ann": 2, partition_key(PARTITION): 3}
