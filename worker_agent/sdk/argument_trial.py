@@ -30,14 +30,13 @@ from worker_agent.sdk.argument_cost import CPU_S_MAX, TOO_COSTLY, cpu_s_max
 from worker_agent.sdk.errors import NeedsOwnProcess, Throttled
 from worker_agent.sdk.handler import Handler
 from worker_agent.sdk.invoke import invoke
+from worker_agent.sdk.replay.codec import SHARED_ITEMS_MAX
 from worker_agent.sdk.runtime import Invocation
 
 PENALTY_S = 2.0
 """After a refusal, the user's other doubtful tasks wait this long without a slot. They could fill every slot."""
 BLOCKED_S_MAX = 10
 """Ends a copy that waits for a lock whose thread was not copied."""
-SHARED_ITEMS_MAX = 500_000
-"""Decoding this many small values takes a few tenths of a second and up to 100 MB."""
 USER_BYTES_MAX = 256 << 20
 """The large arguments of one user's attempts in a shared process."""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import math
 import sys
@@ -22,6 +21,7 @@ from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.schedules.model import ScheduleOptions, define
 from coordinator.features.tasks.children import ENTRY_PREFIX
 from coordinator.features.tasks.model import parse_priority
+from coordinator.features.tasks.pacing import loads
 from coordinator.features.tasks.waits import WAIT_S_MAX, check_duration, check_signal_name, new_signal
 from worker_agent.sdk.blobs import Blobs, BlockingBlobs
 from worker_agent.sdk.blocking import BlockingView, blocking
@@ -106,6 +106,7 @@ class Context(_TaskInfo):
         self._resources = resources
         self._user_key = invocation.user_key
         self._replay = replay
+        self._codec = replay.codec
         self._outbox = Outbox(invocation.user, runtime, replay)
         self._children: dict[str, Submission] = {}
         self._inbox = inbox
@@ -136,11 +137,11 @@ class Context(_TaskInfo):
         _check_name(name)
         if not callable(function):
             raise InvalidRequest(f"step {name!r} got a {type(function).__name__}; pass a function, then its arguments")
-        identity = identify(name, function, args, kwargs)
+        identity = await self._codec.run(identify, name, function, list(args), kwargs)
 
         async def call() -> Any:
             value = await run(partial(function, *args, **kwargs))
-            if identify(name, function, args, kwargs).digest != identity.digest:
+            if (await self._codec.run(identify, name, function, args, kwargs)).digest != identity.digest:
                 raise InvalidRequest(
                     f"the arguments of step {name!r} changed while it ran, which a replay would not repeat; "
                     "return the new value instead, or pass a copy"
@@ -214,7 +215,7 @@ class Context(_TaskInfo):
         """
         check_signal_name(name)
         end = await self._wait(f"ctx.wait_for {name}", name, check_duration(timeout_s, "timeout_s"))
-        return json.loads(end.value) if is_signalled(end) else default
+        return await self._codec.run(loads, end.value) if is_signalled(end) else default
 
     async def _wait(self, name: str, signal: str, seconds: float) -> JournalEntry:
         identity = Identity(name, digest([name, seconds]))
@@ -229,20 +230,21 @@ class Context(_TaskInfo):
             TooManySignals: It has too many signals that it has not taken.
         """
         check_key(task_id, "task id")
-        text = new_signal(name, value).value
+        text = (await self._codec.run(new_signal, name, value)).value
 
         async def send() -> None:
             signal_id = new_signal(name, None, digest([self.idempotency_key, self._replay.step_path])).id
             await self._runtime.call(SendSignal(task_id, Signal(signal_id, name, text, 0)))
 
         self._inbox.note_effect()
-        identity = Identity(f"ctx.signal {name}", digest([task_id, name, json.loads(text)]), is_checked=True)
+        inputs = await self._codec.run(lambda: digest([task_id, name, loads(text)]))
+        identity = Identity(f"ctx.signal {name}", inputs, is_checked=True)
         await self._replay.step(identity, send, ResultType())
 
     async def emit(self, value: Any) -> None:
         """Stream a value to the caller. A replay does not repeat it."""
         bytes_max = min(self._payload_bytes_max, PAYLOAD_INLINE_BYTES_MAX)
-        await self._replay.emit(encode(value, "the emitted value", bytes_max))
+        await self._replay.emit(await self._codec.run(encode, value, "the emitted value", bytes_max))
 
     async def submit(
         self,
@@ -269,7 +271,9 @@ class Context(_TaskInfo):
         if delay_s and not _is_awaited.get():
             self._outbox.refuse_in_step("submits a delayed task")
         user = self.user if user is None else user
-        text = encode(dict(arguments or {}), f"the arguments of {name!r}", self._payload_bytes_max)
+        text = await self._codec.run(
+            encode, dict(arguments or {}), f"the arguments of {name!r}", self._payload_bytes_max
+        )
         check_key(name, "task name")
         if user:
             check_key(user, "user")
@@ -278,9 +282,8 @@ class Context(_TaskInfo):
             from opentelemetry import propagate
 
             propagate.inject(trace_context)
-        identity = Identity(
-            ENTRY_PREFIX + str(name), digest(["ctx.submit", name, user, json.loads(text)]), is_checked=True
-        )
+        inputs = await self._codec.run(lambda: digest(["ctx.submit", name, user, loads(text)]))
+        identity = Identity(ENTRY_PREFIX + str(name), inputs, is_checked=True)
         self._inbox.note_effect()
         asked_ms = None
         if user and user != self.user:
@@ -330,10 +333,11 @@ class Context(_TaskInfo):
             if len(names) != 1:
                 raise UnknownTask(f"{task!r} is not exactly one task of this app; pass the task's name")
             task = names[0]
-        await self._outbox.schedule(name, define(task, arguments, **options))
+        await self._outbox.schedule(name, await self._codec.run(define, task, arguments, **options))
 
     async def unschedule(self, name: str) -> None:
         """Delete one of this user's schedules when this task commits. A missing one is not an error."""
+        await self._codec.catch_up()
         self._outbox.unschedule(name)
 
     async def result(self, task_id: str) -> Any:
@@ -351,7 +355,7 @@ class Context(_TaskInfo):
 
         async def outcome() -> Any:
             stored, user = await self._replay.wait_for_child(task_id, self._runtime.call(Result(task_id)))
-            return json.loads(await load_value(TaskBlobs(self._runtime, user), stored))
+            return await self._codec.read(loads, await load_value(TaskBlobs(self._runtime, user), stored))
 
         async def wait() -> Any:
             if submission:
@@ -361,7 +365,7 @@ class Context(_TaskInfo):
                 await self._outbox.submit_again(task_id, submission)
             return await outcome()
 
-        return await self._replay.step(identity, wait, ResultType())
+        return await self._replay.step(identity, wait, ResultType(), has_effect=False)
 
     async def call(self, /, name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> Any:
         """Submit a child task and wait for its result. Takes the options of `submit`."""
@@ -378,11 +382,12 @@ class Context(_TaskInfo):
         self._replay.note_unrecorded_input()
         tiers = self._resources.get(TieredCache)
         versions, settings = _CacheVersions(self._runtime), self._resources.settings
-        return Cache(tiers, versions, settings, self.user, self._user_key, self._run_loader)
+        return Cache(tiers, versions, settings, self.user, self._user_key, self._run_loader, self._codec)
 
     @property
     def browser(self) -> Browser:
         """The browser pool."""
+        self._replay.note_effect()
         return Browser(self._resources.get(BrowserPool), self.user, self.task_id, self._replay.waits.hold)
 
     async def _run_loader(self, name: str, loader: Callable[[], Any]) -> Any:

@@ -65,7 +65,7 @@ class Throttled(BaseException):
 
 
 class NeedsOwnProcess(Throttled):
-    """Ends an attempt whose arguments are too much for a shared handler process. The next one runs alone."""
+    """Ends an attempt whose values are too much for a shared handler process. The next one runs alone."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(0.001, f"{reason}, so it runs in a process of its own")

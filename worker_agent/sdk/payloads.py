@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import json
-from collections.abc import Awaitable, Callable, Coroutine
-from functools import lru_cache, partial
+from collections.abc import Awaitable, Callable, Collection, Coroutine
+from functools import cache, lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
 import pydantic
-from pydantic_core import CoreConfig, SchemaValidator
+from pydantic_core import CoreConfig, SchemaValidator, core_schema
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import check_value_size
+from coordinator.features.tasks.pacing import current_pace, loads
 from coordinator.features.tasks.payloads import to_json
+
+COMPARISONS_PER_ITEM = 150
+"""Numbers in a set or as keys can be made to collide, and are then compared in pairs."""
+LISTED_ERRORS_MAX = 10_000
 
 
 def encode(value: object, what: str, bytes_max: int, *, converts_keys: bool = False) -> str:
@@ -39,7 +43,40 @@ def decoder(hint: Any) -> Callable[[str], Any]:
     adapter.rebuild()
     # Without `_use_prebuilt=False`, a model's own validator would take the base64 text for the bytes.
     schema, config = _with_base64(adapter.core_schema), CoreConfig(val_json_bytes="base64")
-    return SchemaValidator(schema, config, _use_prebuilt=False).validate_json
+    validator = SchemaValidator(schema, config, _use_prebuilt=False)
+    paced_validator = cache(lambda: SchemaValidator(_with_pauses(schema), config, _use_prebuilt=False))
+
+    def decode(text: str) -> Any:
+        if (pace := current_pace.get()) is None:
+            return validator.validate_json(text)
+        items = pace.spend_on_text(text)
+        if not pace.is_background:
+            pace.spend(items**2 // COMPARISONS_PER_ITEM)
+        return paced_validator().validate_json(text)
+
+    return decode
+
+
+def _with_pauses(schema: Any) -> Any:
+    """Call Python after each item and each recursion. There, the validator can release the GIL or be stopped."""
+    if type(schema) in (list, tuple):
+        return type(schema)(map(_with_pauses, schema))
+    if type(schema) is not dict:
+        return schema
+    kind, pause = schema.get("type"), partial(core_schema.no_info_after_validator_function, _pause)
+    copy = {key: each if kind == key == "default" else _with_pauses(each) for key, each in schema.items()}
+    if kind in ("list", "set", "frozenset", "dict"):
+        key = "values_schema" if kind == "dict" else "items_schema"
+        copy[key] = pause(copy.get(key, core_schema.any_schema()))
+    elif kind == "tuple" and (index := copy.get("variadic_item_index")) is not None:
+        copy["items_schema"][index] = pause(copy["items_schema"][index])
+    return pause(copy) if kind == "definition-ref" else copy
+
+
+def _pause(value: Any) -> Any:
+    if pace := current_pace.get():
+        pace.spend(0 if pace.is_background else 1)
+    return value
 
 
 def _with_base64(schema: Any) -> Any:
@@ -57,7 +94,7 @@ def _with_base64(schema: Any) -> Any:
 class ResultType(NamedTuple):
     """How a step's result is stored and restored."""
 
-    decode: Callable[[str], Any] = json.loads
+    decode: Callable[[str], Any] = loads
     is_annotated: bool = False
 
     @classmethod
@@ -78,7 +115,8 @@ class ResultType(NamedTuple):
                 return text, restored
             problem = "it comes back as another value"
         except pydantic.ValidationError as error:
-            problem = error.errors()[0]["msg"]
+            count = error.error_count()
+            problem = error.errors()[0]["msg"] if count <= LISTED_ERRORS_MAX else f"{count} items do not fit"
         except ValueError as error:
             problem = str(error)
         raise InvalidRequest(f"{what} cannot be restored as the function's return type: {problem}; fix the annotation")
@@ -86,13 +124,23 @@ class ResultType(NamedTuple):
 
 def _is_same(restored: Any, value: Any) -> bool:
     """Compare like `==`, but ignore a model's private attributes and the difference between lists and tuples."""
-    if restored == value:
+    # A native comparison of a large value would hold the GIL.
+    is_paced = (pace := current_pace.get()) is not None and pace.is_background
+    if restored is value or (not is_paced and restored == value):
         return True
     if isinstance(value, list | tuple) and isinstance(restored, list | tuple):
         return len(restored) == len(value) and all(map(_is_same, restored, value))
     if isinstance(value, dict) and isinstance(restored, dict):
-        return restored.keys() == value.keys() and all(_is_same(restored[key], value[key]) for key in value)
-    return type(restored) is type(value) and hasattr(value, "__dict__") and _is_same(vars(restored), vars(value))
+        return _has_same_members(restored, value) and all(_is_same(restored[key], value[key]) for key in value)
+    if isinstance(value, set | frozenset) and isinstance(restored, set | frozenset):
+        return _has_same_members(restored, value)
+    if type(restored) is type(value) and hasattr(value, "__dict__") and _is_same(vars(restored), vars(value)):
+        return True
+    return is_paced and bool(restored == value)
+
+
+def _has_same_members(first: Collection[Any], second: Collection[Any]) -> bool:
+    return len(first) == len(second) and all(_pause(each) in first for each in second)
 
 
 def _return_hint(function: Any) -> Any:

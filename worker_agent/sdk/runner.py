@@ -27,6 +27,7 @@ from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay.calls import Replay
+from worker_agent.sdk.replay.codec import Codec
 from worker_agent.sdk.replay.inbox import Inbox
 from worker_agent.sdk.resources import Resources, SdkSettings
 from worker_agent.sdk.runtime import Changes, Invocation, Runtime
@@ -93,6 +94,8 @@ class Runner:
         """
         is_serial, task = self._app.handlers[invocation.name].definition.serial, asyncio.current_task()
         replay = Replay(runtime, invocation.may_resume, self._resources.settings.blob_bytes_max, is_serial)
+        if invocation.is_shared:
+            replay.codec = Codec(invocation.user, partial(replay.move, invocation.attempt))
         meter = Meter(runtime, replay, self._resources)
         if invocation.name in self._plain_handlers:
             self._meters[task] = meter
@@ -123,6 +126,7 @@ class Runner:
             arguments = handler.bind(context, await decode(text, invocation.user))
             try:
                 if handler.batch_size:
+                    replay.note_effect()  # Moving would end the other tasks of the batch too.
                     result = await self._batchers[invocation.name].run(arguments, invocation.attempt > 1, on_start)
                 else:
                     on_start()
@@ -144,7 +148,7 @@ class Runner:
             replay.waits.raise_if_unwound()
             replay.waits.close()
             replay.check()
-            text = encode(result, "the result", self._resources.settings.payload_bytes_max)
+            text = await replay.codec.run(encode, result, "the result", self._resources.settings.payload_bytes_max)
             text = await store_value(blobs, text, PAYLOAD_INLINE_BYTES_MAX)
             await store_changes(runtime, replay.changes)
             unused = await replay.finish(is_retry=invocation.attempt > 1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -23,6 +23,8 @@ from coordinator.common.model.logs import (
 )
 from coordinator.features.blobs.reference import REFERENCE_CHARS_MAX, ROW_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value
+from coordinator.features.tasks.pacing import dumps, loads, spend
+from coordinator.features.tasks.payloads import to_plain
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay.calls import Replay
@@ -32,6 +34,7 @@ from worker_agent.sdk.values import TaskBlobs
 WRITE_KEYS_MAX = 900
 WRITE_BYTES_MAX = 6 << 20
 """A task's state changes must fit one atomic write."""
+_ENCODER = json.JSONEncoder()
 
 
 class State:
@@ -44,6 +47,7 @@ class State:
 
     def __init__(self, user: str, runtime: Runtime, replay: Replay, value_bytes_max: int) -> None:
         self._replay = replay
+        self._codec = replay.codec
         self._user = user
         self._runtime = runtime
         self._value_bytes_max = value_bytes_max
@@ -53,30 +57,33 @@ class State:
     async def get(self, key: str, default: Any = None) -> Any:
         """Return a copy of a value, including this task's own changes, or `default` if the key does not exist."""
         self._check(key)
+        await self._codec.catch_up()
         if key in self._replay.changes.logs:
             raise holds_log(key)
         if key in (writes := self._replay.changes.writes):
-            text = writes[key]
+            text, run = writes[key], self._codec.run
         else:
-            text = await self._replay.read(key, partial(self._runtime.call, ReadState(key)))
+            text, run = await self._replay.read(key, partial(self._runtime.call, ReadState(key))), self._codec.read
         text = text and await load_value(TaskBlobs(self._runtime), text)
         try:
-            return default if text is None else json.loads(text)
+            return default if text is None else await run(loads, text)
         except ValueError as error:
             raise InvalidRequest(f"state key {key!r} does not hold JSON ({error}); overwrite or delete it") from None
 
     async def put(self, key: str, value: Any) -> None:
         """Set a value. If this task read the key and another writer changes it first, the task runs again."""
-        await self._write_in_order(key, encode(value, f"the value of state key {key!r}", self._value_bytes_max))
+        text = await self._codec.run(encode, value, f"the value of state key {key!r}", self._value_bytes_max)
+        await self._write_in_order(key, text)
 
     async def delete(self, key: str) -> None:
         """Delete a value or a whole log. A missing key is not an error."""
+        await self._codec.catch_up()
         await self._write_in_order(key, None)
 
     async def keys(self, prefix: str = "") -> list[str]:
         """Return the keys of the values and logs that start with `prefix`, in order."""
         self._check("-" if prefix == "" else prefix)
-        keys = set(json.loads(await self._ask(ReadKeys(prefix))))
+        keys = set(await self._codec.run(loads, await self._ask(ReadKeys(prefix))))
         changes = self._replay.changes
         keys -= changes.writes.keys()
         keys.update(key for key, text in changes.writes.items() if text is not None)
@@ -90,7 +97,7 @@ class State:
             PayloadTooLarge: An entry exceeds 1 MiB.
         """
         self._check_change(key)
-        if texts := self._encode_entries(key, values):
+        if texts := await self._codec.run(self._encode_entries, key, list(values)):
             async with self._locks[key]:
                 await self._convert_list(key)
                 self._add(key, texts)
@@ -122,6 +129,7 @@ class State:
         """
         self._check_change(key)
         keep, before = check_trim(keep, before)
+        await self._codec.catch_up()
         async with self._locks[key]:
             await self._convert_list(key)
             if before:
@@ -143,6 +151,7 @@ class State:
     async def _read_log(self, key: str, start: int | None, count: int) -> tuple[LogPage[Any], int]:
         """Return `count` entries from `start` on, or else the last ones, and the length of the log."""
         self._check(key)
+        await self._codec.catch_up()
         async with self._locks[key]:
             return await self._read_with(self._replay.changes.logs.get(key, LogChange()), key, start, count)
 
@@ -165,7 +174,7 @@ class State:
             texts += more
         texts += change.values[max(0, position - end) :][: count - len(texts)]
         try:
-            return LogPage(list(map(json.loads, texts)), position), own_end - first
+            return LogPage(await self._codec.read(lambda: list(map(loads, texts))), position), own_end - first
         except ValueError as error:
             raise InvalidRequest(f"log {key!r} has an entry that is not JSON ({error}); trim or delete it") from None
 
@@ -176,7 +185,15 @@ class State:
             return first, end, start, texts
         items = [] if request.key in self._replay.changes.logs else await self._get_list(request.key)
         start = min(len(items), request.start if request.last is None else max(0, len(items) - request.last))
-        return 0, len(items), start, list(map(json.dumps, items[start : start + request.limit]))
+        page = items[start : start + request.limit]
+        return (
+            0,
+            len(items),
+            start,
+            await self._codec.run(
+                lambda: [dumps(_ENCODER, each) for each in to_plain(page, unknown=lambda each: each)]
+            ),
+        )
 
     async def _ask(self, request: ReadLog | ReadKeys) -> str:
         question = SYSTEM_PREFIX + json.dumps([type(request).__name__, *vars(request).values()])
@@ -207,14 +224,15 @@ class State:
             return
         if key not in changes.writes and await self._ask(ReadLog(key, 0, 0, 0)):
             return
-        texts = self._encode_entries(key, await self._get_list(key))
+        texts = await self._codec.run(self._encode_entries, key, await self._get_list(key))
         frees_space = self._replay.changes.frees_space
         self._check_room(key, texts)
         self._write(key, None)
         self._add(key, texts)
         self._replay.changes.frees_space = frees_space
 
-    def _encode_entries(self, key: str, values: Iterable[Any]) -> list[str]:
+    def _encode_entries(self, key: str, values: Sequence[Any]) -> list[str]:
+        spend(4 * len(values))
         bytes_max = min(self._value_bytes_max, ROW_INLINE_BYTES_MAX)
         return [encode(value, f"an entry of log {key!r}", bytes_max) for value in values]
 

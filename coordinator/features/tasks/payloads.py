@@ -10,13 +10,18 @@ from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from typing import Any, NoReturn
 
-_encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
+from coordinator.features.tasks.pacing import Pace, current_pace, dumps, sort
+
+_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+_encode = _ENCODER.encode
+_LONG_BITS = 256
+"""Writing a longer integer costs as much as several items."""
 
 
 def to_json(value: object, *, converts_keys: bool = False) -> str:
     """Return a value as JSON text. Raises ValueError; see `to_plain`."""
     try:
-        text = _encode(to_plain(value, converts_keys=converts_keys))
+        text = dumps(_ENCODER, to_plain(value, converts_keys=converts_keys))
     except (TypeError, RecursionError) as error:
         raise ValueError(str(error)) from None
     text.encode()  # Refuses lone surrogates.
@@ -34,24 +39,31 @@ def to_plain(value: object, *, converts_keys: bool = False, unknown: Callable[[o
         converts_keys: Turn dictionary keys into strings, because a type hint will restore them. A model always may.
         unknown: Returns the replacement for a part that has no JSON form. By default, it raises ValueError.
     """
-    return _Converter(unknown).convert(value, converts_keys)
+    return _Converter(unknown, current_pace.get()).convert(value, converts_keys)
 
 
 @dataclasses.dataclass
 class _Converter:
     unknown: Callable[[object], Any]
+    pace: Pace | None
     own_forms: int = 0
     """How many parts got another form than pydantic would give them."""
 
     def convert(self, value: Any, converts_keys: bool) -> Any:
         match value:
-            case str() | int() | None:
+            case str() | None:
+                return value
+            case int():
+                if value.bit_length() > _LONG_BITS:
+                    self._spend(value.bit_length() // 16)
                 return value
             case float() if math.isfinite(value):
                 return value
             case list() | tuple():
+                self._spend(len(value))
                 return [self.convert(item, converts_keys) for item in value]
             case Mapping():
+                self._spend(2 * len(value))
                 return {self._key(key, converts_keys): self.convert(item, converts_keys) for key, item in value.items()}
             case Enum():
                 return self.convert(value.value, converts_keys)
@@ -64,7 +76,7 @@ class _Converter:
             return base64.b64encode(value).decode()
         if isinstance(value, set | frozenset):  # Sorted, because its order differs between processes.
             self.own_forms += 1
-            return sorted(self.convert(list(value), converts_keys), key=_encode)
+            return sort(self.convert(list(value), converts_keys), _encode)
         # Pydantic would use up an iterator, and replace a secret with asterisks.
         if not isinstance(value, float | Iterator | type) and not hasattr(value, "get_secret_value"):
             from pydantic_core import to_jsonable_python
@@ -75,6 +87,10 @@ class _Converter:
                 pass
         self.own_forms += 1
         return self.unknown(value)
+
+    def _spend(self, items: int) -> None:
+        if self.pace:
+            self.pace.spend(items)
 
     def _model(self, model: Any) -> Any:
         """Prefer the model's JSON mode, which runs all its serializers, unless that would spoil bytes or sets."""

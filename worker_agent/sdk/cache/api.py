@@ -13,9 +13,11 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import check_key
 from coordinator.common.model.options import DAY_S
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX
+from coordinator.features.tasks.pacing import loads
 from worker_agent.sdk.cache.private import key_prefix
 from worker_agent.sdk.cache.tiered import TieredCache, Versions
 from worker_agent.sdk.payloads import encode
+from worker_agent.sdk.replay.codec import Codec
 from worker_agent.sdk.resources import SdkSettings
 
 TTL_S_MAX = 366 * DAY_S
@@ -34,6 +36,7 @@ class Cache:
     _user: str
     _user_key: str
     _run_loader: Callable[[str, Callable[[], Any]], Awaitable[Any]]
+    _codec: Codec
     _scope: str = ""
 
     @property
@@ -45,8 +48,9 @@ class Cache:
 
     async def get(self, key: str, default: Any = None) -> Any:
         """Return a copy of a value, or `default` on a miss."""
+        await self._codec.catch_up()
         text = await self._tiers.get(self._versions, self._digest(key))
-        return default if text is None else json.loads(text)
+        return default if text is None else await self._codec.run(loads, text)
 
     async def get_or_load(self, key: str, loader: Callable[[], Any], ttl_s: float | None = None) -> Any:
         """Return a value. On a miss, call an async or plain `loader` and cache its result.
@@ -58,14 +62,16 @@ class Cache:
             raise InvalidRequest(f"the loader of cache key {key!r} would wait for itself; give each load its own key")
 
         async def load() -> str:
-            token = _enclosing_loads.set(loads := {*_enclosing_loads.get(), digest})
+            token = _enclosing_loads.set(enclosing := {*_enclosing_loads.get(), digest})
             try:
-                return self._encode(key, await self._run_loader(f"cache loader {digest}", loader))
+                return await self._encode(key, await self._run_loader(f"cache loader {digest}", loader))
             finally:
-                loads.clear()  # An asyncio task that the loader started keeps this context.
+                enclosing.clear()  # An asyncio task that the loader started keeps this context.
                 _enclosing_loads.reset(token)
 
-        return json.loads(await self._tiers.get_or_load(self._versions, digest, load, self._ttl_s(ttl_s)))
+        await self._codec.catch_up()
+        text = await self._tiers.get_or_load(self._versions, digest, load, self._ttl_s(ttl_s))
+        return await self._codec.run(loads, text)
 
     async def set(self, key: str, value: Any, ttl_s: float | None = None) -> None:
         """Replace a value. Other processes stop serving the old one within a second.
@@ -73,10 +79,11 @@ class Cache:
         Raises:
             CoordinatorError: The cluster did not confirm the invalidation, so the old value may still be served.
         """
-        await self._tiers.set(self._versions, self._digest(key), self._encode(key, value), self._ttl_s(ttl_s))
+        await self._tiers.set(self._versions, self._digest(key), await self._encode(key, value), self._ttl_s(ttl_s))
 
     async def delete(self, key: str) -> None:
         """Invalidate a value, including one that is being loaded. See `set` for the delay and errors."""
+        await self._codec.catch_up()
         await self._tiers.delete(self._versions, self._digest(key))
 
     def _digest(self, key: str) -> str:
@@ -85,10 +92,9 @@ class Cache:
         prefix = key_prefix(self._settings, self._scope) if self._scope else ""
         return prefix + hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
 
-    def _encode(self, key: str, value: Any) -> str:
-        return encode(
-            value, f"the value of cache key {key!r}", min(self._settings.value_bytes_max, ROW_INLINE_BYTES_MAX)
-        )
+    async def _encode(self, key: str, value: Any) -> str:
+        bytes_max = min(self._settings.value_bytes_max, ROW_INLINE_BYTES_MAX)
+        return await self._codec.run(encode, value, f"the value of cache key {key!r}", bytes_max)
 
     def _ttl_s(self, ttl_s: float | None) -> float:
         if ttl_s is None:

@@ -7,7 +7,6 @@ cache, the quota, the endpoint. So only a request that reaches the provider is c
 from __future__ import annotations
 
 import asyncio
-import json
 import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -15,6 +14,8 @@ from typing import Any, Protocol, cast
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.model_calls import REPLY_STEP
+from coordinator.features.tasks.pacing import loads
+from coordinator.features.tasks.payloads import to_plain
 from worker_agent.sdk.cache.api import TTL_S_MAX, Cache
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.llm.endpoint import Call, Endpoint
@@ -84,7 +85,7 @@ class Llm:
         if prompt_tokens_max is not None:
             _check_count("prompt_tokens_max", prompt_tokens_max)
             messages = trim_history(messages, prompt_tokens_max)
-        body = self._body(parameters | {"messages": messages}, self._endpoint.chat_limit_name)
+        body = await self._body(parameters | {"messages": messages}, self._endpoint.chat_limit_name)
         return await self._run(self._endpoint.chat, Call(body, self._context.emit if stream else None), cache_ttl_s)
 
     async def complete(self, /, prompt: str, *, cache_ttl_s: float = 0, **parameters: Any) -> Reply:
@@ -95,10 +96,10 @@ class Llm:
             )
         if parameters.get("stream"):
             raise InvalidRequest("ctx.llm.complete cannot stream; use ctx.llm.chat")
-        body = self._body(parameters | {"prompt": prompt}, "max_tokens")
+        body = await self._body(parameters | {"prompt": prompt}, "max_tokens")
         return await self._run(self._endpoint.complete, Call(body), cache_ttl_s)
 
-    def _body(self, fields: dict[str, Any], limit_name: str) -> dict[str, Any]:
+    async def _body(self, fields: dict[str, Any], limit_name: str) -> dict[str, Any]:
         """Validate and copy a request, giving it a model and exactly one token limit."""
         settings = self._endpoint.settings
         for name, advice in _UNSUPPORTED_OPTIONS.items():
@@ -114,9 +115,9 @@ class Llm:
         if "max_completion_tokens" in fields:
             limit_name = "max_completion_tokens"
         _check_count(limit_name, fields.setdefault(limit_name, limit))
-        return dict(
-            json.loads(encode({"model": settings.model} | fields, "the model request", sys.maxsize, converts_keys=True))
-        )
+        codec, fields = self._replay.codec, {"model": settings.model} | fields
+        text = await codec.run(encode, fields, "the model request", sys.maxsize, converts_keys=True)
+        return dict(await codec.read(loads, text))
 
     async def _run(self, send: Send, call: Call, cache_ttl_s: float) -> Reply:
         if not isinstance(cache_ttl_s, int | float) or not 0 <= cache_ttl_s <= TTL_S_MAX:
@@ -132,7 +133,7 @@ class Llm:
             return vars(call.reply)
 
         async def request_unless_cached() -> dict[str, Any]:
-            key = "llm-" + digest([call.body, self._endpoint.url, float(cache_ttl_s)])
+            key = "llm-" + await self._digest([call.body, self._endpoint.url, float(cache_ttl_s)])
             fields = await self._context.cache.private.get_or_load(key, request, ttl_s=cache_ttl_s)
             record("gpt_cache_hit_percent", 0 if was_sent else 100)
             if not was_sent:
@@ -142,8 +143,11 @@ class Llm:
                     await call.emit(fields["text"])
             return {**fields, "is_cached": not was_sent}
 
-        identity = Identity(REPLY_STEP, digest([REPLY_STEP, call.body]))
+        identity = Identity(REPLY_STEP, await self._digest([REPLY_STEP, call.body]))
         return Reply(**await self._step(identity, request_unless_cached if cache_ttl_s else request))
+
+    async def _digest(self, value: object) -> str:
+        return await self._replay.codec.run(lambda: digest(to_plain(value)))
 
     async def _step(self, identity: Identity, function: Callable[[], Awaitable[dict[str, Any]]]) -> Any:
         """Run a step. If it is throttled, let the concurrent calls store their replies before the attempt ends.

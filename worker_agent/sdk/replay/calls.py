@@ -22,10 +22,19 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, VALUE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import is_large, load_value, store_value
 from coordinator.features.tasks.children import ENTRY_PREFIX, Child
-from worker_agent.sdk.errors import NonDeterministic, StaleRead, StateChanged, Suspended, Throttled, current_throttles
+from worker_agent.sdk.errors import (
+    NeedsOwnProcess,
+    NonDeterministic,
+    StaleRead,
+    StateChanged,
+    Suspended,
+    Throttled,
+    current_throttles,
+)
 from worker_agent.sdk.invoke import current_caller
 from worker_agent.sdk.logs import current_logs
 from worker_agent.sdk.payloads import ResultType
+from worker_agent.sdk.replay.codec import Codec
 from worker_agent.sdk.replay.committed import Committed, outline
 from worker_agent.sdk.replay.failures import restore_failure, store_failure
 from worker_agent.sdk.replay.identity import Identity, digest
@@ -108,6 +117,9 @@ class Replay:
         self, runtime: Runtime, may_resume: bool = False, blob_bytes_max: float = math.inf, is_serial: bool = False
     ) -> None:
         self._is_serial = is_serial
+        self.codec = Codec()
+        self._effects = 0
+        """How many effects another attempt would repeat: running and failed steps, and those outside steps."""
         self.reads = Reads()
         self.waits = Waits(self, runtime)
         self.unsent: list[JournalEntry] = []
@@ -225,6 +237,17 @@ class Replay:
         """Allow this attempt to differ from earlier ones, because it used something that the journal does not hold."""
         self._may_differ = True
 
+    def note_effect(self) -> None:
+        """Keep the attempt in its process if it pays for or changes something outside a step."""
+        self._effects += self._scope is self._root
+
+    async def move(self, attempt: int) -> None:
+        """Raise NeedsOwnProcess, unless the next attempt would repeat an effect."""
+        if not self._effects:
+            await self.pin_finished(attempt)
+        if not self._effects:  # Another branch may have begun a step meanwhile.
+            self._fail(NeedsOwnProcess("it reads a value with very many items"))
+
     def note_throttle(self, error: Throttled) -> None:
         """Remember a throttle, also one from a thread that does not have the handler's context variables."""
         for scope in self._scope.chain():
@@ -255,16 +278,19 @@ class Replay:
         identity: Identity,
         function: Callable[[], Awaitable[Any]],
         result_type: ResultType,
+        has_effect: bool = True,
     ) -> Any:
         """Return a call's recorded result or raise its recorded failure. If there is neither, run and record it."""
         self.waits.touch()
         self.waits.open_steps += 1
         try:
-            return await self._step(identity, function, result_type)
+            return await self._step(identity, function, result_type, has_effect)
         finally:
             self.waits.open_steps -= 1
 
-    async def _step(self, identity: Identity, function: Callable[[], Awaitable[Any]], result_type: ResultType) -> Any:
+    async def _step(
+        self, identity: Identity, function: Callable[[], Awaitable[Any]], result_type: ResultType, has_effect: bool
+    ) -> Any:
         scope, caller = self._scope, current_caller()
         if identity.is_opaque and scope.opaque_callers.setdefault(identity.digest, caller) is not caller:
             self._fail(
@@ -278,13 +304,13 @@ class Replay:
         await self._load()
         self.check()
         if recorded := self._unused.pop(path, None):
-            entry = await self._in_order(scope, recorded)
+            entry, value = recorded.entry, await self._in_order(scope, recorded, result_type)
             self._last_used = max(self._last_used, recorded.number)
             if identity.is_opaque and not identity.is_checked and scope is self._root and entry.kind == "step":
                 self._drawn.add(identity.digest)
             if path in self._left_after.values():
                 self._views, self._default_view = {}, path
-            failure = restore_failure(entry.value) if entry.kind == "failure" else None
+            failure = restore_failure(value) if entry.kind == "failure" else None
             if failure is not None or entry.kind == "step":
                 originals = [index for start, stop in recorded.output for index in range(start, stop)]
                 self._output.replay_step(self._position(), originals)
@@ -293,7 +319,7 @@ class Replay:
                 if failure is not None:
                     self._replayed_failures.append((entry.name, failure))
                     raise failure
-                return self._decode(entry, result_type)
+                return value
             # The handler cancelled this call and went on, as after a timeout. Let it do so again.
             await asyncio.sleep(recorded.saved_s + CANCELLATION_MARGIN_S)
         else:
@@ -308,12 +334,16 @@ class Replay:
             if identity.is_checked and caller is self._root.owner:
                 self._check_determinism(identity.name)
         step = _Scope(caller, scope, identity.name, path, step=path)
-        return await self._execute(step, survived, function, result_type)
+        self._effects += has_effect
+        value = await self._execute(step, survived, function, result_type)
+        self._effects -= has_effect
+        return value
 
     async def run_loader(self, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
         """Run code that a retry may skip, in a scope of its own so that this does not renumber the calls after it."""
         scope = self._scope
         with self._enter(_Scope(current_caller(), scope, name, scope.next_path(digest(name)), scope.step)):
+            self._effects += 1
             value = await function()
             self.check()
             return value
@@ -506,16 +536,17 @@ class Replay:
         names = (each.entry.name for path, each in self._unused.items() if path.rpartition("/")[0] in self._entered)
         return list(dict.fromkeys(names))[:UNUSED_NAMES_MAX]
 
-    async def _in_order(self, scope: _Scope, recorded: _Recorded) -> JournalEntry:
-        """Return a recorded entry when its turn has come, with its value downloaded if that is large."""
-        entry = recorded.entry
+    async def _in_order(self, scope: _Scope, recorded: _Recorded, result_type: ResultType) -> Any:
+        """Return a recorded result, or the text of a failure, when its turn has come."""
+        value = None
 
         async def load() -> None:
-            nonlocal entry
-            entry = await self.loaded(entry)
+            nonlocal value
+            entry = await self.loaded(recorded.entry)
+            value = await self._decode(entry, result_type) if entry.kind == "step" else entry.value
 
-        await self._orders[scope.path].wait(recorded.number, load if parse_reference(entry.value) else None)
-        return entry
+        await self._orders[scope.path].wait(recorded.number, load)
+        return value
 
     async def _execute(
         self,
@@ -542,7 +573,8 @@ class Replay:
                     self.check()
                     raise
                 self.check()
-            text, value = result_type.store(value, f"the result of step {step.name!r}", VALUE_BYTES_MAX)
+            what = f"the result of step {step.name!r}"
+            text, value = await self.codec.run(result_type.store, value, what, VALUE_BYTES_MAX)
             if is_large(text, ROW_INLINE_BYTES_MAX):
                 text = await self._required(store_value(TaskBlobs(self._runtime), text))
                 self._kept.add_step(text)
@@ -599,15 +631,15 @@ class Replay:
                 )
             )
 
-    def _decode(self, entry: JournalEntry, result_type: ResultType) -> Any:
+    async def _decode(self, entry: JournalEntry, result_type: ResultType) -> Any:
         try:
-            return result_type.decode(entry.value)
+            return await self.codec.read(result_type.decode, entry.value)
         except ValueError:
             self._fail(
                 NonDeterministic(f"the recorded result of step {entry.name!r} does not fit its return type; rename it")
             )
 
-    def _fail(self, error: Exception) -> NoReturn:
+    def _fail(self, error: BaseException) -> NoReturn:
         self._error = self._error or error
         raise error from None
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from pydantic_core import PydanticCustomError, ValidationError
 
+from coordinator.features.tasks.pacing import OverBudget, limited
 from coordinator.features.tasks.payloads import to_json
 
 PART_CHARS_MAX = 8_000
@@ -107,7 +108,8 @@ def _message(error: BaseException) -> str:
 
 def _is_plain(value: object) -> bool:
     try:
-        text = to_json(value)
+        with limited(PART_CHARS_MAX):
+            text = to_json(value)
         return len(text) <= PART_CHARS_MAX and bool(json.loads(text) == value)
-    except ValueError:
+    except (ValueError, OverBudget):
         return False

@@ -10,7 +10,10 @@ from functools import partial
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from coordinator.features.tasks.pacing import dumps
 from coordinator.features.tasks.payloads import to_plain
+
+_ENCODER = json.JSONEncoder(sort_keys=True)
 
 
 class Identity(NamedTuple):
@@ -27,7 +30,7 @@ class Identity(NamedTuple):
 
 def digest(value: object) -> str:
     """Return a hash of a JSON value that ignores the order of keys."""
-    return hashlib.blake2b(json.dumps(value, sort_keys=True).encode(), digest_size=16).hexdigest()
+    return hashlib.blake2b(dumps(_ENCODER, value).encode(), digest_size=16).hexdigest()
 
 
 def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Identity:

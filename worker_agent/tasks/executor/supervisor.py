@@ -2,7 +2,7 @@
 
 Attempts normally share a process, so a crash ends all of them and does not show which one caused it. Each of those
 tasks runs its later attempts alone in a process. A task that always crashes thus costs another at most one attempt.
-A task whose arguments are too much for a shared process runs alone too.
+A task whose arguments or stored values are too much for a shared process runs alone too.
 """
 
 from __future__ import annotations
