@@ -16,11 +16,16 @@ from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
 
 from coordinator.dev import ports
+from tests.support.examples import examples
 from tests.support.waiting import WAIT_S
 
 # By default Hypothesis fails an example that takes 200 ms, which any example can on a busy machine.
 settings.register_profile(
-    "untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=bool(os.environ.get("CI"))
+    "untimed",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    derandomize=bool(os.environ.get("CI")),
+    max_examples=examples(100),
 )
 settings.load_profile("untimed")
 

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from coordinator.common.config.settings import RaftSettings
 from coordinator.common.model import ManualClock
 from coordinator.core.raft.protocol.clocks import Clocks
+from tests.support.examples import examples
 
 SETTINGS = RaftSettings()
 MAX_S = SETTINGS.clock_offset_max_s
@@ -58,7 +59,7 @@ class Fleet:
         ]
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(fleets, st.lists(messages, max_size=40))
 def test_offset_interval_contains_the_true_clock_offset(
     fleet: list[float], event_log: list[tuple[int, int, float, bool]]
@@ -74,7 +75,7 @@ def test_offset_interval_contains_the_true_clock_offset(
             assert interval.low_s - tolerance_s <= truth_s <= interval.high_s + tolerance_s
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(fleets, st.lists(messages, max_size=20), st.lists(st.floats(0.0, 0.1), min_size=60, max_size=60))
 def test_at_least_one_master_is_willing_to_lead(
     fleet: list[float], event_log: list[tuple[int, int, float, bool]], delays_s: list[float]
@@ -95,7 +96,7 @@ def test_at_least_one_master_is_willing_to_lead(
     assert len(played.refusing()) < len(fleet)
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(st.lists(st.floats(-MAX_S / 2 + 0.1, MAX_S / 2 - 0.1), min_size=1, max_size=5), st.lists(messages, max_size=60))
 def test_network_delay_never_makes_a_master_refuse_to_lead(
     fleet: list[float], event_log: list[tuple[int, int, float, bool]]

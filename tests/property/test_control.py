@@ -10,6 +10,7 @@ from coordinator.common.model import Monotonic
 from coordinator.core.control.assignment import AssignmentIndex, build_assignment
 from coordinator.core.control.timers import Timers
 from tests.support.drivers.machine import MachineDriver
+from tests.support.examples import examples
 
 WORKERS = ("w1", "w2", "w3", "w4")
 names = st.sampled_from(WORKERS)
@@ -123,7 +124,7 @@ def content(assignment: session_pb2.Assignment) -> bytes:
     return copy.SerializeToString(deterministic=True)
 
 
-@settings(max_examples=150)
+@settings(max_examples=examples(150))
 @given(st.lists(commands, max_size=40))
 def test_index_matches_a_full_scan_and_reports_all_changed_workers(steps: list[tuple[str, object]]) -> None:
     """After every command, the index matches a full scan and reports every worker whose assignment changed."""

@@ -17,6 +17,7 @@ from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged
 from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
 from tests.support.drivers.cron import START_MS, CronHarness, every_second, report_of
+from tests.support.examples import examples
 
 SCHEDULES = ("* * * * * *", "*/1 * * * * *", "0-59 * * * * *", "@every 1s")
 """Equivalent schedules."""
@@ -140,7 +141,7 @@ def _settle(harness: CronHarness) -> None:
         harness.release()
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(
     seed=st.integers(0, 1 << 32),
     overlap=st.sampled_from(OverlapPolicy),

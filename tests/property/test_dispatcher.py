@@ -14,6 +14,7 @@ from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import FINAL_STATES
 from tests.support.drivers.dispatch_machine import MachineDriver
 from tests.support.drivers.dispatcher import hello, result_frame
+from tests.support.examples import examples
 from worker_agent.tasks.dispatcher.decisions.lifecycle import RUNNING, SUCCEEDED
 
 SLOTS = 2
@@ -146,4 +147,4 @@ class DispatcherHistory(RuleBasedStateMachine):
 
 
 TestDispatcherHistory = DispatcherHistory.TestCase
-TestDispatcherHistory.settings = settings(max_examples=60, stateful_step_count=60)
+TestDispatcherHistory.settings = settings(max_examples=examples(60), stateful_step_count=60)

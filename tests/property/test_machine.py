@@ -16,6 +16,7 @@ from coordinator.core.machine.validate import validate, validate_step
 from coordinator.features.cron.machine.tables import LAUNCH_TIMES, LAUNCHES, LaunchChanged
 from coordinator.features.cron.model import LaunchState
 from tests.support.drivers.machine import START_MS
+from tests.support.examples import examples
 
 NAMES = ["a", "b", "c", "d"]
 names = st.sampled_from(NAMES)
@@ -165,7 +166,7 @@ def beginning() -> list[command_pb2.Command]:
     return entries
 
 
-@settings(max_examples=150)
+@settings(max_examples=examples(150))
 @given(st.lists(commands(), max_size=80), st.integers(0, 80))
 def test_invariants_hold_and_masters_agree(entries: list[command_pb2.Command], restart_at: int) -> None:
     """Random commands preserve every invariant, and a master restored from a snapshot reaches the same state."""
@@ -185,7 +186,7 @@ def test_invariants_hold_and_masters_agree(entries: list[command_pb2.Command], r
     assert decode_snapshot(encode_snapshot(state)).shards == state.shards
 
 
-@settings(max_examples=150)
+@settings(max_examples=examples(150))
 @given(st.lists(commands(), max_size=60))
 def test_no_shard_loses_its_last_copy(entries: list[command_pb2.Command]) -> None:
     """A shard that has been assigned keeps at least one in-sync replica after every command."""
@@ -196,7 +197,7 @@ def test_no_shard_loses_its_last_copy(entries: list[command_pb2.Command]) -> Non
             assert shard.epoch == 0 or shard.in_sync
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(st.lists(launch_commands(), min_size=10, max_size=60))
 def test_launches_follow_the_transition_table(entries: list[command_pb2.Command]) -> None:
     """No command lowers a launch's attempt, changes an ended launch, starts a token twice or undoes a cancellation."""

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from coordinator.common.model.errors import TaskCancelled
 from tests.property.test_replay import SETTINGS, Program, Store, blocks, pause
+from tests.support.examples import examples
 from worker_agent import App, Context
 from worker_agent.sdk.replay import order
 from worker_agent.sdk.runner import Runner
@@ -124,7 +125,7 @@ async def check(program: Program, endings: list[tuple[int, str]], random: Random
             world.takes.clear()
 
 
-@settings(max_examples=100)
+@settings(max_examples=examples(100))
 @example(
     [("loop", [("gather", [[("take", None), ("take", None)], [("take", None), ("step", None)]])])], [(7, "crash")], -798
 )

@@ -15,6 +15,7 @@ from coordinator.core.placement import PlannedMove, Planner, Ring, RingMember
 from coordinator.core.placement.shares import band_around, fair_shares
 from coordinator.features.cron.machine.tables import JOBS
 from coordinator.features.cron.placement import place_jobs
+from tests.support.examples import examples
 from tests.support.fakes.placement import (
     NOW_MS,
     assigned,
@@ -32,7 +33,7 @@ from tests.support.fakes.placement import (
 )
 
 SETTINGS = PlacementSettings(tokens_per_weight=64)
-MANY = settings(max_examples=60)
+MANY = settings(max_examples=examples(60))
 
 weights = st.sampled_from([0.25, 0.5, 1.0, 1.0, 1.0, 2.0, 4.0])
 zones = st.sampled_from(["", "a", "b", "c"])

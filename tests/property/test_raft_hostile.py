@@ -37,11 +37,12 @@ from coordinator.core.raft.transport.frames import (
     parse,
     to_message,
 )
+from tests.support.examples import examples
 from tests.support.raft.machine import applied, command
 from tests.support.raft.network import network
 
 SETTINGS = settings(
-    max_examples=120,
+    max_examples=examples(120),
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 LARGE = (2**31, 2**32, 2**53, 2**62, 2**63 - 1, 2**63, 2**64 - 2, 2**64 - 1)

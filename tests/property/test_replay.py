@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import TaskCancelled
+from tests.support.examples import examples
 from worker_agent import App, Context
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner
@@ -180,7 +181,7 @@ async def check(program: Program, crashes: list[int], random: Random) -> None:
     assert not positions, "abandoned output was not retracted"
 
 
-@settings(max_examples=150)
+@settings(max_examples=examples(150))
 @given(blocks(STATEMENTS), st.lists(st.integers(2, 25), min_size=1, max_size=4), st.integers())
 def test_a_replay_gives_each_call_its_own_outcome_once(program: Program, crashes: list[int], seed: int) -> None:
     asyncio.run(check(program, crashes, Random(seed)))

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from coordinator.common.model import WallMs
 from coordinator.features.cron.schedule.parser import Schedule
+from tests.support.examples import examples
 
 MINUTE_MS = 60_000
 ZONES = (
@@ -89,7 +90,7 @@ def _first_moment(local: datetime, zone: ZoneInfo) -> int:
         local += timedelta(minutes=1)
 
 
-@settings(max_examples=150)
+@settings(max_examples=examples(150))
 @given(cases())
 def test_schedule_matches_a_minute_by_minute_oracle(case: tuple[str, str, int, list[int], list[int]]) -> None:
     """Around every clock change, each due minute is returned exactly once and no others are."""
@@ -99,7 +100,7 @@ def test_schedule_matches_a_minute_by_minute_oracle(case: tuple[str, str, int, l
     assert [moment // 1_000 for moment in found] == _expected(expression, zone, start_s, end_s, minutes, hours)
 
 
-@settings(max_examples=100)
+@settings(max_examples=examples(100))
 @given(cases(), st.integers(0, 59_999), st.integers(1, 30))
 def test_between_matches_repeated_next_after(
     case: tuple[str, str, int, list[int], list[int]], offset_ms: int, limit: int
@@ -123,7 +124,7 @@ def test_between_matches_repeated_next_after(
         assert following is None or following > until_ms
 
 
-@settings(max_examples=50)
+@settings(max_examples=examples(50))
 @given(cases(), st.integers(1, 200), st.integers(1, 40))
 def test_latest_is_the_end_of_between(
     case: tuple[str, str, int, list[int], list[int]], hours_back: int, count: int

@@ -13,6 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import HASH_SPACE, WallMs
+from tests.support.examples import examples
 from tests.support.fakes.store import ModelStore, merge_models, split_model
 from worker_agent.storage.codec import CURSOR_END
 from worker_agent.storage.interface import LogRecord
@@ -271,5 +272,5 @@ class Stores(RuleBasedStateMachine):
             pair.compare()
 
 
-Stores.TestCase.settings = settings(max_examples=100, stateful_step_count=40)
+Stores.TestCase.settings = settings(max_examples=examples(100), stateful_step_count=40)
 TestStores = Stores.TestCase

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from coordinator.api.v1 import state_pb2
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import CoordinatorError, Refused, VersionConflict
+from tests.support.examples import examples
 from tests.support.fakes.state import Rows
 from worker_agent.state.writes import (
     Accept,
@@ -141,7 +142,7 @@ class Primary:
         return evaluate(request, self.rows, self.overlay, SETTINGS)
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(STEPS)
 def test_evaluation_with_pending_writes_matches_a_dict_model(steps: list[Step]) -> None:
     """Random writes, evaluated while others are pending and applied late or never, match the dict model."""
@@ -159,7 +160,7 @@ def test_evaluation_with_pending_writes_matches_a_dict_model(steps: list[Step]) 
         assert primary.overlay.of(user) == ()
 
 
-@settings(max_examples=100)
+@settings(max_examples=examples(100))
 @given(st.sets(st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=4), max_size=20), st.data())
 def test_pages_are_the_sorted_keys(keys: set[str], data: st.DataObject) -> None:
     """For any page size, start key and prefix, the pages concatenate to the matching keys in byte order."""

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from coordinator.common.model.errors import TaskCancelled
 from tests.property.test_replay import SETTINGS, Program, blocks, pause
+from tests.support.examples import examples
 from worker_agent import App, Context
 from worker_agent.sdk.errors import StateChanged, Suspended
 from worker_agent.sdk.runner import Runner
@@ -169,7 +170,7 @@ async def check(program: Program, crashes: list[int], random: Random) -> None:
     assert set(taken.values()) <= {1}, "a signal was taken twice"
 
 
-@settings(max_examples=25)
+@settings(max_examples=examples(25))
 @given(blocks(STATEMENTS), st.lists(st.integers(2, 25), max_size=4), st.integers())
 def test_changes_commit_once_and_waits_keep_their_outcomes(program: Program, crashes: list[int], seed: int) -> None:
     asyncio.run(check(program, crashes, Random(seed)))

@@ -18,6 +18,7 @@ from coordinator.core.machine.validate import validate
 from coordinator.features.cron.machine.tables import JOBS
 from tests.property.test_machine import beginning, commands, with_epoch
 from tests.support.drivers.machine import START_MS, MachineDriver
+from tests.support.examples import examples
 
 
 def apply_job(
@@ -105,7 +106,7 @@ def test_invalid_batch_is_refused_entirely(batch: command_pb2.Batch, request_id:
     assert not driver.state.results
 
 
-@settings(max_examples=100)
+@settings(max_examples=examples(100))
 @given(st.lists(commands(), min_size=1, max_size=40))
 def test_batch_equals_applying_its_commands_sequentially(entries: list[command_pb2.Command]) -> None:
     """A batch of random commands gives the same state, results, changes and event log as applying them one by one."""

@@ -17,6 +17,7 @@ from coordinator.features.monitoring.alerts.settings import AlertSettings, Chann
 from coordinator.features.monitoring.expression import parse
 from tests.support.alert_cases import CASES, PAGE, Case
 from tests.support.drivers.machine import START_MS, MachineDriver
+from tests.support.examples import examples
 
 HIGH, CRITICAL = "high_cpu_usage", "critical_cpu_usage"
 WARNING, RESOLVED = f"WARNING: {HIGH} (1 firing)", f"RESOLVED: {HIGH}"
@@ -259,7 +260,7 @@ def test_a_removed_channel_is_forgotten_after_a_day(notified: Fleet) -> None:
     assert not GROUPS.of(notified.state)
 
 
-@settings(max_examples=25)
+@settings(max_examples=examples(25))
 @given(st.lists(st.tuples(st.sampled_from([10, 90, 99]), st.integers(0, 6), st.booleans()), max_size=12))
 def test_every_incident_is_closed(steps: list[tuple[int, int, bool]]) -> None:
     """Wherever leaders stop and channels fail, each channel's last message about a cleared alert is resolved."""
