@@ -19,8 +19,9 @@ from typing import Any, cast
 
 NATIVE_ITEMS_MAX = 100_000
 """One native call handles at most this many items, which takes up to about 50 ms."""
-SHORT_CHARS_MAX = 2_000
-"""Such a text is not worth counting."""
+SHORT_CHARS_MAX = 1 << 20
+"""In such a text, skipping the strings would cost more than it saves."""
+SHORT_CHARS_PER_ITEM = 256
 DIGITS_PER_ITEM = 16
 STRING_CHARS_PER_ITEM = 4_096
 
@@ -45,11 +46,11 @@ class Pace:
             raise OverBudget
 
     def spend_on_text(self, text: str) -> int:
-        """Count the items of JSON text, and return their number. Punctuation inside strings does not count."""
-        before, start = self.items, 0
+        """Count the items of JSON text, and return their number. In a long text, strings count by size alone."""
         if len(text) <= SHORT_CHARS_MAX:
-            self.spend(len(text) // 8)
-            return self.items - before
+            self.spend(items := 2 + sum(map(text.count, ",[{")) + len(text) // SHORT_CHARS_PER_ITEM)
+            return items
+        before, start = self.items, 0
         self.spend(len(text) // STRING_CHARS_PER_ITEM)
         while start < len(text):
             stop = min(len(text), start + NATIVE_ITEMS_MAX)

@@ -66,6 +66,15 @@ def test_arguments_with_very_many_items_are_decoded_in_another_process(client: C
     assert large.result(timeout_s=WAIT_S) != shared
 
 
+def test_state_with_very_many_items_is_decoded_in_another_process(client: ClusterClient) -> None:
+    """The move repeats neither a step nor output, and does not use up an attempt."""
+    client.state.put("cat", "rows", b"[" + b"1," * 599_999 + b"1]")
+    handle = client.tasks.submit("read_rows", user="cat", attempts_max=1)
+    first, rows, last = handle.result(timeout_s=WAIT_S)
+    assert (rows, list(handle.stream(WAIT_S))) == (600_000, [first])
+    assert first != last
+
+
 def test_the_error_of_a_batch_reaches_only_the_user_who_caused_it(client: ClusterClient) -> None:
     """The other item succeeds in its only attempt."""
     bad = client.tasks.submit("parse", {"text": "secret"}, user="bob", attempts_max=1)

@@ -16,6 +16,13 @@ async def process_id(rows: list[int], text: str = "") -> int:
     return os.getpid()
 
 
+@app.task
+async def read_rows(ctx: Context) -> list[int]:
+    first = await ctx.step("first", os.getpid)
+    await ctx.emit(first)
+    return [first, len(await ctx.state.get("rows")), os.getpid()]
+
+
 @app.batch(size=2, wait_s=30)
 def parse(text: list[str]) -> list[int]:
     return [int(each) for each in text]

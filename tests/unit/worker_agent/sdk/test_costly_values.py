@@ -66,6 +66,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(codec, "LOOP_ITEMS_MAX", 1_000)
     monkeypatch.setattr(codec, "SHARED_ITEMS_MAX", 20_000)
     monkeypatch.setattr(pacing, "NATIVE_ITEMS_MAX", 2_000)
+    monkeypatch.setattr(pacing, "SHORT_CHARS_MAX", 2_000)
     return cluster
 
 
@@ -241,7 +242,7 @@ async def test_an_attempt_stays_if_moving_would_repeat_an_effect(cluster: Cluste
 async def test_a_batch_stays(cluster: Cluster) -> None:
     app = App()
 
-    @app.task(batch_size=1)
+    @app.batch(size=1, wait_s=1)
     async def batch(ctx: list[Context]) -> list[int]:
         return [len(await each.state.get("key")) for each in ctx]
 
@@ -326,7 +327,8 @@ def test_paced_json_equals_native_json(value: Any) -> None:
 
 
 @pytest.mark.parametrize("item", ["0", "[]", '""', '"\\""', '"\\\\"', "{}", "1" * 1000], ids=lambda item: item[:4])
-def test_no_kind_of_item_escapes_the_count(item: str) -> None:
+def test_no_kind_of_item_escapes_the_count(item: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pacing, "SHORT_CHARS_MAX", 0)
     json.loads(text := f"[{','.join([item] * 2_000)}]")
     with limited(1_000), pytest.raises(OverBudget):
         loads(text)
