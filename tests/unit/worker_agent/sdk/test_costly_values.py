@@ -70,7 +70,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return cluster
 
 
-def tester_of(function: Callable[..., Any]) -> AppTester:
+def make_tester(function: Callable[..., Any], replay: bool = False) -> AppTester:
     app = App()
     app.task(name="turn")(function)
 
@@ -78,12 +78,9 @@ def tester_of(function: Callable[..., Any]) -> AppTester:
     async def child(size: int = 0, items: Any = None) -> list[int]:
         return list(range(size))
 
-    tester = AppTester(app, replay=False)
+    tester = AppTester(app, replay=replay)
     tester.state["ann"] |= {"many": MANY, "very many": VERY_MANY, "log": [MANY[:300]] * 20}
     return tester
-
-
-tester_of.__test__ = False  # type: ignore[attr-defined]
 
 
 async def typed() -> list[int]:
@@ -125,7 +122,7 @@ async def test_many_items_are_handled_beside_the_loop_also_in_a_replay(cluster: 
         assert cluster.items_in_threads >= len(COLLIDING)
         await ctx.sleep(60)
 
-    async with tester_of(turn) as tester:
+    async with make_tester(turn, replay=True) as tester:
         await tester.run("turn", user="ann")
     assert values[0] == values[1]
     assert cluster.moves == 0
@@ -135,7 +132,7 @@ async def test_a_result_is_encoded_beside_the_loop_without_running_the_handler_a
     def turn(ctx: Any) -> Any:
         return [ctx.attempt, VERY_MANY]
 
-    assert await tester_of(turn).run("turn") == [1, VERY_MANY]
+    assert await make_tester(turn).run("turn") == [1, VERY_MANY]
     assert cluster.items_in_threads >= len(VERY_MANY) > cluster.items_on_loop
 
 
@@ -146,7 +143,7 @@ async def test_small_values_and_long_strings_stay_on_the_loop(cluster: Cluster) 
         await ctx.state.put("text", text)
         return await ctx.step("step", size, [1, 2]), await ctx.state.get("text") == text
 
-    assert await tester_of(turn).run("turn", user="ann") == [2, True]
+    assert await make_tester(turn).run("turn", user="ann") == [2, True]
     assert (cluster.moves, cluster.items_in_threads) == (0, 0)
 
 
@@ -159,7 +156,7 @@ async def test_many_small_values_in_a_row_let_other_tasks_run(cluster: Cluster) 
             await ctx.state.put("key", MANY[:200])
         events.append("done")
 
-    await tester_of(turn).run("turn", user="ann")
+    await make_tester(turn).run("turn", user="ann")
     assert events == ["other", "done"]
 
 
@@ -174,7 +171,7 @@ async def test_calls_keep_their_order_and_their_values(cluster: Cluster) -> None
         calls = [state.put("a", large), state.get("a"), state.put("b", MANY), state.put("b", small), ctx.emit(MANY)]
         return (await asyncio.gather(*calls, ctx.emit(1), state.put("c", MANY), state.delete("c"), change()))[1]
 
-    tester = tester_of(turn)
+    tester = make_tester(turn)
     assert await tester.run("turn", user="bob") == {"items": MANY}
     assert tester.state["bob"] == {"a": {"items": MANY}, "b": [[1]]}
     assert tester.output == [MANY, 1]
@@ -199,7 +196,7 @@ async def test_reading_very_many_items_moves_the_attempt_and_repeats_nothing(clu
         except BaseException:
             return 0  # That does not help.
 
-    tester = tester_of(turn)
+    tester = make_tester(turn, replay=source == "journal")
     cluster.before_move = lambda: tester.state["ann"].update(prompt="changed meanwhile")
     assert await tester.run("turn", user="ann") == len(VERY_MANY)
     assert (cluster.moves, effects, tester.output) == (1, ["first"], ["paid"])
@@ -234,7 +231,7 @@ async def test_an_attempt_stays_if_moving_would_repeat_an_effect(cluster: Cluste
             await ctx.state.put("very many", VERY_MANY)
         return await read()
 
-    assert await tester_of(turn).run("turn", user="ann") == len(VERY_MANY)
+    assert await make_tester(turn).run("turn", user="ann") == len(VERY_MANY)
     assert cluster.moves == 0
     assert cluster.items_in_threads >= len(VERY_MANY)
 
