@@ -46,12 +46,13 @@ class Pace:
             raise OverBudget
 
     def spend_on_text(self, text: str) -> int:
-        """Count the items of JSON text, and return their number. In a long text, strings count by size alone."""
+        """Count the items and the size of JSON text, and return the items. In a long text, a string is one."""
         if len(text) <= SHORT_CHARS_MAX:
-            self.spend(items := 2 + sum(map(text.count, ",[{")) + len(text) // SHORT_CHARS_PER_ITEM)
+            items = 2 + sum(map(text.count, ",[{"))
+            self.spend(items + len(text) // SHORT_CHARS_PER_ITEM)
             return items
-        before, start = self.items, 0
         self.spend(len(text) // STRING_CHARS_PER_ITEM)
+        before, start = self.items, 0
         while start < len(text):
             stop = min(len(text), start + NATIVE_ITEMS_MAX)
             end = stop if (quote := text.find('"', start, stop)) < 0 else quote

@@ -139,7 +139,12 @@ async def test_a_result_is_encoded_beside_the_loop_without_running_the_handler_a
 async def test_small_values_and_long_strings_stay_on_the_loop(cluster: Cluster) -> None:
     text = 'a, [b], {"c"} \\' * 30_000
 
+    async def record() -> bytes:
+        return bytes(1_500_000)
+
     async def turn(ctx: Context) -> Any:
+        await ctx.step("record", record)
+        await asyncio.sleep(0)
         await ctx.state.put("text", text)
         return await ctx.step("step", size, [1, 2]), await ctx.state.get("text") == text
 
