@@ -7,7 +7,7 @@ import json
 from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Protocol, TypeVar
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import check_key
@@ -17,13 +17,21 @@ from coordinator.features.tasks.pacing import loads
 from worker_agent.sdk.cache.private import key_prefix
 from worker_agent.sdk.cache.tiered import TieredCache, Versions
 from worker_agent.sdk.payloads import encode
-from worker_agent.sdk.replay.codec import Codec
 from worker_agent.sdk.resources import SdkSettings
+
+T = TypeVar("T")
 
 TTL_S_MAX = 366 * DAY_S
 
 _enclosing_loads: ContextVar[Iterable[str]] = ContextVar("cache loads", default=())
 """The hashed keys whose loaders led to the current call."""
+
+
+class Codec(Protocol):
+    """The part of an attempt's `Codec` that the cache uses."""
+
+    async def run(self, function: Callable[..., T], /, *args: Any) -> T: ...
+    async def catch_up(self) -> None: ...
 
 
 @dataclass(frozen=True, repr=False)
