@@ -31,6 +31,7 @@ from coordinator.common.runtime.priority import yield_cpu
 from coordinator.common.runtime.reload import Reloader
 from coordinator.common.runtime.stalls import StallMonitor
 from worker_agent.process.environment import erase_from_command_line
+from worker_agent.process.heap import trim_periodically
 from worker_agent.session.interface import End
 
 EXIT_TIMEOUT_S = 3.0
@@ -195,6 +196,8 @@ async def _run_agent(
     background = [asyncio.create_task(reloader.run(agent.reload))]
     if settings.stateless:
         background.append(asyncio.create_task(_lower_priority_when(agent.ready)))
+    else:
+        background.append(asyncio.create_task(trim_periodically()))
     with StallMonitor(config.session.for_worker(settings.stateless).suspect_s / 3):
         end = await agent.run()
     for task in background:

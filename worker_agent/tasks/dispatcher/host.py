@@ -7,6 +7,7 @@ even in a pool without instances. It stops as soon as the shard has another prim
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -32,6 +33,9 @@ from worker_agent.tasks.dispatcher.metrics import TaskMetrics
 from worker_agent.tasks.journal.store import Journals
 
 CHECK_INTERVAL_S = 5.0
+LARGE_TASKS = 10_000
+COLLECT_DELAY_S = 5.0
+"""How long after a large dispatcher has stopped its memory is freed. Its last calls have ended by then."""
 
 
 def _partitions(catalog: catalog_pb2.Catalog) -> list[str]:
@@ -158,16 +162,20 @@ class Dispatchers:
         return self._running[partition]
 
     def _retire(self, partition: str) -> None:
-        self._closing.spawn(self._running.pop(partition).close())
+        dispatcher = self._running.pop(partition)
+        self._closing.spawn(dispatcher.close())
+        if dispatcher.is_loaded and len(dispatcher.machine.table.entries) >= LARGE_TASKS:
+            # It has reference cycles, and a quiet worker can go for days without a full collection.
+            asyncio.get_running_loop().call_later(COLLECT_DELAY_S, gc.collect)
 
     async def _follow_shards(self) -> None:
         while True:
             await self._shards.changed()
-            for partition, dispatcher in list(self._running.items()):
+            for partition in list(self._running):  # A variable for the dispatcher would keep the last one alive.
                 try:
                     locate_primary(self._shards, model.partition_key(partition))
                 except NotPrimary as error:
-                    dispatcher.stop(error)
+                    self._running[partition].stop(error)
                     self._retire(partition)
 
     async def _follow_catalog(self) -> None:
