@@ -108,6 +108,7 @@ class ManagedPool(_message.Message):
     RETRY_UNIX_MS_FIELD_NUMBER: _builtins.int
     START_ERROR_FIELD_NUMBER: _builtins.int
     PROVISIONER_ERROR_FIELD_NUMBER: _builtins.int
+    STARTUP_MS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The pool."""
     revision: _builtins.int
@@ -124,6 +125,8 @@ class ManagedPool(_message.Message):
     """Why the latest start failed."""
     provisioner_error: _builtins.str
     """Why the provisioner cannot list or stop instances."""
+    startup_ms: _builtins.int
+    """Moving average of the time from an instance's start until it is ready; 0 before the first."""
     def __init__(
         self,
         *,
@@ -135,10 +138,11 @@ class ManagedPool(_message.Message):
         retry_unix_ms: _builtins.int = ...,
         start_error: _builtins.str = ...,
         provisioner_error: _builtins.str = ...,
+        startup_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "desired", b"desired", "failures", b"failures", "name", b"name", "provisioner_error", b"provisioner_error", "retry_unix_ms", b"retry_unix_ms", "revision", b"revision", "start_error", b"start_error"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "desired", b"desired", "failures", b"failures", "name", b"name", "provisioner_error", b"provisioner_error", "retry_unix_ms", b"retry_unix_ms", "revision", b"revision", "start_error", b"start_error", "startup_ms", b"startup_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -83,6 +83,7 @@ class Expression:
     metrics: tuple[str, ...]
     _root: _Term = field(compare=False, repr=False)
     _inputs: Mapping[str, _Term] = field(compare=False, repr=False)
+    _comparisons: Sequence[tuple[_Term, _Term, _Term]] = field(compare=False, repr=False)
 
     @property
     def scopes(self) -> tuple[Scope, ...]:
@@ -97,6 +98,14 @@ class Expression:
     def inputs(self, values: Values, window: Window | None = None) -> dict[str, float | None]:
         """Return the value of each metric and function call, keyed by its text."""
         return {text: term.evaluate(values, window) for text, term in self._inputs.items()}
+
+    def sides(self, values: Values, window: Window | None = None) -> list[tuple[float, float] | None]:
+        """Return the higher and the lower side of each comparison, or None for one that does not hold."""
+        sides: list[tuple[float, float] | None] = []
+        for whole, left, right in self._comparisons:
+            pair = left.evaluate(values, window), right.evaluate(values, window)
+            sides.append((max(pair), min(pair)) if whole.evaluate(values, window) else None)
+        return sides
 
     def to_promql(self, scope: Scope) -> str:
         """Return a query that yields one series for each subject for which the condition holds."""
@@ -128,6 +137,7 @@ class _Compiler:
         """The value and unit of each literal, by offset."""
         self._metrics: dict[str, None] = {}
         self._inputs: dict[str, _Term] = {}
+        self._comparisons: list[tuple[_Term, _Term, _Term]] = []
 
     def compile(self) -> Expression:
         if len(self._source) > TEXT_CHARS_MAX:
@@ -140,7 +150,7 @@ class _Compiler:
             offset = (getattr(error, "offset", 0) or len(self._source) + 1) - 1
             raise self._error(offset, "syntax error; write a condition such as cpu_percent > 85") from None
         root = self._condition(tree.body, is_negated=False)
-        return Expression(self._text, tuple(self._metrics), root, self._inputs)
+        return Expression(self._text, tuple(self._metrics), root, self._inputs, self._comparisons)
 
     def _extract_number(self, match: re.Match[str]) -> str:
         """Replace a literal with a placeholder of the same length, which preserves all positions."""
@@ -174,7 +184,9 @@ class _Compiler:
         functions = [node.func for node in nodes if isinstance(node, ast.Call)]
         names = [node for node in nodes if isinstance(node, ast.Name) and node not in functions]
         units = {METRICS[self._metric(node)].unit for node in names}
-        term = _combine(self._number(left, units), symbol, self._number(right, units), compare)
+        first, second = self._number(left, units), self._number(right, units)
+        term = _combine(first, symbol, second, compare)
+        self._comparisons.append((term, first, second))
         if term.is_constant:
             raise self._error(left.col_offset, "the comparison has no metric; see `clusterctl metrics list`")
         return term

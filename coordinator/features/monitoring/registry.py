@@ -132,6 +132,7 @@ METRICS: dict[str, Metric] = {
         ("overdue_time", "ms", "max", "How far a task that only needs a slot is past the SLA of its class."),
         ("stalled_time", "ms", "max", "How long a handler has had overdue tasks without starting one."),
         ("handler_error_rate", "%", "max", "The highest error_rate of a handler with five failures in a minute, or 0."),
+        ("sla_time", "ms", "min", "The shortest SLA among the classes that had tasks in the last minute."),
         ("dead_letters", "", "sum", "Failed tasks that are kept for replay."),
         ("active_users", "", "sum", "Users with a task in the last five minutes. Estimated above 1,024."),
     ),

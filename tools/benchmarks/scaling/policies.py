@@ -27,6 +27,7 @@ def compare(emit: Emit, trace: Trace, trace_name: str) -> None:
     for system, outcome in outcomes.items():
         emit(system, "in_band_share", outcome.in_band_share, "share", params)
         emit(system, "overloaded_share", outcome.overloaded_share, "share", params)
+        emit(system, "sla_share", outcome.sla_share, "share", params)
         emit(system, "instance_hours", outcome.instance_hours, "h", params)
         emit(system, "size_changes", outcome.changes, "count", params)
 

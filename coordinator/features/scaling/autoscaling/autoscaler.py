@@ -5,7 +5,7 @@ Each round, the first step that applies decides:
 1. A size outside the limits is corrected, even while paused or without data.
 2. If every instance is unhealthy, all are replaced.
 3. Without metrics, the size is held.
-4. Of the rules that ask for more instances, the largest wins.
+4. Of the rules that ask for more instances, the largest wins. A rule whose last instances did not help is held.
 5. Of those that ask for fewer, the largest step wins. Demand, CPU load and the forecast can veto it.
 
 Cooldowns are in the replicated `PoolScale`. Averages and rule timers are local and restart after a failover or a gap in
@@ -15,17 +15,21 @@ the data, so a decrease always rests on a full period of observation.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from coordinator.features.monitoring.expression import Expression, parse
+from coordinator.features.monitoring.expression import Window, parse
 from coordinator.features.scaling.autoscaling.demand import Demand, DemandTracker
 from coordinator.features.scaling.autoscaling.limits import Bound, Fleet, limit_scale_in, limit_scale_out, minimum_size
 from coordinator.features.scaling.autoscaling.model import Cause, Decision, Limit, PoolScale
+from coordinator.features.scaling.autoscaling.relief import WORK_METRICS
 from coordinator.features.scaling.autoscaling.settings import INDIRECT_RULES, PoolScalingSettings, ScalingRule
+from coordinator.features.scaling.autoscaling.trials import Trials
 
-TOLERANCE = 1.07
-"""Mean demand may differ from the target by this factor: 65% to 75% for a target of 70%."""
+TOLERANCE = 1.125
+"""Mean demand may differ from the target by this factor: 62% to 79% for a target of 70%."""
+HEADROOM_TOLERANCE = 1.3
+"""A variance is a rougher estimate than a mean, so the size that it asks for may differ by more."""
 BURST_TOLERANCE = 1.25
 PRESCALE_FACTOR = 1.3
 """A forecast acts when it needs more than this multiple of the current size."""
@@ -41,15 +45,14 @@ REPLACE_BACKOFF_S = 60
 REPLACE_MEMORY_S = 3_600
 """The wait between emergency replacements doubles with each one in this period."""
 RECORDED_METRICS = (
-    "busy_slots",
+    *WORK_METRICS,
     "queue_depth",
     "slots",
-    "throttled_slots",
-    "service_time",
+    "sla_time",
     "cpu_percent",
     "unhealthy_instances",
 )
-_ROUTINE_LIMITS = ("", Limit.MINIMUM, Limit.SCALE_OUT_COOLDOWN, Limit.SCALE_IN_COOLDOWN)
+_ROUTINE_LIMITS = ("", Limit.MINIMUM, Limit.SCALE_OUT_COOLDOWN, Limit.SCALE_IN_COOLDOWN, Limit.SETTLING)
 
 
 class Observation(NamedTuple):
@@ -64,8 +67,8 @@ class Observation(NamedTuple):
     fleet: Fleet
     forecast: float | None = None
     """Busy slots expected after FORECAST_HORIZON_S; None if there is no model or it is in shadow mode."""
-    evaluate: Callable[[Expression], bool | None] | None = None
-    """Evaluates a condition with access to history. By default, conditions see only `metrics`."""
+    window: Window | None = None
+    """The recent history of the metrics. Without it, conditions see only `metrics`."""
 
 
 class _Proposal(NamedTuple):
@@ -81,12 +84,14 @@ class Autoscaler:
     def __init__(self, settings: PoolScalingSettings) -> None:
         self._settings = settings
         self._is_tracking = settings.policy == "tracking"
-        self._observation_s = max(settings.scale_in_cooldown_s, settings.window_s)
+        self._observation_s = settings.observation_s
         self._rules = settings.active_rules()
         self._conditions = {rule.name: parse(rule.when, "pool") for rule in self._rules}
         self._indirect = {rule.name for rule in self._rules if self._is_tracking and rule in INDIRECT_RULES}
         self._true_since_s: dict[str, float] = {}
         self._tracker = DemandTracker(settings, 0.0)
+        self._trials = Trials(settings, self._conditions)
+        self._adding = {rule.name for rule in self._rules if rule.change > 0}
         self._sampled_s = -math.inf
         self._slots = DEFAULT_SLOTS
         self._outcome = ("", "")
@@ -95,11 +100,13 @@ class Autoscaler:
 
     def decide(self, scale: PoolScale | None, seen: Observation) -> Decision:
         """Take a sample and return the decision for it. `scale` is None for a pool that has no state yet."""
+        if scale:
+            self._trials.follow(scale, seen.now_s)
         demand = self._sample(seen)
         proposal, bound = self._choose(scale, seen, demand)
         if (outcome := (proposal.rule, bound.limit)) != self._outcome:
             self._outcome, self._outcome_since_s = outcome, seen.now_s
-        before, inputs = scale.desired if scale else bound.size, self._inputs(seen, proposal.rule)
+        before, inputs = scale.desired if scale else bound.size, self._inputs(seen, demand, proposal.rule)
         return Decision(
             seen.wall_ms, before, bound.size, proposal.wanted, proposal.rule, proposal.reason, bound.limit, inputs
         )
@@ -125,14 +132,15 @@ class Autoscaler:
             self._true_since_s.clear()
         self._sampled_s = now_s
         self._slots = seen.fleet.slots_each or self._slots
-        demand = self._tracker.add(now_s, metrics)
+        demand = self._tracker.add(now_s, metrics, seen.fleet.startup_s)
         is_above_target = self._instances_for(demand.stable) > seen.fleet.ready
         for name, condition in self._conditions.items():
             applies = is_above_target or name not in self._indirect
-            if applies and (seen.evaluate(condition) if seen.evaluate else condition.evaluate(metrics)):
+            if applies and condition.evaluate(metrics, seen.window):
                 self._true_since_s.setdefault(name, now_s)
             else:
                 self._true_since_s.pop(name, None)
+        self._trials.observe(now_s, seen.fleet.ready, metrics, seen.window, self._adding & self._true_since_s.keys())
         return demand
 
     def _choose(self, scale: PoolScale | None, seen: Observation, demand: Demand | None) -> tuple[_Proposal, Bound]:
@@ -153,20 +161,39 @@ class Autoscaler:
             return _Proposal(size, Cause.EMERGENCY, "all instances are unhealthy"), Bound(size, limit)
         if demand is None:
             return _Proposal(size, Cause.NO_DATA, "the pool's metrics are unavailable"), Bound(size)
-        increases = [
-            (each, limit_scale_out(settings, scale, fleet, seen.wall_ms, each.wanted, *each.ceilings))
-            for each in self._increases(scale, seen, demand)
-        ]
-        if increases:
-            return max(increases, key=lambda pair: (pair[1].size, pair[0].wanted))
+        increases = [self._limit_increase(scale, seen, demand, each) for each in self._increases(scale, seen, demand)]
+        useless = [pair for pair in increases if pair[1].limit == Limit.NO_RELIEF]
+        if len(useless) < len(increases):
+            for each, bound in increases:
+                if bound.size > size:
+                    self._trials.on_increase(each.rule)
+            return max(increases, key=lambda pair: (pair[1].size, pair in useless, pair[0].wanted))
         decrease = min(self._decreases(size, seen, demand), key=lambda each: each.wanted, default=None)
         if decrease and decrease.wanted < size:
-            floors = self._floors(scale, seen, demand)
-            return decrease, limit_scale_in(settings, scale, fleet, seen.wall_ms, decrease.wanted, *floors)
+            floors = self._floors(scale, seen, demand, {each.rule for each, _ in useless})
+            bound = limit_scale_in(settings, scale, fleet, seen.wall_ms, decrease.wanted, *floors)
+            if bound.size < size or not useless:
+                return decrease, bound
+        if useless:
+            return useless[0]
         reason, remaining_s = self._describe("mean", demand.stable, size), self._observation_s - demand.observed_s
         if self._is_tracking and remaining_s > 0 and max(low, self._instances_for(demand.stable)) < size:
             reason += f"; a decrease needs {math.ceil(remaining_s)} s more of metrics"
         return _Proposal(size, Cause.STEADY, reason), Bound(size)
+
+    def _limit_increase(
+        self, scale: PoolScale, seen: Observation, demand: Demand, proposal: _Proposal
+    ) -> tuple[_Proposal, Bound]:
+        ceiling, evidence = self._trials.limit(proposal.rule, scale.desired, max(demand.stable, demand.burst))
+        if proposal.rule == Cause.ACTIVATION:
+            ceiling = None
+        elif ceiling and evidence:
+            return proposal._replace(reason=f"{proposal.reason}, but {evidence}"), ceiling
+        ceilings = [*proposal.ceilings, ceiling] if ceiling else proposal.ceilings
+        is_proven = self._trials.is_proven(proposal.rule)
+        return proposal, limit_scale_out(
+            self._settings, scale, seen.fleet, seen.wall_ms, proposal.wanted, *ceilings, is_proven=is_proven
+        )
 
     def _increases(self, scale: PoolScale, seen: Observation, demand: Demand) -> Iterator[_Proposal]:
         size, window_s = scale.desired, self._settings.window_s
@@ -174,41 +201,49 @@ class Autoscaler:
             if seen.metrics["queue_depth"]:
                 wanted = self._instances_for(demand.current) if self._is_tracking else 1
                 yield _Proposal(wanted, Cause.ACTIVATION, "tasks are waiting and the pool is empty")
-        elif self._is_tracking and self._instances_for(demand.current) > size:
+        elif self._is_tracking:
+            is_above, staffed = self._instances_for(demand.current) > size, demand.headroom.slots_for(demand.stable)
+            has_burst, has_mean = demand.observed_s >= window_s / 10, demand.observed_s >= window_s
             # An average lags behind a step, and the cooldown allows no second try. So size for the latest sample.
-            if demand.observed_s >= window_s / 10 and self._instances_for(demand.burst / BURST_TOLERANCE) > size:
-                yield self._track(Cause.BURST, "current", demand.current, size)
-            elif demand.observed_s >= window_s and self._instances_for(demand.stable / TOLERANCE) > size:
-                yield self._track(Cause.TRACKING, "mean", max(demand.stable, demand.burst), size)
+            if is_above and has_burst and self._instances_for(demand.burst / BURST_TOLERANCE) > size:
+                yield self._track(Cause.BURST, "current", demand.current, staffed, size)
+            elif is_above and has_mean and self._instances_for(demand.stable / TOLERANCE) > size:
+                yield self._track(Cause.TRACKING, "mean", max(demand.stable, demand.burst), staffed, size)
+            elif has_mean and staffed / HEADROOM_TOLERANCE > size * self._slots and demand.occupied == demand.current:
+                yield self._track(Cause.TRACKING, "mean", demand.stable, staffed, size)
         for rule in self._firing(seen.now_s):
             if rule.change > 0:
                 # Instances that are still starting already answer this condition.
                 ceiling = Bound(seen.fleet.ready + rule.change, Limit.STARTING)
                 yield _Proposal(size + rule.change, rule.name, _describe_rule(rule), [ceiling])
-        if seen.forecast is not None and (required := self._forecast_size(seen)) > size:
+        # The forecast follows busy slots, including those that only wait for a provider.
+        if (required := self._forecast_size(seen)) > size and demand.occupied == demand.current:
             recent = scale.decisions_since(seen.wall_ms - FORECAST_HORIZON_S * 1_000)
             is_unfinished = recent and recent[-1].rule == Cause.PREDICTIVE and recent[-1].limit == Limit.RATE
             if required > size * PRESCALE_FACTOR or is_unfinished:
-                yield _Proposal(required, Cause.PREDICTIVE, self._describe("forecast", seen.forecast, size))
+                yield _Proposal(required, Cause.PREDICTIVE, self._describe("forecast", seen.forecast or 0, size))
 
     def _decreases(self, size: int, seen: Observation, demand: Demand) -> Iterator[_Proposal]:
         if demand.observed_s >= self._observation_s:
-            if self._is_tracking and self._instances_for(demand.peak * TOLERANCE) <= size:
-                yield self._track(Cause.TRACKING, "peak", demand.peak, size)
+            staffed = demand.headroom.slots_for(demand.long_peak)
+            if self._is_tracking:
+                has_surplus = staffed * HEADROOM_TOLERANCE <= size * self._slots
+                if has_surplus and self._instances_for(demand.peak * TOLERANCE) <= size:
+                    yield self._track(Cause.TRACKING, "peak", demand.peak, staffed, size)
             elif size == 1 and not self._instances_for(demand.peak):
                 yield _Proposal(0, Cause.IDLE, "no recent tasks")
         for rule in self._firing(seen.now_s):
             if rule.change < 0:
                 yield _Proposal(max(1, size + rule.change), rule.name, _describe_rule(rule))
 
-    def _floors(self, scale: PoolScale, seen: Observation, demand: Demand) -> Iterator[Bound]:
-        """Yield the sizes below which a decrease would soon be undone."""
+    def _floors(self, scale: PoolScale, seen: Observation, demand: Demand, useless: set[str]) -> Iterator[Bound]:
+        """Yield the sizes below which a decrease would soon be undone. `useless` rules would not undo it."""
         needed = self._instances_for(max(demand.occupied, demand.peak))
         yield Bound(needed, Limit.DEMAND)
-        if needed and "scale_out" in self._conditions:
+        if needed and "scale_out" in self._conditions and "scale_out" not in useless:
             yield Bound(math.ceil(seen.fleet.ready * seen.metrics.get("cpu_percent", 0) / CPU_PERCENT_MAX), Limit.CPU)
         for rule in self._rules:
-            if rule.change > 0 and rule.name in self._true_since_s:
+            if rule.change > 0 and rule.name in self._true_since_s and rule.name not in useless:
                 yield Bound(scale.desired, f"rule {rule.name}")
         yield Bound(math.ceil(self._forecast_size(seen) / PRESCALE_FACTOR), Limit.FORECAST)
         # The forecast moves past a short peak before that peak arrives.
@@ -228,17 +263,25 @@ class Autoscaler:
         # A model rarely predicts exactly zero, and a fraction of a task must not keep an idle pool running.
         return self._instances_for(round(seen.forecast or 0))
 
-    def _track(self, cause: Cause, kind: str, slots: float, size: int) -> _Proposal:
-        return _Proposal(self._instances_for(slots), cause, self._describe(kind, slots, size))
+    def _track(self, cause: Cause, kind: str, slots: float, staffed: float, size: int) -> _Proposal:
+        """Size for `slots` at the target utilization, or for the `staffed` slots that bursts need if those are more."""
+        wanted, reason = self._instances_for(slots), self._describe(kind, slots, size)
+        if (for_bursts := math.ceil(staffed / self._slots)) > wanted:
+            return _Proposal(for_bursts, cause, f"{reason}; bursts need {staffed:.0f} slots")
+        return _Proposal(wanted, cause, reason)
 
     def _describe(self, kind: str, slots: float, size: int) -> str:
         target = f", target {self._settings.target_percent:g}%" if self._is_tracking else ""
         return f"{kind} demand {abs(slots):.1f} of {size * self._slots:.0f} slots{target}"
 
-    def _inputs(self, seen: Observation, rule: str) -> tuple[tuple[str, float], ...]:
+    def _inputs(self, seen: Observation, demand: Demand | None, rule: str) -> tuple[tuple[str, float], ...]:
         names = RECORDED_METRICS + (self._conditions[rule].metrics if rule in self._conditions else ())
         inputs = {name: seen.metrics[name] for name in names if name in seen.metrics}
         inputs["ready_instances"] = seen.fleet.ready
+        if demand:
+            inputs["demand_stddev"] = demand.headroom.stddev
+        if seen.fleet.startup_s:
+            inputs["startup_s"] = seen.fleet.startup_s
         if seen.forecast is not None:
             inputs["demand_forecast"] = seen.forecast
         return tuple(sorted(inputs.items()))

@@ -5,13 +5,22 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from coordinator.features.monitoring.expression import parse
+from coordinator.features.monitoring.provider import PROVIDER_HANGING
+from coordinator.features.scaling.autoscaling.headroom import BurstMeter, Headroom
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.windows import MeanWindow, PeakWindow
+from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
 
 BACKLOG_DRAIN_S = 30.0
 """A backlog counts as the slots that would clear it in this time. 3,000 tasks of 0.1 s need 10 slots, not 3,000."""
 ACTIVE_SLOTS_MIN = 0.01
 """The demand of a pool whose tasks are too short to appear in a sample. It keeps the last instance running."""
+DEFAULT_STARTUP_S = 30.0
+"""Assumed until the provisioner has started an instance."""
+BURST_MEMORY_FACTOR = 3
+"""Bursts are remembered for this many scale-in cooldowns: 15 minutes by default."""
+_HANGING = parse(PROVIDER_HANGING, "pool")
 
 
 class Demand(NamedTuple):
@@ -21,9 +30,12 @@ class Demand(NamedTuple):
     burst: float
     stable: float
     occupied: float
-    """`current` plus tasks that a provider throttles. Those justify no new instance, but still need their slots."""
+    """`current` plus tasks that a provider throttles or never answers. They justify no new instance, but hold slots."""
     peak: float
     """The highest mean of `occupied` over half a scale-in cooldown. A longer period trails a falling load."""
+    long_peak: float
+    """The same over a whole cooldown, which bridges the pauses of a bursty load."""
+    headroom: Headroom
     observed_s: float
     """The time covered by samples without a gap."""
 
@@ -37,17 +49,32 @@ class DemandTracker:
         self._stable = MeanWindow(settings.window_s)
         self._occupied = MeanWindow(settings.window_s)
         self._peak = PeakWindow(settings.scale_in_cooldown_s / 2)
+        self._long_peak = PeakWindow(settings.observation_s)
+        self._detection_s = settings.window_s / 10
+        self._bursts = BurstMeter(BURST_MEMORY_FACTOR * settings.observation_s, now_s)
+        self._urgency = PeakWindow(BURST_MEMORY_FACTOR * settings.observation_s)
+        self._sla_s = CLASSES[DEFAULT_PRIORITY].sla_s
 
-    def add(self, now_s: float, metrics: Mapping[str, float]) -> Demand:
+    def add(self, now_s: float, metrics: Mapping[str, float], startup_s: float) -> Demand:
         """Add a sample, which must contain busy_slots and queue_depth."""
         busy, waiting = metrics["busy_slots"], metrics["queue_depth"]
         backlog = waiting * min(1.0, metrics.get("service_time", float("inf")) / 1_000 / BACKLOG_DRAIN_S)
-        throttled = min(busy, metrics.get("throttled_slots", 0.0))
+        hanging = metrics["gpt_calls_unanswered"] if _HANGING.evaluate(metrics) else 0.0
+        throttled = min(busy, metrics.get("throttled_slots", 0.0) + hanging)
+        if "sla_time" in metrics:
+            self._sla_s = -self._urgency.add(now_s, -metrics["sla_time"] / 1_000)
+        served = busy
+        if self._sla_s < BACKLOG_DRAIN_S:
+            # A full pool hides how much is offered, and these tasks cannot wait until the backlog shows it.
+            served = max(busy, metrics.get("request_rate", 0) * metrics.get("service_time", 0) / 1_000)
         # The same share of the backlog would be throttled if it ran.
-        current = (busy + backlog) * (1 - throttled / busy if throttled else 1)
+        current = min(served + backlog, busy + waiting) * (1 - throttled / busy if throttled else 1)
         if waiting or metrics.get("request_rate"):
             current = max(current, ACTIVE_SLOTS_MIN)
         occupied = current + throttled
-        peak = self._peak.add(now_s, self._occupied.add(now_s, occupied))
+        mean = self._occupied.add(now_s, occupied)
+        peak, long_peak = self._peak.add(now_s, mean), self._long_peak.add(now_s, mean)
         burst, stable = self._burst.add(now_s, current), self._stable.add(now_s, current)
-        return Demand(current, burst, stable, occupied, peak, now_s - self._started_s)
+        lead_s = (startup_s or DEFAULT_STARTUP_S) + self._detection_s
+        headroom = self._bursts.add(now_s, current, stable, lead_s, self._sla_s)
+        return Demand(current, burst, stable, occupied, peak, long_peak, headroom, now_s - self._started_s)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import operator
 from contextlib import suppress
+from functools import partial
 
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
 from coordinator.api.v1.command_pb2 import Command
@@ -121,7 +122,7 @@ class ScalingLeader:
             self._monitor.values(subject),
             fleet,
             prediction.trusted_slots(self.forecasts.get(pool)),
-            lambda condition: self._monitor.evaluate(condition, subject),
+            partial(self._monitor.window, subject),
         )
         decision = autoscaler.decide(scale, seen)
         if autoscaler.should_record(scale, decision, seen.now_s):

@@ -9,6 +9,8 @@ from coordinator.features.scaling.autoscaling.settings import PoolScalingSetting
 
 ADDED_PER_MINUTE_MAX = 10
 """Under target tracking, a larger pool may double instead."""
+PROVEN_GROWTH = 3
+"""It may add this multiple of its size once its throughput has followed an increase."""
 
 
 class Fleet(NamedTuple):
@@ -21,6 +23,8 @@ class Fleet(NamedTuple):
     """Whether the pool is short of instances because new ones fail to start."""
     slots_each: float = 0.0
     """Mean slots per instance; 0 if unknown."""
+    startup_s: float = 0.0
+    """The measured time until a new instance is ready; 0 if unknown."""
 
 
 class Bound(NamedTuple):
@@ -47,7 +51,13 @@ def scale_in_at_ms(settings: PoolScalingSettings, scale: PoolScale) -> int:
 
 
 def limit_scale_out(
-    settings: PoolScalingSettings, scale: PoolScale, fleet: Fleet, now_ms: int, wanted: int, *ceilings: Bound
+    settings: PoolScalingSettings,
+    scale: PoolScale,
+    fleet: Fleet,
+    now_ms: int,
+    wanted: int,
+    *ceilings: Bound,
+    is_proven: bool = False,
 ) -> Bound:
     """Return the largest allowed size from `scale.desired` up to `wanted`."""
     size = scale.desired
@@ -60,7 +70,8 @@ def limit_scale_out(
         bounds.append(Bound(size, Limit.SCALE_OUT_COOLDOWN))
     recent = scale.decisions_since(now_ms - 60_000)
     base = size - sum(max(0, each.after - each.before) for each in recent if each.rule != Cause.LIMITS)
-    growth = max(ADDED_PER_MINUTE_MAX, fleet.ready if settings.policy == "tracking" else 0)
+    factor = (PROVEN_GROWTH if is_proven else 1) if settings.policy == "tracking" else 0
+    growth = max(ADDED_PER_MINUTE_MAX, factor * fleet.ready)
     bounds += [Bound(base + growth, Limit.RATE), Bound(fleet.ready + growth, Limit.STARTING), *ceilings]
     return min((Bound(max(size, bound.size), bound.limit) for bound in bounds), key=lambda bound: bound.size)
 

@@ -41,6 +41,9 @@ class Limit(enum.StrEnum):
     DEMAND = "demand"
     CPU = "CPU load"
     FORECAST = "forecast"
+    SETTLING = "waiting for the last increase to take effect"
+    NO_RELIEF = "more instances do not help"
+    PROBE = "testing whether more instances help"
     BACKOFF = "replacement backoff"
 
 

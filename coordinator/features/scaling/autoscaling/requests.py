@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from statistics import fmean
 
 from coordinator.api.v1.command_pb2 import Command
@@ -10,8 +11,10 @@ from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
 from coordinator.features.scaling.autoscaling.limits import Bound, Fleet, limit_scale_out
 from coordinator.features.scaling.autoscaling.machine import not_autoscaled, require_scale
-from coordinator.features.scaling.autoscaling.model import Cause, Decision, Limit
+from coordinator.features.scaling.autoscaling.model import Cause, Decision, Limit, PoolScale
+from coordinator.features.scaling.autoscaling.relief import GROWTH_MIN, WORK_METRICS, Reading, has_helped
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
+from coordinator.features.scaling.provisioning.machine import get_pool
 from coordinator.features.scaling.provisioning.status import PoolStatus, pool_status
 from coordinator.features.tasks.catalog import INSTANCES
 
@@ -27,7 +30,8 @@ def describe_fleet(state: State, status: PoolStatus) -> Fleet:
     """Summarize a pool's instances."""
     ready, registered = (*status.ready, *status.unmanaged), INSTANCES.of(state)
     slots = [row.slots.get(status.pool, 0) for name in ready if (row := registered.get(name))]
-    return Fleet(len(ready), len(status.unmanaged), status.is_failing, fmean(slots or [0]))
+    startup_s = get_pool(state, status.pool).startup_ms / 1_000
+    return Fleet(len(ready), len(status.unmanaged), status.is_failing, fmean(slots or [0]), startup_s)
 
 
 async def commit_decision(master: Master, pool: str, revision: int, decision: Decision) -> None:
@@ -36,13 +40,38 @@ async def commit_decision(master: Master, pool: str, revision: int, decision: De
     await master.submit(Command(cause=f"autoscaler/{pool}/{revision}", scale_pool=operation), "", None)
 
 
-def plan_scale_out(settings: PoolScalingSettings, state: State, now_ms: int, reason: str) -> Decision:
+def plan_scale_out(
+    settings: PoolScalingSettings, state: State, now_ms: int, reason: str, metrics: Mapping[str, float], symptom: str
+) -> Decision:
     """Decide whether a remediation may add an instance, under the same limits and cooldown as a threshold rule.
 
+    `metrics` are the pool's, and `symptom` names the one that the instance should lower.
     If `after` equals `before`, `limit` says why. Raises Refused if the pool has no desired size.
     """
     scale, fleet = require_scale(state, settings.name), describe_fleet(state, pool_status(state, settings.name))
     wanted = scale.desired + 1
-    size, limit = limit_scale_out(settings, scale, fleet, now_ms, wanted, Bound(fleet.ready + 1, Limit.STARTING))
-    inputs = (("ready_instances", fleet.ready),)
-    return Decision(now_ms, scale.desired, size, wanted, Cause.REMEDIATION, reason, limit, inputs)
+    inputs = {name: metrics.get(name, 0) for name in (*WORK_METRICS, symptom)} | {"ready_instances": fleet.ready}
+    ceilings = [Bound(fleet.ready + 1, Limit.STARTING)]
+    if _has_not_helped(scale, inputs, symptom):
+        ceilings.append(Bound(scale.desired, Limit.NO_RELIEF))
+    size, limit = limit_scale_out(settings, scale, fleet, now_ms, wanted, *ceilings)
+    return Decision(
+        now_ms, scale.desired, size, wanted, Cause.REMEDIATION, reason, limit, tuple(sorted(inputs.items()))
+    )
+
+
+def _has_not_helped(scale: PoolScale, inputs: Mapping[str, float], symptom: str) -> bool:
+    """Judge the remediations of a symptom since the pool last shrank or was sized by hand. See relief.py."""
+
+    def read(values: Mapping[str, float]) -> Reading:
+        return Reading.from_metrics(max(1, values["ready_instances"]), values, [(values[symptom], 0)])
+
+    now = read(inputs)
+    for each in reversed(scale.decisions):
+        if each.rule == Cause.MANUAL or each.after < each.before:
+            break
+        if each.rule == Cause.REMEDIATION and symptom in (earlier := dict(each.inputs)):
+            start = read(earlier)
+            if (growth := now.size / start.size) >= GROWTH_MIN:
+                return not has_helped(start, now, growth)
+    return False

@@ -28,10 +28,7 @@ class ScalingRule:
     """Instances to add, or to remove if negative."""
 
 
-_CPU_RULES = (
-    ScalingRule("scale_out", "cpu_percent > 70", 120, 1),
-    ScalingRule("scale_out_fast", "cpu_percent > 85", 60, 3),
-)
+_FAST_RULE = ScalingRule("scale_out_fast", "cpu_percent > 85", 60, 3)
 _QUEUE_RULE = ScalingRule("scale_out_max", "queue_depth > 100", 120, 5)
 INDIRECT_RULES = (
     _QUEUE_RULE,
@@ -41,9 +38,16 @@ INDIRECT_RULES = (
 )
 """More instances may never clear these conditions, so target tracking obeys them only while it is above its target."""
 BUILT_IN_RULES = {
-    "tracking": (*_CPU_RULES, ScalingRule("memory", "memory_percent > 85"), *INDIRECT_RULES),
+    "tracking": (
+        # While the slots are at least as full as the CPU, tracking bounds both, and this rule would only fight it.
+        ScalingRule("scale_out", "cpu_percent > 70 and cpu_percent > utilization", 120, 1),
+        _FAST_RULE,
+        ScalingRule("memory", "memory_percent > 85"),
+        *INDIRECT_RULES,
+    ),
     "rules": (
-        *_CPU_RULES,
+        ScalingRule("scale_out", "cpu_percent > 70", 120, 1),
+        _FAST_RULE,
         _QUEUE_RULE,
         ScalingRule("scale_in", "cpu_percent < 30", 600, -1),
         ScalingRule("scale_in_safe", "cpu_percent < 20", 900, -2),
@@ -63,7 +67,7 @@ class PoolScalingSettings:
     instances_max: Annotated[int, Range(1, 100_000)] = 100
     """Largest size. Both limits include workers that were started by hand, which are never stopped."""
     target_percent: Annotated[float, Range(10, 95)] = 70.0
-    """Share of the slots to keep busy."""
+    """Share of the slots to keep busy. A bursty load gets more headroom."""
     window_s: Annotated[float, Range(1, 3600)] = 60.0
     """Demand is averaged over this time. Bursts are detected over a tenth of it."""
     scale_out_cooldown_s: Annotated[float, Range(0, DAY_S)] = 60.0
@@ -75,6 +79,11 @@ class PoolScalingSettings:
     disabled_rules: tuple[str, ...] = ()
     """Names of built-in rules to ignore."""
     rules: tuple[ScalingRule, ...] = ()
+
+    @property
+    def observation_s(self) -> float:
+        """How long the load is observed before a decrease."""
+        return max(self.scale_in_cooldown_s, self.window_s)
 
     def active_rules(self) -> list[ScalingRule]:
         """Return the policy's built-in rules, merged with the configured ones."""

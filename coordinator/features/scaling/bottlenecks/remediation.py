@@ -114,7 +114,8 @@ class _Planner:
         # Without this bound, a leak or another tenant of the host would grow the pool to its maximum.
         if values["demand"] < max(1, scale.desired):
             return "the pool has more instances than tasks"
-        decision = plan_scale_out(settings, self._state, self._now_ms, _reason(cause))
+        symptom = _USAGE.get(cause.signature, "queue_depth")
+        decision = plan_scale_out(settings, self._state, self._now_ms, _reason(cause), values, symptom)
         if decision.after == decision.before:
             return decision.limit
         command = self._command(SCALE_OUT, pool, f"scale pool {pool} to {decision.after} instances", _reason(cause))

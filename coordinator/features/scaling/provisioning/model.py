@@ -53,6 +53,7 @@ class Pool:
     retry_unix_ms: int = 0
     start_error: str = ""
     provisioner_error: str = ""
+    startup_ms: int = 0
 
     def to_proto(self) -> ManagedPool:
         """Encode the record."""

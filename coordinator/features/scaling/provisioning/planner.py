@@ -180,6 +180,8 @@ class _Round:
         if row.is_retiring:
             self._move(row, Phase.DRAINING, row.reason)
         elif node and node.is_serving and app and metrics and metrics.health in SERVING:
+            took_ms = max(1, self._now_ms - row.since_unix_ms)
+            self._pool = replace(self._pool, startup_ms=(3 * (self._pool.startup_ms or took_ms) + took_ms) // 4)
             self._move(row, Phase.READY)
         elif reason := self._start_problem(row):
             self._count_failure(f"{row.id}: {reason}")

@@ -85,9 +85,13 @@ class LoadMeter:
                         sample.values["oldest_wait_time"], now_ms - lane.oldest.due_ms
                     )
         self._symptoms.report(pool, machine, runnable, now_s, now_ms)
+        active = {priority for (priority, phase), count in table.class_counts.items() if phase is not None and count}
         for (metric, priority, stage), total, count, elapsed_s in self._arrivals.read(now_s) + self._events.read(now_s):
+            active.add(priority)
             for sample in affected(priority, stage):
                 sample.add_events(metric, total, count, elapsed_s)
+        if active:
+            pool.values["sla_time"] = 1_000 * min(CLASSES[priority].sla_s for priority in active)
         return PartitionSamples(
             partition=partition,
             samples=[sample.to_proto(subject) for subject, sample in samples.items()],

@@ -24,11 +24,13 @@ from coordinator.features.scaling.autoscaling.replay.simulation import (
 )
 from coordinator.features.scaling.autoscaling.replay.trace import read_trace
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
+from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, parse_priority
 
 FIELDS = {
     "instance_hours": ("INSTANCE-HOURS", ",.1f"),
     "in_band_share": ("IN BAND", ".1%"),
     "overloaded_share": ("OVERLOADED", ".2%"),
+    "sla_share": ("IN SLA", ".2%"),
     "backlog_max": ("PEAK BACKLOG", ",.0f"),
     "instances_max": ("PEAK SIZE", ","),
     "changes": ("CHANGES", ","),
@@ -49,6 +51,13 @@ CHART_FORMATS = (".png", ".svg", ".pdf")
 )
 @click.option("--column", metavar="NAME", help='The column with the load (default: "value", or the second of two).')
 @click.option("--requests", is_flag=True, help="Treat each row as one request, whatever the columns are.")
+@click.option("--time-ms", is_flag=True, help="Numeric times are milliseconds, such as offsets from the start.")
+@click.option(
+    "--priority",
+    type=click.Choice([each.name for each in CLASSES.values()]),
+    default=CLASSES[DEFAULT_PRIORITY].name,
+    help="The class of the tasks, which sets their SLA.",
+)
 @click.option("--slots", type=click.IntRange(1, 100_000), default=10, help="Slots per instance.")
 @click.option("--startup-s", type=click.IntRange(0, DAY_S), default=30, help="Time until a new instance serves.")
 @click.option("--service-s", type=click.FloatRange(0.001, DAY_S), default=2.0, help="Duration of one task.")
@@ -72,6 +81,8 @@ def simulate(
     peak: float | None,
     column: str | None,
     requests: bool,
+    time_ms: bool,
+    priority: str,
     slots: int,
     startup_s: int,
     service_s: float,
@@ -80,15 +91,16 @@ def simulate(
 ) -> None:
     """Compare scaling policies on a recorded load, without a cluster.
 
-    TRACE is a CSV file whose first column is the time. It holds a series of busy slots, as exported by `clusterctl
-    metrics query busy_slots --pool NAME --csv`, or one row per request. For a series in another unit, use --peak.
+    TRACE is a CSV file whose first column is the time, or JSON Lines with a "timestamp" or "time" field. It holds a
+    series of busy slots, as exported by `clusterctl metrics query busy_slots --pool NAME --csv`, or one row per
+    request. For a series in another unit, use --peak.
 
     "tracking" and "rules" run the real autoscaler. "hpa" is the Kubernetes formula.
 
     \b
     Examples:
       clusterctl scale simulate load.csv --peak 70 --plot load.png
-      clusterctl scale simulate requests.csv --service-s 8 --min 0
+      clusterctl scale simulate requests.jsonl --service-s 8 --priority P0
     """
     from coordinator.features.scaling.autoscaling.replay.forecasts import replay_forecasts  # Imports numpy.
 
@@ -101,7 +113,7 @@ def simulate(
             draw,  # Reports a missing extra before the long part.
         )
     settings = _choose_settings(session, pool, low, high, target)
-    trace = read_trace(path, column=column or "", is_request_log=requests, service_s=service_s)
+    trace = read_trace(path, column=column or "", is_request_log=requests, service_s=service_s, is_ms=time_ms)
     trace = trace.scaled_to(peak * slots) if peak else trace
     peak = trace.peak / slots
     session.say(
@@ -112,13 +124,14 @@ def simulate(
     for rule in settings.rules:
         if rule in settings.active_rules() and (missing := ", ".join(missing_metrics(rule))):
             echo(f"warning: the replay has no data for {missing}, which rule {rule.name} uses", err=True)
-    workload, forecasts = Workload(slots, startup_s, service_s, cpu_percent), replay_forecasts(trace, settings)
+    sla_s = CLASSES[parse_priority(priority)].sla_s
+    workload, forecasts = Workload(slots, startup_s, service_s, cpu_percent, sla_s), replay_forecasts(trace, settings)
     outcomes = {
         name: replay(trace, make_policy(name, settings), settings, workload, forecasts) for name in policies or POLICIES
     }
     session.show(
         {name: {field: getattr(outcome, field) for field in FIELDS} for name, outcome in outcomes.items()},
-        lambda: _format_outcomes(outcomes),
+        lambda: _format_outcomes(outcomes, sla_s),
     )
     if plot:
         draw(plot, path.name, trace, slots, outcomes)
@@ -140,11 +153,11 @@ def _choose_settings(
     return replace(settings, instances_min=low, instances_max=high, target_percent=target or settings.target_percent)
 
 
-def _format_outcomes(outcomes: Mapping[str, Outcome]) -> str:
+def _format_outcomes(outcomes: Mapping[str, Outcome], sla_s: float) -> str:
     columns = [Column("POLICY"), *(Column(title, right=True) for title, _ in FIELDS.values())]
     rows = [
         [name, *(format(getattr(outcome, field), style) for field, (_, style) in FIELDS.items())]
         for name, outcome in outcomes.items()
     ]
     legend = "In band: {}-{}% of the slots are busy. Overloaded: tasks wait for a slot.".format(*BAND_PERCENT)
-    return join_lines("", table(columns, rows), "", legend)
+    return join_lines("", table(columns, rows), "", legend, f"In SLA: tasks that start within {sla_s:g} s.")

@@ -8,7 +8,7 @@ from dataclasses import replace
 from itertools import takewhile
 from typing import Protocol
 
-from coordinator.features.monitoring.expression import WINDOW_S_MAX, Expression
+from coordinator.features.monitoring.expression import WINDOW_S_MAX
 from coordinator.features.scaling.autoscaling.autoscaler import Autoscaler, Observation
 from coordinator.features.scaling.autoscaling.model import PoolScale
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
@@ -39,13 +39,10 @@ class AutoscalerPolicy:
         while self._recent[-1].now_s <= seen.now_s - WINDOW_S_MAX:
             self._recent.pop()
         self._scale = self._scale or PoolScale("replay", current)
-        decision = self._autoscaler.decide(self._scale, seen._replace(evaluate=self._evaluate))
+        decision = self._autoscaler.decide(self._scale, seen._replace(window=self._window))
         if self._autoscaler.should_record(self._scale, decision, seen.now_s):
             self._scale = self._scale.apply(decision)
         return self._scale.desired
-
-    def _evaluate(self, condition: Expression) -> bool | None:
-        return condition.evaluate(self._recent[0].metrics, self._window)
 
     def _window(self, metric: str, seconds: float) -> list[float]:
         start_s = self._recent[0].now_s - seconds

@@ -8,6 +8,7 @@ the policy gets no metrics. Random queueing within a step and the time to drain 
 from __future__ import annotations
 
 import math
+from array import array
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from coordinator.features.scaling.autoscaling.limits import Fleet
 from coordinator.features.scaling.autoscaling.replay.policies import Policy
 from coordinator.features.scaling.autoscaling.replay.trace import Trace
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule
+from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
 
 STEP_S = 5.0
 BAND_PERCENT = (60, 80)
@@ -36,6 +38,7 @@ class Workload:
     service_s: float = 2.0
     cpu_percent_full: float = 100.0
     """CPU utilization of an instance whose slots are all busy."""
+    sla_s: float = CLASSES[DEFAULT_PRIORITY].sla_s
 
 
 class Point(NamedTuple):
@@ -57,6 +60,8 @@ class Outcome:
     """Share of the time with utilization within BAND_PERCENT."""
     overloaded_share: float
     """Share of the time with a backlog."""
+    sla_share: float
+    """Share of the tasks that start within the SLA, in order of arrival."""
     backlog_max: float
     instances_max: int
     changes: int
@@ -85,6 +90,7 @@ def replay(
     backlog = backlog_peak = 0.0  # In tasks.
     paid = in_band = overloaded = changes = 0
     points: list[Point] = []
+    arrived, started = array("d", [0]), array("d", [0])  # Tasks until the start of each step.
     for step in range(steps):
         now_s = step * step_s
         while starting and starting[0] <= now_s:
@@ -99,6 +105,8 @@ def replay(
         backlog = (offered - busy) * step_s / workload.service_s
         utilization = 100 * busy / slots if slots else 0.0
 
+        arrived.append(arrived[-1] + load * step_s / workload.service_s)
+        started.append(arrived[-1] - backlog)
         paid += size
         in_band += BAND_PERCENT[0] <= utilization <= BAND_PERCENT[1]
         overloaded += backlog > 0
@@ -109,7 +117,8 @@ def replay(
 
         now_s += step_s  # A policy learns about a step only after it.
         metrics = _metrics(workload, ready, load, busy, backlog) if has_data else {}
-        fleet, forecast = Fleet(ready, slots_each=workload.slots), forecasts[index] if forecasts else None
+        fleet = Fleet(ready, slots_each=workload.slots, startup_s=workload.startup_s)
+        forecast = forecasts[index] if forecasts else None
         wanted = policy.size(size, Observation(now_s, _EPOCH_MS + round(now_s * 1_000), metrics, fleet, forecast))
         if wanted != size:
             starting.extend([now_s + workload.startup_s] * (wanted - size))
@@ -117,7 +126,26 @@ def replay(
                 starting.pop()
             size, largest, changes = wanted, max(largest, wanted), changes + 1
     backlog_max = max(point.backlog for point in points)
-    return Outcome(paid * step_s / 3_600, in_band / steps, overloaded / steps, backlog_max, largest, changes, points)
+    shares = in_band / steps, overloaded / steps, _sla_share(arrived, started, workload.sla_s / step_s)
+    return Outcome(paid * step_s / 3_600, *shares, backlog_max, largest, changes, points)
+
+
+def _sla_share(arrived: Sequence[float], started: Sequence[float], sla_steps: float) -> float:
+    """Return the share of tasks that start in time, from cumulative counts. Those that never start are late."""
+    whole, fraction = int(sla_steps), sla_steps % 1
+    last, late = len(arrived) - 1, 0.0
+
+    def excess(step: int) -> float:
+        """Return how many of the tasks that arrived until a step still wait one SLA later."""
+        low, high = started[min(last, step + whole)], started[min(last, step + whole + 1)]
+        return arrived[step] - low - fraction * (high - low)
+
+    for step in range(last):
+        if arrived[step] > started[step] or arrived[step + 1] > started[step + 1]:
+            low, high = sorted((excess(step), excess(step + 1)))
+            if high > 0:
+                late += (arrived[step + 1] - arrived[step]) * (1 if low >= 0 else high / (high - low))
+    return 1 - late / arrived[last] if arrived[last] else 1.0
 
 
 def missing_metrics(rule: ScalingRule) -> list[str]:
@@ -135,6 +163,8 @@ def _metrics(workload: Workload, ready: int, load: float, busy: float, backlog: 
         "demand": busy + backlog,
         "request_rate": load / workload.service_s,
         "service_time": workload.service_s * 1_000,
+        "tasks_completed": 60 * busy / workload.service_s,
+        "sla_time": workload.sla_s * 1_000,
         "healthy_instances": ready,
         "total_instances": ready,
     }

@@ -1,12 +1,13 @@
-"""Read a recorded load from a CSV file: a time series, exported history, or a log with one row per request."""
+"""Read a recorded load from CSV or JSON Lines: a time series, exported history, or a log with one row per request."""
 
 from __future__ import annotations
 
 import csv
 import itertools
+import json
 import math
 import statistics
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -16,6 +17,7 @@ from coordinator.common.model.options import DAY_S
 
 DURATION_S_MAX = 366 * DAY_S
 REQUEST_STEP_S = 5.0
+_TIME_FIELDS = ("timestamp", "time")
 _MILLISECONDS_MIN = 1e11
 """As seconds, this would be the year 5138; as milliseconds, it is 1973."""
 
@@ -46,14 +48,19 @@ class Trace:
         return replace(self, values=[value * factor for value in self.values])
 
 
-def read_trace(path: Path, *, column: str = "", is_request_log: bool = False, service_s: float = 2.0) -> Trace:
+def read_trace(
+    path: Path, *, column: str = "", is_request_log: bool = False, service_s: float = 2.0, is_ms: bool = False
+) -> Trace:
     """Read a CSV file whose first column is the time: ISO 8601 (UTC by default), or Unix seconds or milliseconds.
+
+    A file that starts with "{" is JSON Lines. Its time is the field "timestamp" or "time", or else the first field.
 
     Args:
         column: The column with the load. The default is "value", or the second of exactly two columns. A file with
             neither is a request log, unless its times are evenly spaced.
         is_request_log: Count rows as requests, whatever the columns are.
         service_s: How long each request of a log occupies a slot.
+        is_ms: Numeric times are milliseconds, however small.
 
     Raises:
         InvalidRequest: The file is unreadable or malformed. The message names the line.
@@ -66,7 +73,7 @@ def read_trace(path: Path, *, column: str = "", is_request_log: bool = False, se
         try:
             if len(row) != len(header):
                 raise ValueError(f"expected {len(header)} columns, found {len(row)}")
-            time_s = _parse_time(row[0])
+            time_s = _parse_time(row[0], is_ms)
             if times and abs(time_s - times[0]) > DURATION_S_MAX:
                 raise ValueError(f"time {row[0]!r} is over a year from the first row; use a shorter trace")
             if index is not None:
@@ -95,6 +102,10 @@ def _read_rows(path: Path) -> tuple[list[str], list[tuple[int, list[str]]]]:
     """Return the column names, and the data rows with their line numbers. Unnamed columns are numbered from 1."""
     try:
         with path.open(encoding="utf-8-sig", errors="replace", newline="") as file:
+            is_json = file.read(1_024).lstrip().startswith("{")
+            file.seek(0)
+            if is_json:
+                return _read_json_lines(path, file)
             reader = csv.reader(file, strict=True)
             rows = [(reader.line_num, [cell.strip() for cell in row]) for row in reader if row]
     except OSError as error:
@@ -107,6 +118,26 @@ def _read_rows(path: Path) -> tuple[list[str], list[tuple[int, list[str]]]]:
     return header or [str(number + 1) for number in range(len(rows[0][1]))], rows
 
 
+def _read_json_lines(path: Path, lines: Iterable[str]) -> tuple[list[str], list[tuple[int, list[str]]]]:
+    """Return the same as `_read_rows`. The fields of the first object are the columns."""
+    header: list[str] = []
+    rows = []
+    for number, line in enumerate(lines, 1):
+        if not line.strip():
+            continue
+        try:
+            record = json.loads(line)
+        except (ValueError, RecursionError):
+            record = None
+        if not record or not isinstance(record, dict):
+            raise InvalidRequest(f"{path}:{number}: invalid JSON Lines; write one object with a time on each line")
+        header = header or sorted(record, key=lambda name: name.lower() not in _TIME_FIELDS)
+        rows.append((number, ["" if record.get(name) is None else str(record[name]) for name in header]))
+    if len(rows) < 2:
+        raise InvalidRequest(f"{path}:{rows[0][0] + 1}: a trace needs at least two rows of data")
+    return header, rows
+
+
 def _find_column(path: Path, header: list[str], column: str) -> int | None:
     names, wanted = [name.lower() for name in header], column.lower() or "value"
     if wanted in names[1:]:
@@ -116,11 +147,11 @@ def _find_column(path: Path, header: list[str], column: str) -> int | None:
     return 1 if len(header) == 2 else None
 
 
-def _parse_time(text: str) -> float:
+def _parse_time(text: str, is_ms: bool) -> float:
     try:
         if text.replace(".", "", 1).isdigit():
             number = float(text)
-            moment = datetime.fromtimestamp(number / 1_000 if number >= _MILLISECONDS_MIN else number, UTC)
+            moment = datetime.fromtimestamp(number / 1_000 if is_ms or number >= _MILLISECONDS_MIN else number, UTC)
         else:
             moment = datetime.fromisoformat(text)
     except (ValueError, OverflowError, OSError):

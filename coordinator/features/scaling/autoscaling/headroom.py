@@ -1,0 +1,62 @@
+"""Square-root staffing: keep spare slots for the bursts that arrive faster than an instance starts. Pure.
+
+    slots = mean demand + DEVIATIONS * sqrt(variance) * lead / (lead + SLA)
+
+The lead time is the measured start-up time plus the time to detect a burst. The variance is that of demand around the
+mean that was known one lead time earlier, so a slow start sees more of it. For Poisson arrivals it equals the mean,
+which gives the classic rule (Halfin and Whitt, 1981). The last factor is the part of a burst that cannot wait for new
+instances: nearly all for a class with an SLA of 0.2 s, and a tenth for one with 300 s.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import NamedTuple
+
+from coordinator.features.scaling.autoscaling.windows import PeakWindow
+
+DEVIATIONS = 2.0
+SKEW_MAX = 3.0
+"""Rises count up to this multiple of the falls. A step or a ramp has no falls, and is not a sign of further bursts."""
+PEAK_FACTOR_MAX = 1.25
+"""Never staff for more than this multiple of the highest demand in memory."""
+
+
+class Headroom(NamedTuple):
+    """The spare slots that a pool's bursts call for."""
+
+    stddev: float
+    spare: float
+    slots_max: float
+
+    def slots_for(self, mean: float) -> float:
+        """Return the slots that a mean demand needs. An idle pool needs none."""
+        return min(mean + self.spare, self.slots_max) if mean > 1e-9 else 0.0
+
+
+class BurstMeter:
+    """Measures the variance of an unbroken series of samples, forgetting them with the time constant `memory_s`."""
+
+    def __init__(self, memory_s: float, now_s: float) -> None:
+        self._memory_s = memory_s
+        self._sampled_s = now_s
+        self._means: deque[tuple[float, float]] = deque()
+        self._highest = PeakWindow(memory_s)
+        self._rises = self._falls = self._weight = 0.0
+
+    def add(self, now_s: float, demand: float, mean: float, lead_s: float, sla_s: float) -> Headroom:
+        """Add a sample of the demand and of its moving average."""
+        means = self._means
+        means.append((now_s, mean))
+        while len(means) > 1 and means[1][0] <= now_s - lead_s:
+            means.popleft()
+        error, decay = demand - means[0][1], math.exp((self._sampled_s - now_s) / self._memory_s)
+        self._sampled_s = now_s
+        self._rises = self._rises * decay + max(0.0, error) ** 2
+        self._falls = self._falls * decay + min(0.0, error) ** 2
+        self._weight = self._weight * decay + 1
+        # Only rises cause waiting. Twice their share is the variance of a symmetric load with the same rises.
+        stddev = math.sqrt(2 * min(self._rises, SKEW_MAX * self._falls) / self._weight)
+        spare = DEVIATIONS * stddev * lead_s / (lead_s + sla_s)
+        return Headroom(stddev, spare, PEAK_FACTOR_MAX * self._highest.add(now_s, demand))

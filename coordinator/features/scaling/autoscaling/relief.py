@@ -1,0 +1,162 @@
+"""Decide whether the instances that a rule added have helped, so that no rule keeps adding useless ones. Pure.
+
+Each increase is a trial. Once the pool has grown by GROWTH_MIN, the rule may add more only if, since the trial began,
+
+- the pool does more work, by at least half of its relative growth, or
+- the rule's condition has improved at a rate that will clear it.
+
+Otherwise the rule is held until one of them becomes true. The work to beat never falls, so noise cannot keep a pool
+growing. A change of the workload can look like a failed trial, so a pool that is falling behind gets two small probes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from coordinator.features.scaling.autoscaling.limits import Bound
+from coordinator.features.scaling.autoscaling.model import Limit
+
+GROWTH_MIN = 1.2
+"""The effect of a smaller increase is lost in the noise."""
+EFFICIENCY_MIN = 0.5
+PROBE_AFTER_WINDOWS = (2, 15)
+"""How long a rule is held before each probe, in multiples of `window_s`."""
+PROBE_GROWTH = 4 / 3
+LONG_TASK_MS = 20_000
+WORK_METRICS = ("busy_slots", "throttled_slots", "service_time", "tasks_completed")
+"""A decision records these, so that it can be judged later."""
+
+
+class Reading(NamedTuple):
+    """What a pool achieves at one size."""
+
+    size: float
+    """Ready instances for a threshold rule. Target tracking uses busy slots, which idle headroom does not dilute."""
+    busy: float
+    service_ms: float
+    """0 if no attempt has ended recently."""
+    completed_per_min: float
+    sides: Sequence[tuple[float, float] | None] = ()
+    """See `Expression.sides`."""
+
+    @classmethod
+    def from_metrics(
+        cls, size: float, metrics: Mapping[str, float], sides: Sequence[tuple[float, float] | None] = ()
+    ) -> Reading:
+        """Read a pool's metrics, or the inputs of a recorded decision."""
+        busy = max(0.0, metrics.get("busy_slots", 0) - metrics.get("throttled_slots", 0))
+        return cls(size, busy, metrics.get("service_time", 0), metrics.get("tasks_completed", 0), sides)
+
+
+def work_ratio(before: Reading, after: Reading) -> float:
+    """Return the factor by which throughput has changed.
+
+    Little's law (busy slots / service time) shows a change at once, where a count of completions takes a minute.
+    """
+    ratio = after.busy / max(1.0, before.busy)
+    if before.service_ms and after.service_ms:
+        ratio *= before.service_ms / after.service_ms
+    if before.service_ms >= LONG_TASK_MS and before.completed_per_min:
+        # The short ones among long tasks end first, so their measured service time rises for a while.
+        ratio = max(ratio, after.completed_per_min / before.completed_per_min)
+    return ratio
+
+
+def has_helped(before: Reading, after: Reading, growth: float) -> bool:
+    """Return whether growing by the factor `growth` raised the throughput or eased the condition."""
+    return work_ratio(before, after) >= _gain_needed(growth) or _has_eased(before, after, growth)
+
+
+def _gain_needed(growth: float) -> float:
+    return 1 + EFFICIENCY_MIN * (growth - 1)
+
+
+def _has_eased(before: Reading, after: Reading, growth: float) -> bool:
+    for old, new in zip(before.sides, after.sides, strict=True):
+        if old and new:
+            (high, low), (new_high, new_low) = old, new
+            # A value of the form fixed + shared / instances gets below a threshold exactly if this product falls.
+            if (new_high - new_low) * growth < high - low:
+                return True
+            fall, rise = high / new_high if new_high > 0 else 1, new_low / low if low > 0 else 1
+            if fall * rise >= _gain_needed(growth):
+                return True
+    return False
+
+
+class Trial:
+    """The increases of one rule, from the first until its condition has cleared."""
+
+    def __init__(self, start: Reading, window_s: float, *, is_tracking: bool, size_max: float = 0) -> None:
+        self._start = start
+        self._window_s = window_s
+        self._is_tracking = is_tracking
+        self._size_max = size_max
+        """Kept when useless instances are removed, which must not start the same trial again."""
+        self._held_since_s = math.inf
+        self._probes = 0
+        self._next: tuple[Reading, int] | None = None
+        """The start and probe count that follow if the increase that `limit` has just allowed takes place."""
+        self.is_proven = False
+        """Whether the latest verdict found that the pool scales."""
+
+    def limit(self, now_s: float, now: Reading, desired: int, *, is_behind: bool, steady_s: float) -> Bound | None:
+        """Return the ceiling for the rule's next increase, if any.
+
+        Args:
+            is_behind: Tasks wait, or arrive faster than they end.
+            steady_s: The time since an instance last became ready.
+        """
+        start, self._next, self.is_proven = self._start, None, False
+        self._size_max = max(self._size_max, now.size)
+        growth = (now.size if self._is_tracking else self._size_max) / start.size
+        is_settled = steady_s >= self._window_s + now.service_ms / 1_000
+        if self._is_tracking and not self._probes and self._is_new_workload(now, growth, is_behind):
+            self._next, self.is_proven = (now, 0), 0 < now.service_ms <= GROWTH_MIN * start.service_ms
+        elif growth >= GROWTH_MIN:
+            # The service time lags, which flatters a step as small as a probe.
+            if not has_helped(start, now, growth) or (self._probes and not is_settled):
+                return self._hold(now_s, now, desired, is_behind, is_settled)
+            best = now if work_ratio(start, now) >= 1 else start._replace(size=now.size, sides=now.sides)
+            self._next, self.is_proven = (best, 0), True
+        elif self._probes and not is_settled:
+            return Bound(desired, Limit.SETTLING)
+        self._held_since_s = math.inf
+        return None
+
+    def on_increase(self) -> None:
+        """Note that the pool grows, after `limit` allowed it."""
+        if self._next:
+            self._start, self._probes = self._next
+            self._size_max, self._held_since_s, self._next = 0, math.inf, None
+
+    def describe(self, now: Reading) -> str:
+        """Return the evidence against the rule."""
+        start = self._start
+        if self._is_tracking:
+            return (
+                f"running {now.size:.0f} tasks at once instead of {start.size:.0f} only made them slower "
+                f"({start.service_ms / 1_000:.3g} s, now {now.service_ms / 1_000:.3g} s), so look for a shared bottleneck"
+            )
+        return (
+            f"growing from {start.size:.0f} to {self._size_max:.0f} instances changed neither this nor the throughput"
+        )
+
+    def _is_new_workload(self, now: Reading, growth: float, is_behind: bool) -> bool:
+        """Return whether the start says nothing about the present. Contention cannot slow tasks by growth squared."""
+        start = self._start
+        if not (is_behind and start.service_ms and now.service_ms) or growth < 1:
+            return True
+        return self._held_since_s == math.inf and now.service_ms > start.service_ms * max(2.0, growth) ** 2
+
+    def _hold(self, now_s: float, now: Reading, desired: int, is_behind: bool, is_settled: bool) -> Bound:
+        self._held_since_s = min(self._held_since_s, now_s)
+        if not is_settled:
+            return Bound(desired, Limit.SETTLING)
+        waits = PROBE_AFTER_WINDOWS[self._probes :]
+        if is_behind and waits and now_s - self._held_since_s >= waits[0] * self._window_s:
+            self._next = now, self._probes + 1
+            return Bound(math.ceil(desired * PROBE_GROWTH), Limit.PROBE)
+        return Bound(desired, Limit.NO_RELIEF)

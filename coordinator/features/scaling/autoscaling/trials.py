@@ -1,0 +1,124 @@
+"""Keep the trials of one pool's rules: feed them smoothed readings, end them, and restore them after a failover."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+
+from coordinator.features.monitoring.expression import Expression, Window
+from coordinator.features.monitoring.registry import METRICS
+from coordinator.features.scaling.autoscaling.limits import Bound
+from coordinator.features.scaling.autoscaling.model import Cause, Limit, PoolScale
+from coordinator.features.scaling.autoscaling.relief import Reading, Trial
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
+from coordinator.features.scaling.autoscaling.windows import MeanWindow
+
+TASKS_PER_INSTANCE_MIN = 0.5
+"""With fewer, the use of CPU or memory does not come from tasks that another instance could take."""
+KEEPING_UP_SHARE = 0.95
+TRACKING_MEMORY_FACTOR = 3
+"""A slow climb asks for instances only now and then, so the trial of target tracking outlasts those of the rules."""
+
+
+class Trials:
+    """One trial per threshold rule, and one shared by target tracking and the forecast. See relief.py."""
+
+    def __init__(self, settings: PoolScalingSettings, conditions: Mapping[str, Expression]) -> None:
+        self._window_s = settings.window_s
+        self._memory_s = settings.observation_s
+        self._conditions = conditions
+        self._about_resources = {
+            name for name, each in conditions.items() if any(METRICS[one].source == "system" for one in each.metrics)
+        }
+        self._trials: dict[str, Trial] = {}
+        self._wanted_s: dict[str, float] = {}
+        self._sides: dict[str, list[tuple[float, float] | None]] = {}
+        self._side_means = defaultdict[tuple[str, int, int], MeanWindow](lambda: MeanWindow(self._window_s / 4))
+        self._busy, self._arrivals = MeanWindow(self._window_s / 10), MeanWindow(self._window_s)
+        self._now_s, self._grown_s, self._ready, self._is_behind = 0.0, -math.inf, 0, False
+        self._work = Reading(0, 0, 0, 0)
+        self._revision: int | None = None
+
+    def follow(self, scale: PoolScale, now_s: float) -> None:
+        """Restore the holds that an earlier leader recorded. A size that an operator sets ends all trials."""
+        if self._revision is None:
+            self._restore(scale, now_s)
+        elif self._revision != scale.revision and scale.decisions and scale.decisions[-1].rule == Cause.MANUAL:
+            self._trials.clear()
+        self._revision = scale.revision
+
+    def observe(
+        self, now_s: float, ready: int, metrics: Mapping[str, float], window: Window | None, true_rules: Iterable[str]
+    ) -> None:
+        """Take a sample. `true_rules` are those whose condition holds."""
+        self._grown_s = now_s if ready > self._ready else self._grown_s
+        self._now_s, self._ready = now_s, ready
+        work = Reading.from_metrics(ready, metrics)
+        self._work = work._replace(busy=self._busy.add(now_s, work.busy))
+        arrivals_per_min = 60 * self._arrivals.add(now_s, metrics.get("request_rate", 0))
+        self._is_behind = metrics["queue_depth"] > 0 or work.completed_per_min < KEEPING_UP_SHARE * arrivals_per_min
+        for name in true_rules:
+            self._wanted_s[name], means = now_s, self._side_means
+            self._sides[name] = [
+                pair and (means[name, index, 0].add(now_s, pair[0]), means[name, index, 1].add(now_s, pair[1]))
+                for index, pair in enumerate(self._conditions[name].sides(metrics, window))
+            ]
+        for name in list(self._trials):
+            factor = TRACKING_MEMORY_FACTOR if name == Cause.TRACKING else 1
+            if now_s - self._wanted_s[name] > factor * self._memory_s:
+                del self._trials[name]
+
+    def limit(self, rule: str, desired: int, demand: float) -> tuple[Bound | None, str]:
+        """Return the ceiling for an increase by a rule, if any, and the evidence if the rule is useless."""
+        name = self._key(rule)
+        self._wanted_s[name] = self._now_s
+        if name in self._about_resources and demand < TASKS_PER_INSTANCE_MIN * self._ready:
+            return Bound(desired, Limit.NO_RELIEF), "the instances are mostly idle, so more would not change this"
+        if (trial := self._trials.get(name)) is None:
+            return None, ""
+        now, steady_s = self._reading(name), self._now_s - self._grown_s
+        bound = trial.limit(self._now_s, now, desired, is_behind=self._is_behind, steady_s=steady_s)
+        return bound, trial.describe(now) if bound and bound.limit == Limit.NO_RELIEF else ""
+
+    def is_proven(self, rule: str) -> bool:
+        """Return whether the latest call of `limit` found that the pool's throughput follows target tracking."""
+        name = self._key(rule)
+        return name == Cause.TRACKING and name in self._trials and self._trials[name].is_proven
+
+    def on_increase(self, rule: str) -> None:
+        """Note that the pool grows as a rule has asked."""
+        name = self._key(rule)
+        if name in self._trials:
+            self._trials[name].on_increase()
+        elif (start := self._reading(name)).size:
+            self._trials[name] = Trial(start, self._window_s, is_tracking=name == Cause.TRACKING)
+
+    def _key(self, rule: str) -> str:
+        return rule if rule in self._conditions else Cause.TRACKING
+
+    def _reading(self, name: str) -> Reading:
+        work = self._work
+        return (
+            work._replace(size=max(1, work.busy)) if name == Cause.TRACKING else work._replace(sides=self._sides[name])
+        )
+
+    def _restore(self, scale: PoolScale, now_s: float) -> None:
+        increases = {}
+        for each in scale.decisions:
+            if each.rule == Cause.MANUAL:
+                increases.clear()
+                self._trials.clear()
+            elif each.rule in self._conditions or each.rule in (Cause.TRACKING, Cause.BURST, Cause.PREDICTIVE):
+                name = self._key(each.rule)
+                if each.after > each.before:
+                    increases[name] = each
+                    self._trials.pop(name, None)
+                elif each.limit == Limit.NO_RELIEF and (last := increases.get(name)):
+                    inputs, is_tracking = dict(last.inputs), name == Cause.TRACKING
+                    size = max(1, inputs.get("busy_slots" if is_tracking else "ready_instances", 0))
+                    start = Reading.from_metrics(
+                        size, inputs, () if is_tracking else self._conditions[name].sides(inputs)
+                    )
+                    self._trials[name] = Trial(start, self._window_s, is_tracking=is_tracking, size_max=last.after)
+                    self._wanted_s[name] = now_s
