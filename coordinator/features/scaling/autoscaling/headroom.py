@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from coordinator.features.scaling.autoscaling.windows import PeakWindow
 
-DEVIATIONS = 2.0
+DEVIATIONS = 2.1
 SKEW_MAX = 3.0
 """Rises count up to this multiple of the falls. A step or a ramp has no falls, and is not a sign of further bursts."""
 PEAK_FACTOR_MAX = 1.25

@@ -136,13 +136,12 @@ class Trial:
         """Return the evidence against the rule."""
         start = self._start
         if self._is_tracking:
+            times = f"{start.service_ms / 1_000:.3g} s, now {now.service_ms / 1_000:.3g} s"
             return (
-                f"running {now.size:.0f} tasks at once instead of {start.size:.0f} only made them slower "
-                f"({start.service_ms / 1_000:.3g} s, now {now.service_ms / 1_000:.3g} s), so look for a shared bottleneck"
+                f"running {now.size:.0f} tasks at once instead of {start.size:.0f} only made them slower ({times}), "
+                "so look for a shared bottleneck"
             )
-        return (
-            f"growing from {start.size:.0f} to {self._size_max:.0f} instances changed neither this nor the throughput"
-        )
+        return f"growing from {start.size:.0f} to {self._size_max:.0f} instances did not ease it or add throughput"
 
     def _is_new_workload(self, now: Reading, growth: float, is_behind: bool) -> bool:
         """Return whether the start says nothing about the present. Contention cannot slow tasks by growth squared."""

@@ -108,6 +108,8 @@ def test_a_pool_scales_to_zero_and_back(tmp_path: Path, capsys: pytest.CaptureFi
         assert [each.after for each in pool.history() if each.after != each.before] == [0, 1]
         assert "0 -> 1 (activation" in cli("scale history")
         assert "queue_depth=1" in cli("scale history gpt")
+        measured = {"startup_s", "demand_stddev", "sla_time", "throttled_slots"}
+        pool.wait("the policy has its inputs", lambda now: measured <= {each.name for each in now.decision.inputs})
         cli("scale pause gpt")
         assert "gpt (paused)" in cli("scale status")
         assert "paused" in cli("scale set gpt 1")

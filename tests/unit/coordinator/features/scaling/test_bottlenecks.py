@@ -158,11 +158,26 @@ def test_scale_out_happens_once_per_cooldown(subject: Subject, values: dict[str,
     for action in fleet.wait(40):
         assert "cooldown" in fleet.refuse(remediate=action).message
     fleet.join("w3")
+    fleet.data[POOL]["busy_slots"] = 30
     fleet.fail_over()
     assert not fleet.wait(280)
     assert fleet.desired() == 3
     fleet.wait(20)
     assert fleet.desired() == 4
+
+
+@pytest.mark.parametrize(("subject", "values"), [(POOL, GPT), (W1, MEMORY), (W1, CPU)])
+def test_a_scale_out_that_did_not_help_is_not_repeated(subject: Subject, values: dict[str, float]) -> None:
+    """Neither the symptom nor the throughput has changed with the third instance."""
+    fleet = Fleet()
+    fleet.data[POOL] |= {"busy_slots": 20, "cpu_percent": 96, "memory_percent": 91}
+    fleet.data[subject] |= values
+    fleet.wait(40)
+    fleet.join("w3")
+    fleet.fail_over()
+    fleet.wait(900)
+    assert fleet.desired() == 3
+    assert "scale out gpt: more instances do not help" in fleet.found[0].withheld
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ def test_scale_out_rules(policy: str, metric: str, threshold: int, change: tuple
     """Each rule acts after its duration, only above its threshold, and records its metric."""
     for value, expected in ((threshold, []), (threshold + 1, [change])):
         pool = ScaledPool(10, policy=policy)
-        decision = pool.run(change[0] + 1, 72, service_time=10, **{metric: value})
+        decision = pool.run(change[0] + 1, 72, service_time=10, utilization=70, **{metric: value})
         assert pool.changes == expected
     assert (metric, threshold + 1) in decision.inputs
 
@@ -83,12 +83,19 @@ def test_tracking_follows_a_step_up_and_down() -> None:
     assert pool.scale.desired == 2
 
 
-@pytest.mark.parametrize(("load", "size"), [(330, 50), (370, 50), (385, 55), (315, 45)])
+@pytest.mark.parametrize(("load", "size"), [(330, 50), (390, 50), (399, 57), (315, 50), (308, 44)])
 def test_tracking_ignores_small_deviations(load: int, size: int) -> None:
-    """The size changes only outside 65-75% utilization."""
+    """The size changes only outside 62-79% utilization."""
     pool = ScaledPool(50)
     pool.run(700, load)
     assert pool.scale.desired == size
+
+
+def test_cpu_that_follows_the_slots_is_left_to_tracking() -> None:
+    """At 75% of both, the CPU rule would add an instance that tracking does not want."""
+    pool = ScaledPool(10)
+    pool.run(600, 75, cpu_percent=75)
+    assert pool.changes == []
 
 
 def test_a_backlog_of_short_tasks_needs_few_instances() -> None:
@@ -151,7 +158,7 @@ def test_instances_that_never_report_cause_no_climb(policy: str, is_failing: boo
     """A condition that persists because starts crash or hang is answered once."""
     pool = ScaledPool(3, policy=policy)
     pool.fleet = Fleet(2, is_failing=is_failing)
-    pool.run(3_600, 16, cpu_percent=80)
+    pool.run(3_600, 16, cpu_percent=81)
     assert [(each.after, each.limit) for each in pool.scale.decisions] == [(3, limit)]
 
 

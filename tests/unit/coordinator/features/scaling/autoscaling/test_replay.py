@@ -26,6 +26,7 @@ def path(tmp_path: Path) -> Path:
     "text",
     [
         "timestamp,gpt\n0,1\n60,2\n180,4\n",
+        '{"value": 1, "time": 0}\n\n{"time": 60, "value": 2}\n{"time": 120}\n{"time": 180, "value": 4}',
         "0,1\n60,2\n120,\n\n180,4",
         "time,load\n1700000000000,1\n1700000060000,2\n1700000180000,4\n",
         '\ufeff"Time","Value",Label\r\n2025-01-01T00:00Z,"1",0\r\n2025-01-01 00:01,2,0\r\n2025-01-01T01:03+01:00,4,0',
@@ -43,6 +44,8 @@ def test_a_request_log_keeps_its_work(path: Path) -> None:
     """Each request occupies one slot for the service time. Rows need not be sorted."""
     path.write_text("time,user,tokens\n2.5,ann,7\n0,bob,9\n2.5,ann,1\n")
     assert read_trace(path, service_s=10).values == [2, 3, 1]
+    path.write_text("".join(f'{{"ids": [1], "n": 2, "time": {at_ms}}}\n' for at_ms in (2_500, 0, 2_500)))
+    assert read_trace(path, service_s=10, is_ms=True).values == [2, 3, 1]
 
 
 @pytest.mark.parametrize(
@@ -51,6 +54,8 @@ def test_a_request_log_keeps_its_work(path: Path) -> None:
         ("", "1: a trace needs at least two rows"),
         ("t,v\n0,1\n\nnoon,2\n", "4: invalid time 'noon'"),
         *((f"t,v\n0,1\n60,{value}\n", "3: invalid load") for value in ("many", "-1", "inf")),
+        *(('{"time": 0}\n' + line, "2: invalid JSON Lines") for line in ("{", "[1]")),
+        ('{"time": 0}\n{"user": "ann"}', "2: invalid time ''"),
         ("t,v\n0,1\n60\n", "3: expected 2 columns"),
         ('t,v\n0,1\n60,"2', "3: invalid CSV"),
         ("t,v\n60,1\n0,1\n", "3: time '0' does not increase"),
@@ -79,6 +84,8 @@ def test_the_model_matches_a_hand_calculation() -> None:
     assert outcome.backlog_max == 5 * 35
     assert outcome.instance_hours * 3_600 == pytest.approx(200 + 95)
     assert (outcome.in_band_share, outcome.overloaded_share) == (130 / 200, 65 / 200)
+    # A task waits over 2 s behind more than 20 others, and later 40: from second 4 to second 62 of the overload.
+    assert outcome.sla_share == pytest.approx(1 - 58 * 15 / 2_200, abs=0.002)
 
 
 def test_hpa_has_its_tolerance_and_stabilization() -> None:
@@ -117,7 +124,7 @@ def test_simulate_compares_policies_and_draws(path: Path, capsys: pytest.Capture
     outcomes = json.loads(capsys.readouterr().out)
     assert {name: each["instances_max"] for name, each in outcomes.items()} == dict.fromkeys(POLICIES, 9)
     assert main.run([*command, "--policy", "rules", "--plot", str(chart)]) == 0
-    assert "INSTANCE-HOURS" in capsys.readouterr().out
+    assert "IN SLA" in capsys.readouterr().out
     assert "rules: " in chart.read_text()
 
 
