@@ -20,6 +20,8 @@ from coordinator.features.scaling.autoscaling.model import Limit
 
 GROWTH_MIN = 1.2
 """The effect of a smaller increase is lost in the noise."""
+TRACKING_GROWTH_MIN = 1.5
+"""Holding target tracking makes tasks wait, so it takes more evidence."""
 EFFICIENCY_MIN = 0.5
 PROBE_AFTER_WINDOWS = (2, 15)
 """How long a rule is held before each probe, in multiples of `window_s`."""
@@ -115,7 +117,7 @@ class Trial:
         is_settled = steady_s >= self._window_s + now.service_ms / 1_000
         if self._is_tracking and not self._probes and self._is_new_workload(now, growth, is_behind):
             self._next, self.is_proven = (now, 0), 0 < now.service_ms <= GROWTH_MIN * start.service_ms
-        elif growth >= GROWTH_MIN:
+        elif growth >= (TRACKING_GROWTH_MIN if self._is_tracking and not self._probes else GROWTH_MIN):
             # The service time lags, which flatters a step as small as a probe.
             if not has_helped(start, now, growth) or (self._probes and not is_settled):
                 return self._hold(now_s, now, desired, is_behind, is_settled)

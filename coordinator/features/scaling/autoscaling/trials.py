@@ -17,8 +17,8 @@ from coordinator.features.scaling.autoscaling.windows import MeanWindow
 TASKS_PER_INSTANCE_MIN = 0.5
 """With fewer, the use of CPU or memory does not come from tasks that another instance could take."""
 KEEPING_UP_SHARE = 0.95
-TRACKING_MEMORY_FACTOR = 3
-"""A slow climb asks for instances only now and then, so the trial of target tracking outlasts those of the rules."""
+CATCH_UP_WINDOWS = 2
+"""The trial of target tracking ends once the pool has mostly kept up for this many times `window_s`."""
 
 
 class Trials:
@@ -32,11 +32,14 @@ class Trials:
             name for name, each in conditions.items() if any(METRICS[one].source == "system" for one in each.metrics)
         }
         self._trials: dict[str, Trial] = {}
-        self._wanted_s: dict[str, float] = {}
+        self._true_s: dict[str, float] = {}
         self._sides: dict[str, list[tuple[float, float] | None]] = {}
         self._side_means = defaultdict[tuple[str, int, int], MeanWindow](lambda: MeanWindow(self._window_s / 4))
         self._busy, self._arrivals = MeanWindow(self._window_s / 10), MeanWindow(self._window_s)
         self._now_s, self._grown_s, self._ready, self._is_behind = 0.0, -math.inf, 0, False
+        self._behind = MeanWindow(CATCH_UP_WINDOWS * self._window_s)
+        self._tracked_s = 0.0
+        self._has_caught_up = False
         self._work = Reading(0, 0, 0, 0)
         self._revision: int | None = None
 
@@ -57,22 +60,25 @@ class Trials:
         work = Reading.from_metrics(ready, metrics)
         self._work = work._replace(busy=self._busy.add(now_s, work.busy))
         arrivals_per_min = 60 * self._arrivals.add(now_s, metrics.get("request_rate", 0))
-        self._is_behind = metrics["queue_depth"] > 0 or work.completed_per_min < KEEPING_UP_SHARE * arrivals_per_min
+        is_behind = metrics["queue_depth"] > 0 or work.completed_per_min < KEEPING_UP_SHARE * arrivals_per_min
+        self._is_behind = self._behind.add(now_s, is_behind) > 0.5 or is_behind
         for name in true_rules:
-            self._wanted_s[name], means = now_s, self._side_means
+            self._true_s[name], means = now_s, self._side_means
             self._sides[name] = [
                 pair and (means[name, index, 0].add(now_s, pair[0]), means[name, index, 1].add(now_s, pair[1]))
                 for index, pair in enumerate(self._conditions[name].sides(metrics, window))
             ]
         for name in list(self._trials):
-            factor = TRACKING_MEMORY_FACTOR if name == Cause.TRACKING else 1
-            if now_s - self._wanted_s[name] > factor * self._memory_s:
+            if name != Cause.TRACKING:
+                if now_s - self._true_s[name] > self._memory_s:
+                    del self._trials[name]
+            elif not self._is_behind and now_s - self._tracked_s >= CATCH_UP_WINDOWS * self._window_s:
                 del self._trials[name]
+                self._has_caught_up = True
 
     def limit(self, rule: str, desired: int, demand: float) -> tuple[Bound | None, str]:
         """Return the ceiling for an increase by a rule, if any, and the evidence if the rule is useless."""
         name = self._key(rule)
-        self._wanted_s[name] = self._now_s
         if name in self._about_resources and demand < TASKS_PER_INSTANCE_MIN * self._ready:
             return Bound(desired, Limit.NO_RELIEF), "the instances are mostly idle, so more would not change this"
         if (trial := self._trials.get(name)) is None:
@@ -82,13 +88,15 @@ class Trials:
         return bound, trial.describe(now) if bound and bound.limit == Limit.NO_RELIEF else ""
 
     def is_proven(self, rule: str) -> bool:
-        """Return whether the latest call of `limit` found that the pool's throughput follows target tracking."""
-        name = self._key(rule)
-        return name == Cause.TRACKING and name in self._trials and self._trials[name].is_proven
+        """Return whether the rule is target tracking, and its last increase helped. Call `limit` first."""
+        trial = self._trials.get(Cause.TRACKING)
+        return self._key(rule) == Cause.TRACKING and (trial.is_proven if trial else self._has_caught_up)
 
     def on_increase(self, rule: str) -> None:
         """Note that the pool grows as a rule has asked."""
         name = self._key(rule)
+        if name == Cause.TRACKING:
+            self._tracked_s = self._now_s
         if name in self._trials:
             self._trials[name].on_increase()
         elif (start := self._reading(name)).size:
@@ -121,4 +129,4 @@ class Trials:
                         size, inputs, () if is_tracking else self._conditions[name].sides(inputs)
                     )
                     self._trials[name] = Trial(start, self._window_s, is_tracking=is_tracking, size_max=last.after)
-                    self._wanted_s[name] = now_s
+                    self._true_s[name] = self._tracked_s = now_s

@@ -63,6 +63,12 @@ def test_a_long_retry_after_is_an_outage_also_for_the_next_dispatcher(pool: Pool
         pool.restart()
 
 
+def test_the_pool_reports_the_sla_of_its_tasks(pool: Pool) -> None:
+    pool.submit()
+    pool.pass_time(1)
+    pool.leader.check(WORK, sla_time=2_000)
+
+
 def test_a_retry_is_not_demand_and_a_long_one_is_no_outage(pool: Pool) -> None:
     pool.submit()
     pool.refuse(1)

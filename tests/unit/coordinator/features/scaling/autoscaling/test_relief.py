@@ -114,6 +114,13 @@ def test_a_provider_that_became_slower_still_gets_instances() -> None:
     assert pool.scale.desired == 100
 
 
+def test_slower_tasks_after_a_calm_period_get_instances_at_once() -> None:
+    """An increase that let the pool catch up says nothing against the next."""
+    pool = ScaledPool(1, step_s=5)
+    pool.run(300, 20, service_time=1_000)
+    assert pool.run(10, 60, service_time=3_000).after > 3
+
+
 def test_a_hanging_provider_gets_no_instances() -> None:
     """Every new slot would only hold another unanswered call."""
     pool = ScaledPool(2, step_s=5)

@@ -18,6 +18,7 @@ from coordinator.common.model.errors import OutcomeUnknown
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.features.auth.enrolment.machine import JOIN_TOKENS
 from coordinator.features.scaling.provisioning.driver import Reconciler
+from coordinator.features.scaling.provisioning.machine import get_pool
 from coordinator.features.scaling.provisioning.planner import Observation, Plan, PoolPlanner
 from coordinator.features.scaling.provisioning.status import PoolStatus, pool_status, problems
 from tests.support.drivers.machine import MachineDriver
@@ -77,6 +78,16 @@ class Fleet(MachineDriver):
                     assert (metrics.running_tasks, metrics.accepts_tasks) == (0, False), f"{name} was interrupted"
                     del self.metrics[name]
                 metrics.accepts_tasks = not node.drain_requested
+
+
+def test_the_start_up_time_is_measured() -> None:
+    """An instance that takes 40 s longer than the first raises the average by a quarter of that."""
+    fleet = Fleet(1)
+    first_ms, fleet.outcome = get_pool(fleet.state, "gpt").startup_ms, "hang"
+    fleet.converge(2, 41)
+    fleet.boot(fleet.started[-1])
+    fleet.converge(2)
+    assert get_pool(fleet.state, "gpt").startup_ms == first_ms + 10_000
 
 
 def test_five_shrink_to_three_while_two_are_busy() -> None:
