@@ -133,9 +133,9 @@ class Autoscaler:
         self._sampled_s = now_s
         self._slots = seen.fleet.slots_each or self._slots
         demand = self._tracker.add(now_s, metrics, seen.fleet.startup_s)
-        is_above_target = self._instances_for(demand.stable) > seen.fleet.ready
+        is_short = self._instances_for(demand.stable) > seen.fleet.ready and not self._trials.is_tracking_in_doubt
         for name, condition in self._conditions.items():
-            applies = is_above_target or name not in self._indirect
+            applies = is_short or name not in self._indirect
             if applies and condition.evaluate(metrics, seen.window):
                 self._true_since_s.setdefault(name, now_s)
             else:

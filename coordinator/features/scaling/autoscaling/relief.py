@@ -23,6 +23,8 @@ GROWTH_MIN = 1.2
 TRACKING_GROWTH_MIN = 1.5
 """Holding target tracking makes tasks wait, so it takes more evidence."""
 EFFICIENCY_MIN = 0.5
+RELEASE_GROWTH = 2.0
+"""A failed trial is judged again every second, so it needs the evidence of this much growth to outweigh chance."""
 PROBE_AFTER_WINDOWS = (2, 15)
 """How long a rule is held before each probe, in multiples of `window_s`."""
 PROBE_GROWTH = 4 / 3
@@ -98,11 +100,17 @@ class Trial:
         self._size_max = size_max
         """Kept when useless instances are removed, which must not start the same trial again."""
         self._held_since_s = math.inf
+        self._has_failed = size_max > 0
         self._probes = 0
         self._next: tuple[Reading, int] | None = None
         """The start and probe count that follow if the increase that `limit` has just allowed takes place."""
         self.is_proven = False
         """Whether the latest verdict found that the pool scales."""
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether the rule is held or probing."""
+        return self._probes > 0 or self._held_since_s < math.inf
 
     def limit(self, now_s: float, now: Reading, desired: int, *, is_behind: bool, steady_s: float) -> Bound | None:
         """Return the ceiling for the rule's next increase, if any.
@@ -118,6 +126,7 @@ class Trial:
         if self._is_tracking and not self._probes and self._is_new_workload(now, growth, is_behind):
             self._next, self.is_proven = (now, 0), 0 < now.service_ms <= GROWTH_MIN * start.service_ms
         elif growth >= (TRACKING_GROWTH_MIN if self._is_tracking and not self._probes else GROWTH_MIN):
+            growth = max(growth, RELEASE_GROWTH) if self._has_failed else growth
             # The service time lags, which flatters a step as small as a probe.
             if not has_helped(start, now, growth) or (self._probes and not is_settled):
                 return self._hold(now_s, now, desired, is_behind, is_settled)
@@ -133,6 +142,7 @@ class Trial:
         if self._next:
             self._start, self._probes = self._next
             self._size_max, self._held_since_s, self._next = 0, math.inf, None
+            self._has_failed = False
 
     def describe(self, now: Reading) -> str:
         """Return the evidence against the rule."""
@@ -156,6 +166,7 @@ class Trial:
         self._held_since_s = min(self._held_since_s, now_s)
         if not is_settled:
             return Bound(desired, Limit.SETTLING)
+        self._has_failed = True
         waits = PROBE_AFTER_WINDOWS[self._probes :]
         if is_behind and waits and now_s - self._held_since_s >= waits[0] * self._window_s:
             self._next = now, self._probes + 1

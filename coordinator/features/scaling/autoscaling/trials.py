@@ -34,13 +34,14 @@ class Trials:
         self._trials: dict[str, Trial] = {}
         self._true_s: dict[str, float] = {}
         self._sides: dict[str, list[tuple[float, float] | None]] = {}
-        self._side_means = defaultdict[tuple[str, int, int], MeanWindow](lambda: MeanWindow(self._window_s / 4))
+        self._side_means = defaultdict[tuple[str, int, int], MeanWindow](lambda: MeanWindow(self._window_s))
         self._busy, self._arrivals = MeanWindow(self._window_s / 10), MeanWindow(self._window_s)
         self._now_s, self._grown_s, self._ready, self._is_behind = 0.0, -math.inf, 0, False
+        self._mean_busy = MeanWindow(self._window_s / 2)
         self._behind = MeanWindow(CATCH_UP_WINDOWS * self._window_s)
         self._tracked_s = 0.0
         self._has_caught_up = False
-        self._work = Reading(0, 0, 0, 0)
+        self._work = self._mean_work = Reading(0, 0, 0, 0)
         self._revision: int | None = None
 
     def follow(self, scale: PoolScale, now_s: float) -> None:
@@ -59,6 +60,7 @@ class Trials:
         self._now_s, self._ready = now_s, ready
         work = Reading.from_metrics(ready, metrics)
         self._work = work._replace(busy=self._busy.add(now_s, work.busy))
+        self._mean_work = work._replace(busy=self._mean_busy.add(now_s, work.busy))
         arrivals_per_min = 60 * self._arrivals.add(now_s, metrics.get("request_rate", 0))
         is_behind = metrics["queue_depth"] > 0 or work.completed_per_min < KEEPING_UP_SHARE * arrivals_per_min
         self._is_behind = self._behind.add(now_s, is_behind) > 0.5 or is_behind
@@ -87,6 +89,11 @@ class Trials:
         bound = trial.limit(self._now_s, now, desired, is_behind=self._is_behind, steady_s=steady_s)
         return bound, trial.describe(now) if bound and bound.limit == Limit.NO_RELIEF else ""
 
+    @property
+    def is_tracking_in_doubt(self) -> bool:
+        """Whether target tracking is held or probing."""
+        return Cause.TRACKING in self._trials and self._trials[Cause.TRACKING].is_in_doubt
+
     def is_proven(self, rule: str) -> bool:
         """Return whether the rule is target tracking, and its last increase helped. Call `limit` first."""
         trial = self._trials.get(Cause.TRACKING)
@@ -106,10 +113,9 @@ class Trials:
         return rule if rule in self._conditions else Cause.TRACKING
 
     def _reading(self, name: str) -> Reading:
-        work = self._work
-        return (
-            work._replace(size=max(1, work.busy)) if name == Cause.TRACKING else work._replace(sides=self._sides[name])
-        )
+        if name == Cause.TRACKING:
+            return self._work._replace(size=max(1, self._work.busy))
+        return self._mean_work._replace(sides=self._sides[name])
 
     def _restore(self, scale: PoolScale, now_s: float) -> None:
         increases = {}

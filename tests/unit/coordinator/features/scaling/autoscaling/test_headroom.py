@@ -38,7 +38,7 @@ def test_recurring_bursts_find_their_instances_ready() -> None:
 
 def test_a_patient_class_needs_fewer_instances() -> None:
     """Its bursts wait, within the SLA."""
-    values = ([20.0] * 10 + [120.0]) * 60
+    values = ([20.0] * 10 + [120.0]) * 60 + [20.0] * 10
     urgent, patient = (simulate(values, Workload(sla_s=sla_s)) for sla_s in (0.2, 300))
     assert patient.instance_hours < urgent.instance_hours
     assert patient.sla_share == 1
