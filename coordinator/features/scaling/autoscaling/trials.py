@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from coordinator.features.monitoring.expression import Expression, Window
 from coordinator.features.monitoring.registry import METRICS
 from coordinator.features.scaling.autoscaling.limits import Bound
-from coordinator.features.scaling.autoscaling.model import Cause, Limit, PoolScale
+from coordinator.features.scaling.autoscaling.model import Cause, Decision, Limit, PoolScale
 from coordinator.features.scaling.autoscaling.relief import Reading, Trial
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.windows import MeanWindow
@@ -118,7 +118,7 @@ class Trials:
         return self._mean_work._replace(sides=self._sides[name])
 
     def _restore(self, scale: PoolScale, now_s: float) -> None:
-        increases = {}
+        increases: dict[str, Decision] = {}
         for each in scale.decisions:
             if each.rule == Cause.MANUAL:
                 increases.clear()
