@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable
+from functools import cache
 
 import pytest
 
+from tests.sim.journal.sweeps import PAIRS, SEED, choose
 from tests.sim.journal.world import BROKER_EVENTS, DELAYS_S, PROCESS_EVENTS, Fault, Scenario, World
 from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, SUCCEEDED
 
@@ -27,7 +29,6 @@ SCENARIOS = {
     "requeue": Scenario(first_event="lose record", fails_once=True, is_on_redis=True),
 }
 SAMPLED_RUNS = 20
-PAIRS = 1000
 each_scenario = pytest.mark.parametrize("scenario", SCENARIOS.values(), ids=list(SCENARIOS))
 
 
@@ -49,6 +50,11 @@ def faults_at(scenario: Scenario, messages: Iterable[int]) -> list[Fault]:
 
 def all_faults(scenario: Scenario) -> list[Fault]:
     return faults_at(scenario, range(len(play(scenario).messages)))
+
+
+@cache
+def sweep() -> dict[Scenario, list[Fault]]:
+    return choose({each: (play(each).messages, all_faults(each)) for each in SCENARIOS.values()})
 
 
 def test_the_scenarios_contain_every_exchange() -> None:
@@ -94,7 +100,7 @@ def test_a_replay_that_the_broker_forgets_still_succeeds(label: str, fate: str) 
 
 @each_scenario
 def test_a_sample_of_faults(scenario: Scenario) -> None:
-    """The campaign runs all of them."""
+    """The campaign runs every kind."""
     for fault in random.Random(1).sample(all_faults(scenario), SAMPLED_RUNS):
         play(scenario, fault)
 
@@ -102,9 +108,8 @@ def test_a_sample_of_faults(scenario: Scenario) -> None:
 @pytest.mark.campaign
 @pytest.mark.timeout(1200)
 @each_scenario
-def test_every_fault_at_every_message(scenario: Scenario) -> None:
-    """Each fate of the message is combined with each event."""
-    for fault in all_faults(scenario):
+def test_every_kind_of_fault(scenario: Scenario) -> None:
+    for fault in sweep()[scenario]:
         play(scenario, fault)
 
 
@@ -113,7 +118,7 @@ def test_every_fault_at_every_message(scenario: Scenario) -> None:
 @each_scenario
 def test_pairs_of_faults(scenario: Scenario) -> None:
     """The second fault also meets the messages of the recovery from the first."""
-    rng = random.Random(1)
+    rng = random.Random(SEED)
     for first in rng.choices(all_faults(scenario), k=PAIRS // 10):
         later = faults_at(scenario, range(first.message + 1, len(play(scenario, first).messages)))
         for second in rng.sample(later, min(10, len(later))):

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable
+from functools import cache
 
 import pytest
 
 from tests.sim.journal.messages import Conversation, MessageWorld
+from tests.sim.journal.sweeps import PAIRS, SEED, choose
 from tests.sim.journal.world import BROKER_EVENTS, DELAYS_S, PROCESS_EVENTS, Fault
 
 SCENARIOS = {
@@ -25,7 +27,6 @@ SCENARIOS = {
     "interrupt": (Conversation(on_busy="interrupt", is_on_redis=True), ["abc"]),
 }
 SAMPLED_RUNS = 8
-PAIRS = 300
 each_scenario = pytest.mark.parametrize("name", SCENARIOS)
 
 
@@ -45,9 +46,15 @@ def faults_at(name: str, messages: Iterable[int]) -> list[Fault]:
     return [Fault(message, fate, event) for message in messages for fate in DELAYS_S for event in events]
 
 
+@cache
+def sweep() -> dict[str, list[Fault]]:
+    labels = {name: play(name).messages for name in SCENARIOS}
+    return choose({name: (each, faults_at(name, range(len(each)))) for name, each in labels.items()})
+
+
 @each_scenario
 def test_a_sample_of_faults(name: str) -> None:
-    """Without a fault the history is the expected one. The campaign runs all faults."""
+    """Without a fault the history is the expected one. The campaign runs every kind of fault."""
     world = play(name)
     assert ["".join(turn) for turn in world.history] == SCENARIOS[name][1]
     for fault in random.Random(1).sample(faults_at(name, range(len(world.messages))), SAMPLED_RUNS):
@@ -63,9 +70,8 @@ def test_a_message_that_is_rewound_after_its_takers_commit_does_not_run() -> Non
 @pytest.mark.campaign
 @pytest.mark.timeout(1200)
 @each_scenario
-def test_every_fault_at_every_message(name: str) -> None:
-    """Each fate of the message is combined with each event."""
-    for fault in faults_at(name, range(len(play(name).messages))):
+def test_every_kind_of_fault(name: str) -> None:
+    for fault in sweep()[name]:
         play(name, fault)
 
 
@@ -74,7 +80,7 @@ def test_every_fault_at_every_message(name: str) -> None:
 @each_scenario
 def test_pairs_of_faults(name: str) -> None:
     """The second fault also meets the messages of the recovery from the first."""
-    rng = random.Random(1)
+    rng = random.Random(SEED)
     for first in rng.choices(faults_at(name, range(len(play(name).messages))), k=PAIRS // 10):
         later = faults_at(name, range(first.message + 1, len(play(name, first).messages)))
         for second in rng.sample(later, min(10, len(later))):

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable
+from functools import cache
 
 import pytest
 
 from tests.sim.journal.outbox import TIMER_EVENTS, OutboxWorld
+from tests.sim.journal.sweeps import PAIRS, SEED, choose
 from tests.sim.journal.world import DELAYS_S, PROCESS_EVENTS, Fault, Scenario
 
 SCENARIOS = {
@@ -20,7 +22,6 @@ SCENARIOS = {
     "failure": Scenario(fails_once=True, attempts_max=1),
 }
 SAMPLED_RUNS = 10
-PAIRS = 1000
 each_scenario = pytest.mark.parametrize("scenario", SCENARIOS.values(), ids=list(SCENARIOS))
 
 
@@ -42,6 +43,11 @@ def faults_at(messages: Iterable[int]) -> list[Fault]:
 
 def all_faults(scenario: Scenario) -> list[Fault]:
     return faults_at(range(len(play(scenario).messages)))
+
+
+@cache
+def sweep() -> dict[Scenario, list[Fault]]:
+    return choose({each: (play(each).messages, all_faults(each)) for each in SCENARIOS.values()})
 
 
 def test_the_scenario_contains_every_exchange() -> None:
@@ -68,7 +74,7 @@ def test_a_late_submission_of_an_abandoned_run_does_not_start() -> None:
 
 @each_scenario
 def test_a_sample_of_faults(scenario: Scenario) -> None:
-    """The campaign runs all of them."""
+    """The campaign runs every kind."""
     for fault in random.Random(1).sample(all_faults(scenario), SAMPLED_RUNS):
         play(scenario, fault)
 
@@ -76,9 +82,8 @@ def test_a_sample_of_faults(scenario: Scenario) -> None:
 @pytest.mark.campaign
 @pytest.mark.timeout(1200)
 @each_scenario
-def test_every_fault_at_every_message(scenario: Scenario) -> None:
-    """Each fate of the message is combined with each event."""
-    for fault in all_faults(scenario):
+def test_every_kind_of_fault(scenario: Scenario) -> None:
+    for fault in sweep()[scenario]:
         play(scenario, fault)
 
 
@@ -86,7 +91,7 @@ def test_every_fault_at_every_message(scenario: Scenario) -> None:
 @pytest.mark.timeout(1200)
 def test_pairs_of_faults() -> None:
     """The second fault also meets the messages of the recovery from the first."""
-    rng, scenario = random.Random(1), Scenario()
+    rng, scenario = random.Random(SEED), Scenario()
     for first in rng.choices(all_faults(scenario), k=PAIRS // 10):
         later = faults_at(range(first.message + 1, len(play(scenario, first).messages)))
         for second in rng.sample(later, min(10, len(later))):

@@ -22,14 +22,18 @@ REFUSAL_TTL_S = 600.0
 """After this time a refused task gets another try, because its code may have changed."""
 REFUSED_USERS_MAX = 10_000
 REFUSED_TASKS_MAX = 32
+HOW_TO_FREE = (
+    "trim a log with `ctx.state.trim(KEY, keep=N)` or `clusterctl state trim USER KEY --keep N`, "
+    "or delete keys (`clusterctl state scan USER` lists them)"
+)
 
 
 def over_limit(amount: int, unit: str, limit: int) -> Refused:
     """Return the error for a write that would give its user too many "keys" or "bytes"."""
     return Refused(
         RefusalReason.PRECONDITION,
-        f"the user would have {amount} {unit}, above the limit of {limit}; delete some keys or trim a log, or "
-        f"raise state.user_{unit}_max",
+        f"the user would have {amount} {unit}, above the limit of {limit}; {HOW_TO_FREE}, "
+        f"or raise state.user_{unit}_max",
     )
 
 

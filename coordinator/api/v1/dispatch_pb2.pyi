@@ -59,6 +59,88 @@ THROTTLE_SCOPE_INSTANCE: ThrottleScope.ValueType  # 3
 Global___ThrottleScope: _TypeAlias = ThrottleScope  # noqa: Y015
 
 @_typing.final
+class FindMovedTasksRequest(_message.Message):
+    """Asks one partition about submissions whose names have left its pool."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASKS_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    partition: _builtins.str
+    """"POOL.INDEX"."""
+    @_builtins.property
+    def tasks(self) -> _containers.RepeatedCompositeFieldContainer[_task_pb2.TaskSubmission]:
+        """At most 1,000, with only the fields that an id derives from."""
+
+    def __init__(
+        self,
+        *,
+        tasks: _abc.Iterable[_task_pb2.TaskSubmission] | None = ...,
+        partition: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition", "tasks", b"tasks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindMovedTasksRequest: _TypeAlias = FindMovedTasksRequest  # noqa: Y015
+
+@_typing.final
+class MovedTask(_message.Message):
+    """What a former pool has of one submission."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    HAS_RECORD_FIELD_NUMBER: _builtins.int
+    HAS_LINE_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The id that it has, or would have had, there."""
+    has_record: _builtins.bool
+    """False only if it certainly has no record."""
+    has_line: _builtins.bool
+    """Its user has serial tasks of the same name in line there."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        has_record: _builtins.bool = ...,
+        has_line: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_line", b"has_line", "has_record", b"has_record", "id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MovedTask: _TypeAlias = MovedTask  # noqa: Y015
+
+@_typing.final
+class FindMovedTasksResponse(_message.Message):
+    """The answers of a former pool."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___MovedTask]:
+        """In the order of the request."""
+
+    def __init__(
+        self,
+        *,
+        tasks: _abc.Iterable[Global___MovedTask] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tasks", b"tasks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindMovedTasksResponse: _TypeAlias = FindMovedTasksResponse  # noqa: Y015
+
+@_typing.final
 class GetTaskStatesRequest(_message.Message):
     """Requests the states of tasks in one partition."""
 
@@ -66,27 +148,21 @@ class GetTaskStatesRequest(_message.Message):
 
     IDS_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
-    MOVED_NAMES_FIELD_NUMBER: _builtins.int
     partition: _builtins.str
     """"POOL.INDEX"."""
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 1,000."""
 
-    @_builtins.property
-    def moved_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Names that have moved. The dispatcher learns of that first, so that it accepts none of these tasks afterwards."""
-
     def __init__(
         self,
         *,
         ids: _abc.Iterable[_builtins.str] | None = ...,
         partition: _builtins.str = ...,
-        moved_names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids", "moved_names", b"moved_names", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids", "partition", b"partition"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

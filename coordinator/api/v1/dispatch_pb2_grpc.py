@@ -45,6 +45,11 @@ class DispatchServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesResponse.FromString,
                 _registered_method=True)
+        self.FindMovedTasks = channel.unary_unary(
+                '/coordinator.api.v1.DispatchService/FindMovedTasks',
+                request_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksResponse.FromString,
+                _registered_method=True)
 
 
 class DispatchServiceServicer:
@@ -65,6 +70,14 @@ class DispatchServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FindMovedTasks(self, request, context):
+        """Tells a name's current pool what a former pool has of some submissions. The former pool first learns of the move, so
+        that it accepts none of them afterwards, and fails with Overloaded if it cannot.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_DispatchServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -77,6 +90,11 @@ def add_DispatchServiceServicer_to_server(servicer, server):
                     servicer.GetTaskStates,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesResponse.SerializeToString,
+            ),
+            'FindMovedTasks': grpc.unary_unary_rpc_method_handler(
+                    servicer.FindMovedTasks,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -134,6 +152,33 @@ class DispatchService:
             '/coordinator.api.v1.DispatchService/GetTaskStates',
             coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FindMovedTasks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.DispatchService/FindMovedTasks',
+            coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksResponse.FromString,
             options,
             channel_credentials,
             insecure,

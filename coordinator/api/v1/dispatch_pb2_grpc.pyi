@@ -46,6 +46,10 @@ class DispatchServiceStub:
     """Offers slots to a dispatcher, which answers the hello at once. Fails with NotPrimary if it is, or moves, elsewhere."""
     GetTaskStates: _grpc.UnaryUnaryMultiCallable[_dispatch_pb2.GetTaskStatesRequest, _dispatch_pb2.GetTaskStatesResponse]
     """Tells the shard that holds some journals whether their tasks still need them."""
+    FindMovedTasks: _grpc.UnaryUnaryMultiCallable[_dispatch_pb2.FindMovedTasksRequest, _dispatch_pb2.FindMovedTasksResponse]
+    """Tells a name's current pool what a former pool has of some submissions. The former pool first learns of the move, so
+    that it accepts none of them afterwards, and fails with Overloaded if it cannot.
+    """
 
 @_typing.type_check_only
 class DispatchServiceAsyncStub(DispatchServiceStub):
@@ -56,6 +60,10 @@ class DispatchServiceAsyncStub(DispatchServiceStub):
     """Offers slots to a dispatcher, which answers the hello at once. Fails with NotPrimary if it is, or moves, elsewhere."""
     GetTaskStates: _aio.UnaryUnaryMultiCallable[_dispatch_pb2.GetTaskStatesRequest, _dispatch_pb2.GetTaskStatesResponse]  # type: ignore[assignment]
     """Tells the shard that holds some journals whether their tasks still need them."""
+    FindMovedTasks: _aio.UnaryUnaryMultiCallable[_dispatch_pb2.FindMovedTasksRequest, _dispatch_pb2.FindMovedTasksResponse]  # type: ignore[assignment]
+    """Tells a name's current pool what a former pool has of some submissions. The former pool first learns of the move, so
+    that it accepts none of them afterwards, and fails with Overloaded if it cannot.
+    """
 
 class DispatchServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by every worker, for workers only."""
@@ -75,5 +83,15 @@ class DispatchServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_dispatch_pb2.GetTaskStatesResponse, _abc.Awaitable[_dispatch_pb2.GetTaskStatesResponse]]:
         """Tells the shard that holds some journals whether their tasks still need them."""
+
+    @_abc_1.abstractmethod
+    def FindMovedTasks(
+        self,
+        request: _dispatch_pb2.FindMovedTasksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dispatch_pb2.FindMovedTasksResponse, _abc.Awaitable[_dispatch_pb2.FindMovedTasksResponse]]:
+        """Tells a name's current pool what a former pool has of some submissions. The former pool first learns of the move, so
+        that it accepts none of them afterwards, and fails with Overloaded if it cannot.
+        """
 
 def add_DispatchServiceServicer_to_server(servicer: DispatchServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

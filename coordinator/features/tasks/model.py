@@ -148,12 +148,19 @@ def partition_in(pool: str, submission: task_pb2.TaskSubmission, catalog: catalo
     return f"{pool}.{key_hash(key) % catalog.partitions.get(pool, 1)}"
 
 
-def new_task_id(submission: task_pb2.TaskSubmission, partition: str, secret: bytes) -> str:
+def new_task_id(submission: task_pb2.TaskSubmission, partition: str, secret: bytes, erased: int = 0) -> str:
     """Derive a task's id from its idempotency key or nonce. Nobody can compute it without the cluster's `secret`.
 
     The idempotency key has no record of its own, so it cannot outlive its task.
+
+    Args:
+        erased: The generation of the user's last erasure in this partition, or 0. With it, a key that is used again
+            gives another id, so an old id never leads to the new task. A child's key is never used again.
     """
-    return f"{partition}.{hashlib.blake2b(_identity(submission), key=secret, digest_size=12).hexdigest()}"
+    identity = _identity(submission)
+    if erased and submission.idempotency_key and not submission.parent_id:
+        identity += b"%d" % erased
+    return f"{partition}.{hashlib.blake2b(identity, key=secret, digest_size=12).hexdigest()}"
 
 
 def add_nonce(submission: task_pb2.TaskSubmission) -> None:

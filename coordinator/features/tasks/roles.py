@@ -25,6 +25,7 @@ ROLES = {
     _TASKS + "GetTaskWaits": READERS | _WORKERS,
     _TASKS + "TakePending": _WORKERS,
     "/coordinator.api.v1.DispatchService/Attach": _WORKERS,
+    "/coordinator.api.v1.DispatchService/FindMovedTasks": frozenset({Role.WORKER}),
     "/coordinator.api.v1.DispatchService/GetTaskStates": frozenset({Role.WORKER}),
     _CATALOG + "GetCatalog": READERS | _WORKERS,
     _CATALOG + "RegisterApp": _WORKERS,

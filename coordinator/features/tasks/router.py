@@ -127,9 +127,9 @@ class TaskRouter:
         futures = [self._enqueue(submission, catalog, trace_context) for submission in submissions]
         return [await future for future in futures]
 
-    async def requeue(self, submission: TaskSubmission) -> SubmitOutcome:
-        """Submit a task under the id that it already has. Raises like `submit`."""
-        (outcome,) = await self._send_batch(model.task_partition(submission.id), [submission])
+    async def requeue(self, submission: TaskSubmission, partition: str = "") -> SubmitOutcome:
+        """Submit a task under the id that it already has, or else to the given partition. Raises like `submit`."""
+        (outcome,) = await self._send_batch(partition or model.task_partition(submission.id), [submission])
         if isinstance(outcome, CoordinatorError):
             raise outcome
         return outcome
@@ -421,9 +421,25 @@ class TaskRouter:
         partitions = set(map(model.task_partition, request.ids)) or await self._partitions(request.pool)
         return sum(response.count for response in await self._call_all(partitions, "ResolveDeadLetters", request))
 
-    async def states(
-        self, task_ids: Iterable[str], moved_names: Iterable[str] = ()
-    ) -> dict[str, task_pb2.TaskState.ValueType]:
+    async def find_moved(self, partition: str, tasks: Iterable[TaskSubmission]) -> Sequence[dispatch_pb2.MovedTask]:
+        """Ask a former partition of some submissions what it has of each. For workers only."""
+        request = dispatch_pb2.FindMovedTasksRequest(partition=partition)
+        for task in tasks:
+            request.tasks.add(
+                name=task.name,
+                user=task.user,
+                parent_id=task.parent_id,
+                idempotency_key=task.idempotency_key,
+                nonce=task.nonce,
+            )
+        response: dispatch_pb2.FindMovedTasksResponse = await self._calls.call_primary(
+            _partition_hash(partition),
+            lambda link, attempt_s: link.dispatch.FindMovedTasks(request, timeout=attempt_s),
+            STATS_TIMEOUT_S,
+        )
+        return response.tasks
+
+    async def states(self, task_ids: Iterable[str]) -> dict[str, task_pb2.TaskState.ValueType]:
         """Return each task's own state, which is unspecified if it has no record. For workers only.
 
         Tasks whose dispatcher cannot tell are left out, so that one unavailable pool does not hold up the others.
@@ -449,7 +465,7 @@ class TaskRouter:
 
         for partition, ids in by_partition.items():
             for batch in model.batches(ids, len):
-                await fetch(dispatch_pb2.GetTaskStatesRequest(ids=batch, partition=partition, moved_names=moved_names))
+                await fetch(dispatch_pb2.GetTaskStatesRequest(ids=batch, partition=partition))
         return states
 
     async def stats(self, pool: str = "", check_brokers: bool = False) -> list[task_pb2.PartitionStats]:

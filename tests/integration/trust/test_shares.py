@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -15,18 +16,21 @@ from coordinator.features.tasks.client import TaskHandle
 from coordinator.features.tasks.settings import PoolSettings, QueueSettings
 from coordinator.features.users.file import Writer
 from tests.support.app_cluster import app_cluster
-from tests.support.servers.brokers import RedisServer, running
+from tests.support.servers.brokers import RabbitServer, RedisServer, running
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full
 
 
 @pytest.fixture(scope="module")
-def client(tmp_path_factory: pytest.TempPathFactory, redis_binary: Path) -> Iterator[ClusterClient]:
+def client(
+    tmp_path_factory: pytest.TempPathFactory, redis_binary: Path, rabbitmq: RabbitServer
+) -> Iterator[ClusterClient]:
     def change(config: ClusterConfig) -> ClusterConfig:
         tasks = replace(config.tasks, user_bytes_max=1 << 20, history_bytes_max=1 << 20)
         pools = (PoolSettings("small", waiting_max=20),)
-        return replace(config, tasks=replace(tasks, pools=pools, queues=QueueSettings(normal=redis.url)))
+        queues = QueueSettings(normal=redis.url, background=rabbitmq.url)
+        return replace(config, tasks=replace(tasks, pools=pools, queues=queues))
 
     directory = tmp_path_factory.mktemp("shares")
     with (
@@ -48,7 +52,7 @@ def submit_when_there_is_room(client: ClusterClient, name: str, user: str, numbe
     return accepted[0]
 
 
-@pytest.mark.parametrize("priority", ["P2", "P4"], ids=["embedded", "redis"])
+@pytest.mark.parametrize("priority", ["P2", "P4", "P6"], ids=["embedded", "redis", "rabbitmq"])
 def test_a_user_with_a_full_share_is_refused(client: ClusterClient, priority: str) -> None:
     """Another user is admitted."""
     arguments = {"rows": [], "text": "x" * 400_000}
@@ -57,6 +61,19 @@ def test_a_user_with_a_full_share_is_refused(client: ClusterClient, priority: st
     with pytest.raises(QueueFull, match="user_bytes_max"):
         client.tasks.submit("process_id", arguments, user=f"hoarder-{priority}", priority=priority)
     assert client.tasks.submit("process_id", arguments, user="ann", priority=priority).result(timeout_s=WAIT_S)
+
+
+def test_tasks_that_wait_in_rabbitmq_count_until_they_end(client: ClusterClient) -> None:
+    """They are more than the pool has slots, so some are running and the others are in the broker."""
+    submit = partial(client.tasks.submit, "occupy", {"text": "x" * 70_000}, user="rabbit", priority="P6")
+    tasks = [submit() for _ in range(15)]
+    wait_until(lambda: tasks[0].get().attempts, "the broker has delivered the first")
+    with pytest.raises(QueueFull, match="user_bytes_max"):
+        submit()
+    for task in reversed(tasks):
+        task.cancel()
+        task.wait(WAIT_S)
+    submit().cancel()
 
 
 def test_arguments_with_very_many_items_are_decoded_in_another_process(client: ClusterClient) -> None:

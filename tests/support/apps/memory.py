@@ -39,3 +39,12 @@ async def ask(ctx: Context, message: str, path: str) -> None:
     await ctx.quota.reserve(10)
     note(path, "call")
     await ctx.state.append("history", message)
+
+
+@app.task
+async def ask_directly(ctx: Context, message: str, path: str, waits: bool) -> None:
+    """Call a model in a way that the runtime cannot see. With `waits`, the write is refused at a commit point."""
+    note(path, "call")
+    await ctx.state.append("history", message)
+    if waits:
+        await ctx.sleep(0.01)

@@ -16,6 +16,11 @@ async def process_id(rows: list[int], text: str = "") -> int:
     return os.getpid()
 
 
+@app.task
+async def occupy(text: str) -> None:
+    await asyncio.Event().wait()
+
+
 @app.batch(size=2, wait_s=30)
 def parse(text: list[str]) -> list[int]:
     return [int(each) for each in text]

@@ -222,6 +222,10 @@ class Dispatcher:
             task_ids += self.machine.table.turn_ids(user)
         return await self._request(lambda: list(map(submit_one, submissions)), task_ids)
 
+    async def await_earlier_requests(self, task_ids: Sequence[str]) -> None:
+        """Return once all earlier requests about these tasks are durable."""
+        await self._request(lambda: None, task_ids)
+
     async def cancel(self, task_id: str) -> Task:
         """Durably cancel a task. Raises TaskNotFound."""
         final: asyncio.Queue[Task] = asyncio.Queue()

@@ -31,6 +31,7 @@ from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.metrics import TaskMetrics
 from worker_agent.tasks.journal.store import Journals
 
+CATALOG_WAIT_S = 2.0
 CHECK_INTERVAL_S = 5.0
 
 
@@ -69,6 +70,7 @@ class Dispatchers:
         self._clock = clock
         self._running: dict[str, Dispatcher] = {}
         self._watches: dict[str, BrokerWatch] = {}
+        self._catalog_refreshes: dict[str, asyncio.Task[None]] = {}
         self._loops: list[asyncio.Task[None]] = []
         self._closing = BackgroundTasks()
 
@@ -93,6 +95,8 @@ class Dispatchers:
             if partition not in _partitions(catalog):
                 raise TaskNotFound(f"unknown pool partition {partition!r}; check the task id")
         dispatcher = self._ensure(partition)
+        if not (refresh := self._catalog_refreshes[partition]).done():
+            await asyncio.wait([refresh])
         await dispatcher.ready()
         return dispatcher
 
@@ -155,7 +159,13 @@ class Dispatchers:
                 partial(self.metrics.observe, pool),
                 user_weight=lambda user: self._quotas.latest().weight(user),
             )
+            self._catalog_refreshes[partition] = self._closing.spawn(self._refresh_catalog())
         return self._running[partition]
+
+    async def _refresh_catalog(self) -> None:
+        """An earlier dispatcher may have told another pool that it accepts a name no longer. See rpc/moves.py."""
+        with suppress(CoordinatorError, TimeoutError):  # Without the masters, no partition changes its worker.
+            await asyncio.wait_for(self.router.catalog.get(lambda _: False), CATALOG_WAIT_S)
 
     def _retire(self, partition: str) -> None:
         self._closing.spawn(self._running.pop(partition).close())

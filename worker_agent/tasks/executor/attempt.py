@@ -64,6 +64,7 @@ from worker_agent.sdk.runtime import (
     Wakeup,
     WriteBlobPart,
 )
+from worker_agent.state.limits import HOW_TO_FREE
 from worker_agent.tasks.executor import outbox
 from worker_agent.tasks.executor.blobs import AttemptBlobs
 from worker_agent.tasks.executor.cache_versions import CacheVersions
@@ -477,7 +478,7 @@ class Attempt:
             if full_users.is_suspected(user, name):
                 reason = (
                     f"the state of user {user!r} is full, so task {name!r} stopped before its next step or model call; "
-                    "delete some keys or trim a log, or raise the limit that `clusterctl state describe` shows"
+                    f"{HOW_TO_FREE}, or raise the limit that `clusterctl state describe` shows"
                 )
                 self.stop(task_pb2.ATTEMPT_OUTCOME_REJECTED, reason)
                 raise TaskCancelled(reason)

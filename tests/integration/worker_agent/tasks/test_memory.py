@@ -75,6 +75,11 @@ def test_a_full_user_pays_once_and_recovers(client: ClusterClient, tmp_path: Pat
         with pytest.raises(TaskFailed, match=error):
             client.tasks.submit("ask", {"message": message, "path": f"{calls}.ask"}, user="full").result(WAIT_S)
     assert Path(f"{calls}.ask").read_text() == "call\n"
+    for waits in (False, True):  # Nothing can stop this call, but the task is not retried.
+        arguments = {"message": message, "path": f"{calls}.{waits}", "waits": waits}
+        with pytest.raises(TaskFailed, match="clusterctl state trim USER KEY --keep N"):
+            client.tasks.submit("ask_directly", arguments, user="full").result(WAIT_S)
+        assert Path(f"{calls}.{waits}").read_text() == "call\n"
     wait_until(lambda: "user 'full' has used 99%" in str(list(client.status().problems)), "the status names the user")
     assert client.tasks.submit("forget", {"keep": 2}, user="full").result(WAIT_S) == [42, 2, ["history"]]
     client.queues.replay([tasks[0].id])

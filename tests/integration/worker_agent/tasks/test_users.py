@@ -108,7 +108,10 @@ def test_erasing_leaves_nothing_and_new_tasks_start_empty(
     assert "user=ann" in clusterctl(cluster, "audit")
 
     again = submit("remember", {"text": "new"}, user="ann", idempotency_key="first")
-    assert (again.id, again.result(WAIT_S)) == (handles[0].id, [[], None])
+    assert again.result(WAIT_S) == [[], None]
+    assert submit("remember", SECRET, user="ann", idempotency_key="first").id == again.id
+    with pytest.raises(TaskNotFound, match="erased"):
+        handles[0].result(WAIT_S)
     assert submit("remember", SECRET, user="ann", priority="P4").result(WAIT_S) == [["new"], "new"]
     assert kept.result(WAIT_S) == [[], None]
     assert submit("remember", SECRET, user="bob").result(WAIT_S) == [["kept"], "kept"]

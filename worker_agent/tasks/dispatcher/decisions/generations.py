@@ -32,6 +32,10 @@ class Generations:
         """Return a user's last known generation."""
         return self._by_digest.get(user_digest(user), 0) if self._by_digest else 0
 
+    def current(self, user: str) -> int:
+        """Return the generation of a user's new tasks."""
+        return max(self.start, self.of(user))
+
     def add(self, digest: str, generation: int) -> None:
         """Record a higher generation of a user."""
         self.total += generation - self._by_digest.get(digest, 0)
@@ -48,6 +52,6 @@ class Generations:
 
     def assign(self, task: Task) -> None:
         """Give a new task its generation. One that it inherits can only lower it. Raises UserErased."""
-        current = max(self.start, self.of(task.user))
+        current = self.current(task.user)
         task.generation = min(task.generation, current) if task.HasField("generation") else current
         self.check(task.user, task.generation)

@@ -306,8 +306,8 @@ class DispatchMachine:
             return BackendUnavailable(f"cannot look up task {task_id}: {next(iter(self.problems.values()))}")
         ttl_s = self._settings.result_ttl_s
         return TaskNotFound(
-            f"task {task_id} not found; it may have been dropped, and results expire after {ttl_s:g} s, "
-            "or sooner beyond tasks.history_bytes_max"
+            f"task {task_id} not found; it may have been dropped or its user erased, and results expire after "
+            f"{ttl_s:g} s, or sooner beyond tasks.history_bytes_max"
         )
 
     def on_sealed(self, task_id: str, head: JournalHead) -> None:

@@ -308,6 +308,10 @@ class TaskTable:
         """Return the id of the task at the head of a user's line outside pipelines, if there is one."""
         return [entry.id for entry in islice(self._lines.get((user, ""), ()), 1)]
 
+    def names_in_line(self, user: str) -> set[str]:
+        """Return the names of the tasks in a user's line outside pipelines."""
+        return {entry.name for entry in self._lines.get((user, ""), ())}
+
     def line_length(self, entry: Entry) -> int:
         """Count the tasks in a serial task's line."""
         return len(self._lines[entry.user, entry.stage])

@@ -72,10 +72,13 @@ class Caller(NamedTuple):
             (submission.id and self.kind != "grant")  # `Intake` checks that of a child.
             or submission.schedule
             or submission.is_committed
+            or submission.is_redirected
             or submission.HasField("pipeline")
             or not submission.parent_id == submission.caller_id == self.task_id
         ):
-            raise Forbidden("only the cluster may set id, parent_id, caller_id, pipeline, schedule and is_committed")
+            raise Forbidden(
+                "only the cluster may set id, parent_id, caller_id, pipeline, schedule, is_committed and is_redirected"
+            )
 
     def restrict(self, submission: TaskSubmission, partition: str, catalog: Catalog, settings: TaskSettings) -> None:
         """Check a submission against the scope, and give it the caller's highest class.

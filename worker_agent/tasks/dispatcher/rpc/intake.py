@@ -71,11 +71,14 @@ class Intake:
                 continue
             gateway = (peer.id if peer else request.instance_id) if caller.kind == "token" else ""
             # Children, pipeline stages and restored records continue a submission that has been counted.
-            is_new = not task.is_check and (task.is_scheduled or not (task.id or task.parent_id))
+            is_new = not task.is_check and (task.is_scheduled or not (task.id or task.parent_id or task.is_redirected))
             if is_new and policy.is_limited(("submissions",), task.user, gateway):
                 gateways[index] = gateway
             task.ClearField("credential")
-            task.id = task.id or model.new_task_id(task, partition, secret)
+            if not task.id:
+                task.id = model.new_task_id(task, partition, secret, generations.of(task.user))
+                if not task.HasField("generation"):  # An erasure from now on must refuse this id.
+                    task.generation = generations.current(task.user)
         # This precedes the charge, because a deferred submission arrives again.
         indexes = remaining()
         screened = await self._dispatchers.arguments.screen(

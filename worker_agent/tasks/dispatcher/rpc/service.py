@@ -19,7 +19,7 @@ from coordinator.common.tls.terms import require_pools
 from coordinator.features.tasks import model
 from coordinator.features.tasks.waits import check_signal
 from worker_agent.tasks.dispatcher.host import Dispatchers
-from worker_agent.tasks.dispatcher.rpc import queries, replays
+from worker_agent.tasks.dispatcher.rpc import moves, queries, replays
 from worker_agent.tasks.dispatcher.rpc.callers import Caller, Callers
 from worker_agent.tasks.dispatcher.rpc.intake import Intake
 from worker_agent.tasks.dispatcher.rpc.terms import confine_frame
@@ -83,9 +83,16 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         self, request: dispatch_pb2.GetTaskStatesRequest, context: Context
     ) -> dispatch_pb2.GetTaskStatesResponse:
         _check_count(request.ids)
-        await self._router.catalog.get(lambda catalog: set(request.moved_names) <= catalog.former_pools.keys())
         states = await queries.task_states(await self._dispatchers.get(request.partition), request.ids)
         return dispatch_pb2.GetTaskStatesResponse(states=states)
+
+    async def FindMovedTasks(
+        self, request: dispatch_pb2.FindMovedTasksRequest, context: Context
+    ) -> dispatch_pb2.FindMovedTasksResponse:
+        _check_count(request.tasks)
+        dispatcher = await self._dispatchers.get(request.partition)
+        found = await moves.find_moved(request.tasks, dispatcher, self._router, self._dispatchers.task_id_key())
+        return dispatch_pb2.FindMovedTasksResponse(tasks=found)
 
     async def CancelTask(self, request: task_pb2.CancelTaskRequest, context: Context) -> task_pb2.CancelTaskResponse:
         caller = await self._caller(request, context, "CancelTask")

@@ -251,6 +251,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
             elif name in (
                 "Open",
                 "Attach",
+                "FindMovedTasks",
                 "GetTaskStates",
                 "TakePending",
                 "GetWorkerConfig",
