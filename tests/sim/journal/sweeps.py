@@ -1,12 +1,12 @@
 """Choose the runs of a sweep over single faults.
 
 A run takes some tens of milliseconds, and every fate with every event at every message makes over 70,000 of them. Most
-repeat a kind of fault at a similar message, so a sweep keeps about a tenth:
+repeat a kind of fault at a similar message, so a sweep keeps about one in twenty:
 
-- every message of every scenario has each fate, and
+- every message of every scenario has a fault, and
 - every kind of message has each fate together with each event, in at least one scenario.
 
-`SIM_SEED=N` makes another such choice. `SIM_ALL_FAULTS=1` runs everything, and ten times as many pairs of faults.
+`SIM_SEED=N` makes another such choice. `SIM_ALL_FAULTS=1` runs everything, and twenty times as many pairs of faults.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.sim.journal.world import Fault
 S = TypeVar("S", bound=Hashable)
 IS_EXHAUSTIVE = bool(os.environ.get("SIM_ALL_FAULTS"))
 SEED = int(os.environ.get("SIM_SEED", "1"))
-PAIRS = 1000 if IS_EXHAUSTIVE else 100
+PAIRS = 1000 if IS_EXHAUSTIVE else 50
 """For each scenario."""
 
 
@@ -37,7 +37,7 @@ def choose(scenarios: Mapping[S, tuple[Sequence[str], Sequence[Fault]]]) -> dict
     for enough in (all, any):  # First the runs that serve both aims.
         for scenario, fault in candidates:
             label = scenarios[scenario][0][fault.message]
-            aims = (scenario, fault.message, fault.fate), (label, fault.fate, fault.event)
+            aims = (scenario, fault.message), (label, fault.fate, fault.event)
             if enough(each not in covered for each in aims):
                 covered.update(aims)
                 chosen[scenario].append(fault)

@@ -159,7 +159,7 @@ def test_nothing_of_an_erased_user_remains_and_others_lose_nothing(
         assert [each.key for each in rows] == [GENERATION_KEY]
     for handle in handles:
         with pytest.raises(TaskNotFound):
-            client.tasks.get(handle.id)
+            handle.get()
     for user in (seed, kept, copy):
         check_data(client, user)
     history = [value for page in client.state.pages(kept, "history") for value in page.values]

@@ -17,6 +17,7 @@ from coordinator.api.v1.task_pb2 import TASK_STATE_CANCELLED, SubmitOutcome, Tas
 from coordinator.common.model import key_hash
 from coordinator.common.model.clock import SystemClock
 from coordinator.common.model.errors import CoordinatorError, Overloaded, QueueFull, TaskNotFound, UserErased
+from coordinator.features.tasks import catalog_cache
 from coordinator.features.tasks.model import partition_key
 from coordinator.features.tasks.router import TaskRouter
 from tests.support.drivers.dispatcher import LocalPool
@@ -119,6 +120,7 @@ class Fleet:
 @pytest.fixture
 async def fleet(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Fleet]:
     monkeypatch.setattr(service, "caller_of", lambda _: None)
+    monkeypatch.setattr(catalog_cache, "FETCH_PAUSE_S", 0)
     fleet = Fleet()
     async with AsyncExitStack() as stack:
         for worker in fleet.workers:
@@ -132,7 +134,8 @@ async def fleet(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Fleet]:
 async def begin(call: Any) -> asyncio.Task[Any]:
     """Start a call, and let it get as far as it can."""
     task = asyncio.create_task(call)
-    await asyncio.sleep(1)
+    for _ in range(200):  # Nothing here uses a timer or a thread.
+        await asyncio.sleep(0)
     return task
 
 
