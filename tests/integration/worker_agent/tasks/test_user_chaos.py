@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -138,12 +139,15 @@ def test_nothing_of_an_erased_user_remains_and_others_lose_nothing(
             repeat(lambda: check_data(client, copy))
 
     def take_turn(text: str) -> None:
-        repeat(lambda: client.tasks.submit("remember", {"text": text}, user=kept, idempotency_key=text).result(WAIT_S))
-        turns.append(text)
+        client.tasks.submit("remember", {"text": text}, user=kept, idempotency_key=text).result(WAIT_S)
+
+    def take_turns() -> None:
+        for text in map(str, rounds()):
+            repeat(partial(take_turn, text))
+            turns.append(text)
 
     with ThreadPoolExecutor() as threads:
-        jobs = [threads.submit(job) for job in (erase_in_turn, make_copies)]
-        jobs.append(threads.submit(lambda: [take_turn(str(number)) for number in rounds()]))
+        jobs = [threads.submit(job) for job in (erase_in_turn, make_copies, take_turns)]
         try:
             fault(cluster, client, erased[0] if target == "user" else partition_key("default.0"))
         finally:

@@ -43,7 +43,7 @@ class Worker:
         self._fleet, self.partition = fleet, f"{pool}.0"
         calls: Any = SimpleNamespace(call_primary=fleet.call_primary)
         self.router: Any = TaskRouter(Mock(timeout_s=WAIT_S), calls)
-        self.router.catalog.is_due, self.router.catalog._request = lambda: False, self._get_catalog
+        vars(self.router.catalog).update(is_due=lambda: False, _request=self._get_catalog)
         clock, shard = SystemClock(), fleet.shard
         store: Any = EmbeddedStore(shard.host, partition_key(self.partition))
         commit, grants = store.commit, make_grants(clock)
@@ -197,7 +197,7 @@ async def test_a_move_overtakes_a_submission_that_has_been_checked(fleet: Fleet,
     second = await fleet.c.submit()
     fleet.b.may_receive.set()
     released.set()
-    (outcome,) = await asyncio.gather(first, return_exceptions=True)
+    outcome = (await asyncio.gather(first, return_exceptions=True))[0]
     assert isinstance(outcome, Overloaded) or outcome == SubmitOutcome(id=second.id, is_duplicate=True)
     assert len(fleet.task_ids()) == 2
 
