@@ -38,14 +38,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def repeat(call: Callable[[], object]) -> None:
-    """Do what the errors advise."""
+    """Call again after a CoordinatorError, as the errors advise."""
 
     def has_worked() -> bool:
-        try:
-            call()
-        except CoordinatorError as error:
-            print(f"repeating after {error!r}")  # noqa: T201
-            return False
+        call()
         return True
 
     wait_until(has_worked, "the call succeeds", timeout_s=3 * WAIT_S)
@@ -63,6 +59,12 @@ def check_data(client: ClusterClient, user: str) -> None:
     assert client.state.page(user, "log", 0, 2000).values == ENTRIES
     assert [each.value for each in client.state.read(user, KEYS).entries] == [each.encode() for each in KEYS]
     assert client.blobs.get(user, "photo") == DATA
+
+
+def check_erased(client: ClusterClient, user: str) -> None:
+    assert not client.users.show(user).exists
+    rows = client.state.send(ScanRequest(user=user, include_hidden=True)).items
+    assert [each.key for each in rows] == [GENERATION_KEY]
 
 
 def primary(client: ClusterClient, key: str) -> str:
@@ -122,6 +124,7 @@ def test_nothing_of_an_erased_user_remains_and_others_lose_nothing(
 
     def erase(user: str) -> None:
         repeat(lambda: client.users.erase(user))
+        repeat(lambda: check_erased(client, user))  # Now, because the next erasure would hide what this one has left.
 
     def erase_in_turn() -> None:
         for number in rounds():
@@ -158,9 +161,7 @@ def test_nothing_of_an_erased_user_remains_and_others_lose_nothing(
     cluster.wait_ready()
     wait_for_instances(cluster)
     for user in erased:
-        assert not client.users.show(user).exists
-        rows = client.state.send(ScanRequest(user=user, include_hidden=True)).items
-        assert [each.key for each in rows] == [GENERATION_KEY]
+        check_erased(client, user)
     for handle in handles:
         with pytest.raises(TaskNotFound):
             handle.get()
