@@ -2,7 +2,8 @@
 
     python -I -S exec_limited.py [--secret NAME=PATH]... [--memory BYTES] [--cpu SECONDS] [--files COUNT]
         [--user NAME] [--python-file PATH]... [--directory PATH]
-        [--confine mounts|landlock] [--hide PATH]... [--read-only PATH]... [--own PATH] -- PROGRAM [ARGUMENT...]
+        [--confine mounts|landlock] [--hide PATH]... [--read-only PATH]... [--own PATH]
+        [--readable PATH]... [--writable PATH]... -- PROGRAM [ARGUMENT...]
 
 Handler processes and jobs start through this script if they use one of these options. It imports no third-party
 package and adds about 20 ms, or 40 ms with confinement. On failure it prints one line that starts with
@@ -107,7 +108,8 @@ def confine(pairs: list[tuple[str, str]], options: dict[str, str]) -> None:
     sys.path.append(__file__.rsplit(os.sep, 3)[0])  # -I and -S leave this package off the path.
     from worker_agent.process.restrictions import landlock, mounts, seccomp
 
-    hidden, read_only, own = ([path for name, path in pairs if name == kind] for kind in ("hide", "read-only", "own"))
+    kinds = ("hide", "read-only", "own", "readable", "writable")
+    hidden, read_only, own, readable, writable = ([path for name, path in pairs if name == kind] for kind in kinds)
     try:
         if options["confine"] == "mounts":
             mounts.protect(hidden, read_only, own)
@@ -116,6 +118,8 @@ def confine(pairs: list[tuple[str, str]], options: dict[str, str]) -> None:
         if "user" in options:
             switch_user(options["user"])
         landlock.enforce(ruleset)
+        if writable:
+            landlock.enforce(landlock.build_allow_list(readable, writable))
         seccomp.enforce()
     except OSError as error:
         raise SetupError(f"{CONFINE_ERROR}{error.filename}: {error.strerror}") from None

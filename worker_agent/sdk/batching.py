@@ -11,6 +11,7 @@ from typing import Any
 from worker_agent.sdk.errors import PermanentError, Throttled, current_throttles
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.logs import AttemptLog, current_logs
+from worker_agent.sdk.temporary import PrivateFiles
 
 
 @dataclass(eq=False)
@@ -103,7 +104,8 @@ class Batcher:
     async def _invoke(self, items: list[_Item]) -> dict[_Item, Any]:
         current_logs.set(tuple(log for item in items for log in item.logs))
         columns = {name: [item.arguments[name] for item in items] for name in items[0].arguments}
-        results = await invoke(self._function, **columns)
+        async with PrivateFiles():
+            results = await invoke(self._function, **columns)
         if not isinstance(results, list | tuple) or len(results) != len(items):
             raise PermanentError(f"the batch handler must return a list of {len(items)} results, one per task")
         return dict(zip(items, results, strict=True))

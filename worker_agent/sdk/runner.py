@@ -30,6 +30,7 @@ from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.replay.inbox import Inbox
 from worker_agent.sdk.resources import Resources, SdkSettings
 from worker_agent.sdk.runtime import Changes, Invocation, Runtime
+from worker_agent.sdk.temporary import PrivateFiles
 from worker_agent.sdk.values import TaskBlobs, store_changes
 
 
@@ -97,7 +98,8 @@ class Runner:
         if invocation.name in self._plain_handlers:
             self._meters[task] = meter
         try:
-            return await self._run(invocation, runtime, replay, meter, on_start)
+            async with PrivateFiles():
+                return await self._run(invocation, runtime, replay, meter, on_start)
         finally:
             self._meters.pop(task, None)
             await meter.close()

@@ -337,6 +337,9 @@ class WorkerSettings:
     jobs that need privileges, such as sudo. See worker_agent/process/confinement/README.md."""
     hidden_paths: tuple[str, ...] = ()
     """More files and directories to hide from handlers and cron jobs, such as "~/.ssh" or the cluster's backups."""
+    shared_paths: tuple[str, ...] = ()
+    """Existing files and directories that the programs of all users' tasks can read and change, such as a model cache
+    or "/dev/shm". Otherwise the programs of a task write only in its own temporary directory."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import sys
 from pathlib import Path
 
@@ -86,3 +87,19 @@ def read_if_exists(path: Path) -> bytes | None:
         return path.read_bytes()
     except FileNotFoundError:
         return None
+
+
+def remove_tree(path: str | Path) -> None:
+    """Remove as much of a directory as possible, even parts that a program has made read-only. Follows no link."""
+    with contextlib.suppress(RecursionError):
+        shutil.rmtree(path, ignore_errors=True)
+    pending = [os.fspath(path)]
+    for directory in pending:  # It grows, with parents before their children.
+        with contextlib.suppress(OSError):
+            if not os.path.islink(directory):
+                os.chmod(directory, 0o700)
+                for entry in list(os.scandir(directory)):
+                    pending.append(entry.path) if entry.is_dir(follow_symlinks=False) else os.unlink(entry)
+    for directory in reversed(pending):
+        with contextlib.suppress(OSError):
+            os.rmdir(directory)

@@ -11,9 +11,10 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -46,6 +47,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     home = tmp_path_factory.mktemp("home")
     (project := home / "project").mkdir()
     (home / "app").mkdir()
+    (home / "models").mkdir()
     (state := home / ".local/state/coordinator/quickstart").mkdir(parents=True)
     for secret in (
         state / "operator.key",
@@ -59,9 +61,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
     def change(config: ClusterConfig) -> ClusterConfig:
         job = CronJobSpec("rare", "0 0 1 1 *", command=("true",), secret_files=(("KEY", str(home / "job-secret")),))
-        return replace(
-            config, cron=replace(config.cron, jobs=(job,)), browser=replace(config.browser, executable=chromium)
-        )
+        browser = replace(config.browser, executable=chromium, downloads=True)
+        return replace(config, cron=replace(config.cron, jobs=(job,)), browser=browser)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(project)
@@ -70,7 +71,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         patch.setenv("PYTHONPATH", f"{home}/app:{home}/missing", prepend=os.pathsep)
         patch.setenv("CONSUL_HTTP_TOKEN_FILE", str(home / "consul-token"))
         patch.setenv("CLUSTER__LLM__BASE_URL", "http://127.0.0.1:1/secret")
-        with app_cluster(project / "cluster", f"{APP}:app", workers=1, change=change, hidden_paths=("~/listed",)) as it:
+        paths: dict[str, Any] = {"hidden_paths": ("~/listed",), "shared_paths": ("~/models",)}
+        with app_cluster(project / "cluster", f"{APP}:app", workers=1, change=change, **paths) as it:
             it.client().state.put("bob", "diary", b"secret")
             yield it
 
@@ -253,6 +255,67 @@ def test_programs_may_not_signal_or_limit_the_handler_process(cluster: LocalClus
         assert bool(cluster.client().tasks.submit("shell", {"script": script}, user="ann").result(WAIT_S)) is fails
 
 
+@contextmanager
+def task_of_bob(cluster: LocalCluster, name: str = "hold") -> Iterator[Path]:
+    """Yield a temporary file of a running task."""
+    report = Path(unique_name("held")).absolute()
+    task = cluster.client().tasks.submit(name, {"report": str(report)}, user="bob")
+    wait_until(lambda: report.exists() and report.read_text(), "the task has a file")
+    try:
+        yield Path(report.read_text())
+    finally:
+        report.unlink()
+    assert task.result(WAIT_S) == "of bob"
+
+
+def statuses(cluster: LocalCluster, task: str, scripts: list[str]) -> dict[str, set[bool]]:
+    """Return whether each script succeeds, for all ways of starting it."""
+    found = cluster.client().tasks.submit(task, {"scripts": scripts}, user="ann").result(WAIT_S)
+    return {script: {not status for status in each} for script, each in zip(scripts, found, strict=True)}
+
+
+@pytest.mark.parametrize("task", ["start_async", "start_plain", "start_batch"])
+def test_programs_may_not_reach_the_temporary_files_of_another_user(cluster: LocalCluster, task: str) -> None:
+    with task_of_bob(cluster) as file:
+        denied = [f"cat {file} || touch {file.parent}/planted || rm {file} || ls {file.parent} || ls {file.parents[1]}"]
+        denied += [f"touch {file.parents[1]}/planted || cat {file.parents[1]}/at-import"]
+        allowed = ['grep -q mine "$TMPDIR/from-handler" && mkdir -p "$(mktemp -d)/a" && mv "$(mktemp)" "$TMPDIR/moved"']
+        expected = {script: {script in allowed} for script in denied + allowed}
+        assert statuses(cluster, task, denied + allowed) == expected
+        assert (file.parents[1] / "at-import").exists()
+    assert not file.parent.exists()
+
+
+def test_programs_may_not_use_a_directory_that_all_users_can_reach(cluster: LocalCluster) -> None:
+    public = ["/tmp", "/var/tmp", "/dev/shm"]
+    denied = [f"mktemp -p {path}" for path in (*public, "/dev", "~", ".", "cluster/data/_apps/w1")]
+    denied += [f"ls {path}" for path in public]
+    allowed = ["touch ~/models/new", "cat ~/.bashrc", "ls . /usr"]
+    assert not unexpected(in_handler(cluster, failing(denied)), {"ok"})
+    assert not unexpected(in_handler(cluster, [f"assert not os.system({each!r})" for each in allowed]), {"ok"})
+    reads = [
+        f"f = tempfile.NamedTemporaryFile(dir={path!r}); assert subprocess.call(['cat', f.name])" for path in public
+    ]
+    assert not unexpected(in_handler(cluster, reads), {"ok"})
+
+
+def test_programs_may_not_read_the_downloads_of_another_user(cluster: LocalCluster) -> None:
+    with task_of_bob(cluster, "download") as file:
+        assert file.read_text() == "of bob"
+        assert not unexpected(in_handler(cluster, failing([f"cat {file}", f"ls {file.parent}"])), {"ok"})
+
+
+def test_programs_that_serve_all_tasks_can_read_their_temporary_files(cluster: LocalCluster) -> None:
+    for user in ("ann", "bob"):
+        assert cluster.client().tasks.submit("use_helpers", {}, user=user).result(WAIT_S) == [user, user]
+
+
+def test_temporary_files_are_removed_when_their_process_dies(cluster: LocalCluster) -> None:
+    with task_of_bob(cluster) as file:
+        os.kill(int(file.name), 9)
+        wait_until(lambda: not file.parents[1].exists(), "the process's directory is removed")
+
+
 def test_tools_may_not_plant_code_for_the_handler_process(cluster: LocalCluster, tmp_path: Path) -> None:
     """The app of the cluster is on PYTHONPATH. That of the script is in its working directory."""
     checks = ["import sys; assert os.getcwd() not in sys.path", "assert 'APP_BYTECODE_KEY' not in os.environ"]
@@ -264,10 +327,13 @@ def test_tools_may_not_plant_code_for_the_handler_process(cluster: LocalCluster,
     script = (
         f"import json, os, sys; from {APP} import attempt_all;"
         "from worker_agent.process.confinement.programs import Programs; sys.path[:0] = [os.getcwd()];"
-        "it = Programs(); it.protect_import_path(); it.confine_children(); it.guard_file_tools();"
+        "it = Programs(os.environ['TMPDIR'], list); it.protect_import_path();"
+        "it.confine_children(); it.guard_file_tools();"
         f"print(json.dumps(list(attempt_all({allowed + refused!r}).values())))"
     )
-    output = subprocess.check_output([sys.executable, "-P", "-c", script], cwd=tmp_path)
+    (temporary := tmp_path / "app-tmp").mkdir()
+    environment = os.environ | {"TMPDIR": str(temporary)}
+    output = subprocess.check_output([sys.executable, "-P", "-c", script], cwd=tmp_path, env=environment)
     assert json.loads(output) == ["ok"] * len(allowed) + ["EACCES"] * len(refused)
 
 

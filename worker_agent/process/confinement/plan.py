@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import secrets
 import subprocess
@@ -18,6 +19,7 @@ from worker_agent.process import exec_limited
 from worker_agent.process.bytecode import BYTECODE_VARIABLE, KEY_VARIABLE
 from worker_agent.process.confinement import policy
 from worker_agent.process.confinement.memory import CONFINED_VARIABLE
+from worker_agent.process.confinement.private import SHARED_VARIABLE, claim_prefix
 from worker_agent.process.restrictions import kernel
 from worker_agent.process.restrictions.paths import is_within, outermost, without_nested
 
@@ -36,6 +38,8 @@ class Confinement:
     """What is not enforced, and why."""
     covered: tuple[str, ...] = ()
     """Paths under a mount. Replacing one, as an editor does, uncovers it for the processes that already run."""
+    temporary_prefix: str = ""
+    """How the path of each handler process's temporary directory starts."""
 
     def wrap(self, command: Sequence[str]) -> list[str]:
         """Return a command line that runs `command` confined."""
@@ -82,6 +86,11 @@ def plan_confinement(
     hidden = private + without_nested(list(policy.spare(policy.secrets_of_account(), needed)))
     options = [*_repeat("--hide", hidden), *_repeat("--read-only", read_only), *_repeat("--own", [own] if own else [])]
     variables = _variables(hidden, own) | bytecode
+    variables[SHARED_VARIABLE] = json.dumps([os.path.expanduser(path) for path in settings.shared_paths])
+
+    def prefix() -> str:
+        return claim_prefix(variables.get("TMPDIR") or tempfile.gettempdir(), str(own)) if own else ""
+
     # Landlock alone does not cover sockets, and would protect the app's files only by freezing their directory.
     with_mounts = [*options, *_repeat("--hide", policy.service_sockets())]
     with_mounts += [*_repeat("--read-only", policy.app_sources(settings.app)), "--confine", "mounts"]
@@ -89,7 +98,7 @@ def plan_confinement(
     mount_problem = _try(with_mounts)
     gaps = find_gaps(kernel.landlock_abi(), mount_problem)
     if not mount_problem:
-        return Confinement(tuple(with_mounts), tuple(variables.items()), gaps, tuple(without_nested(private)))
+        return Confinement(tuple(with_mounts), tuple(variables.items()), gaps, tuple(without_nested(private)), prefix())
     # Landlock denies new files in a directory above a protected path.
     protected = outermost(hidden + read_only)
     for directory in (tempfile.gettempdir(), "/var/tmp", str(own or "")):
@@ -98,7 +107,7 @@ def plan_confinement(
         ):
             variables["TMPDIR"] = directory
             break
-    return Confinement((*options, "--confine", "landlock"), tuple(variables.items()), gaps)
+    return Confinement((*options, "--confine", "landlock"), tuple(variables.items()), gaps, (), prefix())
 
 
 def _repeat(option: str, paths: Iterable[str | Path]) -> list[str]:

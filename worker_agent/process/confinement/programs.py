@@ -1,60 +1,61 @@
 """Confine each program that a handler process starts, and keep its tools from changing the code that it imports.
 
 Every child enters a Landlock domain of its own between fork and exec. It cannot signal or inspect the handler process
-or that process's other children, and cannot write where the handler process imports from.
+or that process's other children, and cannot write where the handler process imports from. The child of a task is also
+kept from the files of other tasks (private.py).
 """
 
 from __future__ import annotations
 
 import _posixsubprocess
-import atexit
 import errno
 import os
 import re
-import shutil
 import subprocess
 import sys
-import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
 from worker_agent.process import exec_limited
 from worker_agent.process.bytecode import BYTECODE_VARIABLE
+from worker_agent.process.confinement.private import reachable_paths
 from worker_agent.process.restrictions import landlock, seccomp
 from worker_agent.process.restrictions.paths import is_within, outermost
 
 _CODE = re.compile(r"\.(py|pyc|so)(/|$)")
-_PREEXEC_INDEX = 21
-"""The position of `preexec_fn` among the arguments of `fork_exec`."""
+_ENVIRONMENT_INDEX, _PREEXEC_INDEX = 5, 21
+"""The positions of the environment and `preexec_fn` among the arguments of `fork_exec`."""
 
 
 class Programs:
     """The rules for this process's children and file tools."""
 
-    def __init__(self) -> None:
+    def __init__(self, temporary: str, private_paths: Callable[[], list[str]]) -> None:
+        """Take this process's temporary directory, and a function that returns the calling task's directories."""
         self._code: list[str] = []
-        self._temporary: list[str] = []
+        self._temporary = temporary
+        self._private_paths = private_paths
+        self._is_task_fork = False
+        """Such a process passes its rules on, and cannot list the directories that it would need to build them."""
         self._bytecode = os.environ.get(BYTECODE_VARIABLE, "")
 
     def protect_import_path(self) -> None:
         """Protect the entries of `sys.path` that no mount protects. Call it again after the path has changed."""
         self._code = outermost([*self._code, *filter(_is_writable, map(os.path.abspath, sys.path))])
-        shared = os.path.realpath(tempfile.gettempdir())
-        # Landlock denies new files in a directory above a protected one, too.
-        if not self._temporary and any(is_within(path, shared) or is_within(shared, path) for path in self._code):
-            own = tempfile.mkdtemp(prefix="app-", dir=shared)  # The hyphen keeps it from being imported.
-            atexit.register(shutil.rmtree, own, ignore_errors=True)
-            os.environ["TMPDIR"], self._temporary = own, [own]
 
     def confine_children(self) -> None:
         """Make each way in which Python starts a process confine it."""
-        os.register_at_fork(after_in_child=self._confine)  # uvloop runs this too.
-        fork_exec = partial(_fork_exec, _posixsubprocess.fork_exec)
+        # The parent must know of the task's directory to remove it. uvloop runs these hooks too.
+        os.register_at_fork(before=self._private_paths, after_in_child=self._confine)
+        fork_exec = partial(self._fork_exec, _posixsubprocess.fork_exec)
         vars(_posixsubprocess).update(fork_exec=fork_exec)
         vars(subprocess).update(_fork_exec=fork_exec, _USE_POSIX_SPAWN=False)
         spawn = partial(self._spawn, os.posix_spawn)
         vars(os).update(system=_system, posix_spawn=spawn, posix_spawnp=spawn)
+        if uvloop := sys.modules.get("uvloop"):
+            for name in ("subprocess_exec", "subprocess_shell"):
+                setattr(uvloop.Loop, name, self._with_environment(getattr(uvloop.Loop, name)))
 
     def guard_file_tools(self) -> None:
         """Make Python code in this process fail to create or change a module. Other files stay writable."""
@@ -64,23 +65,58 @@ class Programs:
     @property
     def _writable(self) -> list[str]:
         """The exceptions to the protected paths. An app in / would otherwise cost its programs /dev/null."""
-        return [*self._temporary, *(["/dev"] if "/" in self._code else [])]
+        return [self._temporary, *(["/dev"] if "/" in self._code else [])]
+
+    def _rules(self) -> dict[str, list[str]]:
+        """Return the paths for a new child, by their option of exec_limited.py."""
+        if self._is_task_fork:
+            return {}
+        private = self._private_paths()
+        rules = {"--read-only": self._code, "--own": [*self._writable, *private]}
+        if private:
+            rules["--readable"], rules["--writable"] = reachable_paths(self._temporary, private)
+        return rules
 
     def _confine(self) -> None:
-        if self._temporary:  # A fork has the shared directory in tempfile's cache, and cannot create files there.
-            tempfile.tempdir = self._temporary[0]
         try:
-            landlock.enforce(landlock.build_ruleset([], self._code, self._writable))
+            rules = self._rules()
+            rulesets = [landlock.build_ruleset([], rules.get("--read-only", []), rules.get("--own", []))]
+            if "--writable" in rules:
+                rulesets.append(landlock.build_allow_list(rules["--readable"], rules["--writable"]))
+                os.environ["TMPDIR"], self._is_task_fork = self._private_paths()[0], True
+            for ruleset in rulesets:
+                landlock.enforce(ruleset)
             seccomp.enforce()  # The inherited filter allows changing the handler process's limits.
         except BaseException as error:  # Python would ignore it, and start the program.
             os.write(2, f"{exec_limited.CONFINE_ERROR}{error}\n".encode())
             os._exit(exec_limited.NOT_STARTED_STATUS)
 
+    def _environment(self, given: Mapping[Any, Any]) -> dict[str, str]:
+        """Set TMPDIR to the task's directory, unless the caller has chosen another."""
+        environment = {os.fsdecode(name): os.fsdecode(value) for name, value in given.items()}
+        if environment.get("TMPDIR", self._temporary) == self._temporary and (private := self._private_paths()):
+            environment["TMPDIR"] = private[0]
+        return environment
+
+    def _with_environment(self, start: Callable[..., Any]) -> Callable[..., Any]:
+        def wrapper(*arguments: Any, env: Any = None, **options: Any) -> Any:
+            return start(*arguments, env=None if env is None else self._environment(env), **options)
+
+        return wrapper
+
+    def _fork_exec(self, original: Callable[..., int], *given: Any) -> int:
+        arguments = list(given)
+        if (entries := arguments[_ENVIRONMENT_INDEX]) is not None:
+            environment = self._environment(dict(entry.split(b"=", 1) for entry in entries))
+            arguments[_ENVIRONMENT_INDEX] = [os.fsencode(f"{name}={value}") for name, value in environment.items()]
+        # Python runs its fork hooks only if there is a `preexec_fn`.
+        arguments[_PREEXEC_INDEX] = arguments[_PREEXEC_INDEX] or (lambda: None)
+        return original(*arguments)
+
     def _spawn(self, spawn: Callable[..., int], path: str, argv: list[str], env: Any, **options: Any) -> int:
-        rules = [part for each in self._code for part in ("--read-only", each)]
-        rules += [part for each in self._writable for part in ("--own", each)]
-        command = exec_limited.command_line([*rules, "--confine", "landlock"], [path, *argv[1:]])
-        return spawn(command[0], command, env, **options)
+        parts = [part for option, paths in self._rules().items() for each in paths for part in (option, each)]
+        command = exec_limited.command_line([*parts, "--confine", "landlock"], [path, *argv[1:]])
+        return spawn(command[0], command, self._environment(os.environ if env is None else env), **options)
 
     def _check(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open":
@@ -104,8 +140,7 @@ class Programs:
                     raise PermissionError(errno.EACCES, "A handler may not change the code in its import path", path)
 
     def _is_code_path(self, path: str) -> bool:
-        is_temporary = any(is_within(path, each) for each in self._temporary)
-        return not is_temporary and any(is_within(path, each) for each in self._code)
+        return not is_within(path, self._temporary) and any(is_within(path, each) for each in self._code)
 
 
 def _may_bring_code(event: str, arguments: tuple[Any, ...]) -> bool:
@@ -120,12 +155,6 @@ def _is_writable(path: str) -> bool:
     while not os.path.exists(path):
         path = os.path.dirname(path)
     return not os.statvfs(path).f_flag & os.ST_RDONLY
-
-
-def _fork_exec(original: Callable[..., int], *arguments: Any) -> int:
-    """Python runs its fork hooks only if there is a `preexec_fn`."""
-    before, (preexec, *after) = arguments[:_PREEXEC_INDEX], arguments[_PREEXEC_INDEX:]
-    return original(*before, preexec or (lambda: None), *after)
 
 
 def _system(command: str) -> int:

@@ -24,10 +24,7 @@ def build_ruleset(hidden: list[str], read_only: list[str], own: list[str]) -> in
 
     A directory above one of these paths keeps its existing entries usable, but cannot gain or lose any.
     """
-    abi = kernel.landlock_abi()
-    # Version 2 added the right to rename between directories, and version 3 the right to truncate.
-    handled = (1 << {1: 13, 2: 14}.get(abi, 15)) - 1
-    writing = handled & ~(EXECUTE | READ_FILE | READ_DIR | MAKE_CHAR | MAKE_BLOCK)
+    writing = _handled_rights() & ~(EXECUTE | READ_FILE | READ_DIR | MAKE_CHAR | MAKE_BLOCK)
     unreadable = outermost(hidden) + [path for path in entries_of("/dev") if _is_raw_device(path)]
     links = [entry for path in hidden + read_only for entry in route(path) if os.path.islink(entry)]
     rules = {"/": READ_DIR}
@@ -37,16 +34,31 @@ def build_ruleset(hidden: list[str], read_only: list[str], own: list[str]) -> in
         (EXECUTE | READ_FILE | writing, outermost(own)),
     ):
         rules |= {path: rules.get(path, 0) | rights for path in paths}
-    ruleset = kernel.create_ruleset(handled, SCOPE_SIGNAL if abi >= kernel.SIGNALS_ABI else 0)
-    for path, rights in rules.items():
-        _allow(ruleset, path, rights)
-    return ruleset
+    return _create(rules)
+
+
+def build_allow_list(readable: list[str], writable: list[str]) -> int:
+    """Allow only reading and listing `readable`, and everything in `writable`. Raises OSError."""
+    return _create(dict.fromkeys(readable, EXECUTE | READ_FILE | READ_DIR) | dict.fromkeys(writable, _handled_rights()))
 
 
 def enforce(ruleset: int) -> None:
     """Apply and close a ruleset, and drop all capabilities. Raises OSError."""
     kernel.restrict_self(ruleset)
     os.close(ruleset)
+
+
+def _handled_rights() -> int:
+    # Version 2 added the right to rename between directories, and version 3 the right to truncate.
+    return (1 << {1: 13, 2: 14}.get(kernel.landlock_abi(), 15)) - 1
+
+
+def _create(rules: dict[str, int]) -> int:
+    scopes = SCOPE_SIGNAL if kernel.landlock_abi() >= kernel.SIGNALS_ABI else 0
+    ruleset = kernel.create_ruleset(_handled_rights(), scopes)
+    for path, rights in rules.items():
+        _allow(ruleset, path, rights)
+    return ruleset
 
 
 def _is_raw_device(path: str) -> bool:

@@ -31,6 +31,7 @@ from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
 from worker_agent.sdk.runtime import Changes, Invocation, R, Request, Response, Result, Wait
+from worker_agent.sdk.temporary import private_paths, redirect_tempfile
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, RequestDecoder
 from worker_agent.tasks.executor.commands import (
     AnnounceMessage,
@@ -232,7 +233,9 @@ def main(target: str) -> None:
     if is_confined:
         from worker_agent.process.confinement.programs import Programs  # Windows cannot import it.
 
-        programs = Programs()
+        temporary = os.environ["TMPDIR"]
+        redirect_tempfile(temporary)
+        programs = Programs(temporary, partial(private_paths, temporary))
         programs.protect_import_path()
         programs.confine_children()
     app: App | ConfigError

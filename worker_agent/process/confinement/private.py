@@ -1,0 +1,62 @@
+"""Decide what the programs of a task can reach, so that no directory is open to the programs of two users.
+
+Each handler process has a temporary directory. Its worker creates and removes it, and its tasks' directories are in it.
+"""
+
+from __future__ import annotations
+
+import glob
+import hashlib
+import json
+import os
+import sys
+import tempfile
+
+from coordinator.common.runtime.files import remove_tree
+from worker_agent.process.restrictions.paths import all_except, entries_of, is_within, outermost
+
+SHARED_VARIABLE = "APP_SHARED_PATHS"
+"""`worker.shared_paths`, as JSON."""
+PUBLIC_DIRECTORIES = ("/tmp", "/var/tmp", "/dev/shm", "/dev/mqueue")
+_PREFIX = "fleet-tmp-"
+"""The hyphens keep a directory from being imported."""
+
+
+def claim_prefix(parent: str, worker: str) -> str:
+    """Return how the temporary directories of a worker's processes start, and remove those of its previous run."""
+    prefix = os.path.join(os.path.realpath(parent), _PREFIX + hashlib.sha256(os.fsencode(worker)).hexdigest()[:8])
+    for path in glob.glob(f"{glob.escape(prefix)}*"):
+        if os.lstat(path).st_uid == os.geteuid():
+            remove_tree(path)
+    return prefix
+
+
+def create_directory(prefix: str) -> str:
+    """Create the temporary directory of a handler process. Raises OSError."""
+    return tempfile.mkdtemp(prefix=os.path.basename(prefix), dir=os.path.dirname(prefix))
+
+
+def reachable_paths(temporary: str, private: list[str]) -> tuple[list[str], list[str]]:
+    """Return what a task's program can read, and what it can also change.
+
+    Args:
+        temporary: The directory of the handler process.
+        private: The directories of the task.
+    """
+    shared = outermost(json.loads(os.environ.get(SHARED_VARIABLE, "[]")))
+    public = sorted({os.path.realpath(path) for path in (*PUBLIC_DIRECTORIES, os.path.dirname(temporary))})
+    # The app and its tools may be installed in a public directory.
+    needed = [".", os.path.expanduser("~"), sys.prefix, sys.base_prefix, *sys.path, *os.get_exec_path()]
+    needed = [path for path in set(map(os.path.realpath, needed)) if any(is_within(path, each) for each in public)]
+    return _without(public, ["/", *needed]), [*_without(public, ["/dev", "/proc", *shared]), *private]
+
+
+def _without(public: list[str], directories: list[str]) -> list[str]:
+    """Cover `directories`, but not the public ones beneath them, nor the directory of any handler process."""
+    paths = []
+    for directory in directories:
+        # A rule for the whole of /tmp would also cover the directories of later processes.
+        entries = entries_of(directory) if directory in public else []
+        excluded = [path for path in entries if os.path.basename(path).startswith(_PREFIX)]
+        paths += all_except([*excluded, *(path for path in public if path != directory)], directory)
+    return paths
