@@ -35,7 +35,8 @@ class Watchdog:
     def __init__(self, grace_s: float) -> None:
         """Create a watchdog that allows runs `grace_s` between SIGTERM and SIGKILL."""
         self._grace_s = grace_s
-        self._runs: set[str] = set()
+        self._runs: dict[str, str] = {}
+        """The messages that register each run."""
         self._lease_until = NO_LEASE
         self._process: asyncio.subprocess.Process | None = None
         self._task: asyncio.Task[None] | None = None
@@ -49,15 +50,19 @@ class Watchdog:
         """Start the watchdog, and restart it whenever it exits."""
         self._task = asyncio.create_task(self._supervise(), name="watchdog")
 
-    def begin(self, run_id: str) -> None:
-        """Register a run. Call this before starting its process, or a crash could leave it unsupervised."""
-        self._runs.add(run_id)
-        self._send(f"begin {run_id}\n")
+    def begin(self, run_id: str, directory: str = "") -> None:
+        """Register a run. Call this before starting its process, or a crash could leave it unsupervised.
+
+        `directory` is removed if the agent dies before the run ends.
+        """
+        files = f"files {run_id} {os.fsencode(directory).hex()}\n" if directory else ""
+        self._runs[run_id] = f"begin {run_id}\n{files}"
+        self._send(self._runs[run_id])
 
     def end(self, run_id: str) -> None:
         """Unregister a run once all its processes have exited."""
         if run_id in self._runs:
-            self._runs.remove(run_id)
+            del self._runs[run_id]
             self._send(f"end {run_id}\n")
 
     def set_lease_end(self, until: Monotonic) -> None:
@@ -92,7 +97,7 @@ class Watchdog:
             except OSError as error:
                 _log.error("cannot start the watchdog, so runs would survive a crash of this agent: %s", error)
             else:
-                messages = [f"lease {self._lease_until!r}\n", *(f"begin {run_id}\n" for run_id in self._runs)]
+                messages = [f"lease {self._lease_until!r}\n", *self._runs.values()]
                 self._send("".join(messages))
                 status = await self._process.wait()
                 self._process = None

@@ -5,6 +5,7 @@
 The agent starts this script in a separate session and writes one message per line to its standard input:
 
     begin RUN_ID     a run with this id in its environment is about to start
+    files RUN_ID HEX the path of the run's temporary directory, to remove if the agent dies
     end RUN_ID       all processes of the run have exited
     lease SECONDS    the lease expiry time, on the machine's monotonic clock (`coordinator.common.model.clock`)
     bye              the agent is stopping and has no runs left
@@ -59,6 +60,7 @@ class AgentState:
 
     def __init__(self) -> None:
         self.runs: set[str] = set()
+        self.directories: dict[str, bytes] = {}
         self.lease_until_s = float("-inf")
         self.is_shut_down = False
         self._stopped_lease_s = float("-inf")
@@ -77,7 +79,11 @@ class AgentState:
         verb, _, subject = line.decode("ascii").partition(" ")
         if verb == "begin":
             self.runs.add(subject)
+        elif verb == "files":
+            run_id, path = subject.split()
+            self.directories[run_id] = bytes.fromhex(path)
         elif verb == "end":
+            self.directories.pop(subject, None)
             self.runs.discard(subject)
         elif verb == "lease":
             self.lease_until_s = float(subject)
@@ -264,6 +270,10 @@ def main(arguments: list[str]) -> int:
         return 0
     sleep_until(agent_state.lease_until_s)
     log_stopped("died", stop_runs(agent_state.runs, grace_s))
+    import shutil  # Only now, when a lack of memory can no longer keep the runs alive.
+
+    for directory in agent_state.directories.values():
+        shutil.rmtree(directory, ignore_errors=True)
     return 0
 
 

@@ -310,10 +310,13 @@ def test_programs_that_serve_all_tasks_can_read_their_temporary_files(cluster: L
         assert cluster.client().tasks.submit("use_helpers", {}, user=user).result(WAIT_S) == [user, user]
 
 
-def test_temporary_files_are_removed_when_their_process_dies(cluster: LocalCluster) -> None:
+@pytest.mark.parametrize("victim", ["handler", pytest.param("worker", marks=pytest.mark.campaign)])
+def test_temporary_files_are_removed_when_their_process_dies(cluster: LocalCluster, victim: str) -> None:
     with task_of_bob(cluster) as file:
-        os.kill(int(file.name), 9)
+        os.kill(int(file.name), 9) if victim == "handler" else cluster.kill("w1")
         wait_until(lambda: not file.parents[1].exists(), "the process's directory is removed")
+        if victim == "worker":
+            cluster.restart("w1")
 
 
 def test_tools_may_not_plant_code_for_the_handler_process(cluster: LocalCluster, tmp_path: Path) -> None:

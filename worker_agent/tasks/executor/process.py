@@ -280,17 +280,17 @@ class HandlerProcess:
 
     async def _live(self) -> None:
         run_id = f"handler-{secrets.token_hex(8)}"
-        self._watchdog.begin(run_id)
-        temporary: dict[str, str] = {}
+        temporary = ""
         try:
             if prefix := self._confinement.temporary_prefix:
-                temporary["TMPDIR"] = await in_thread(create_directory, prefix)
+                temporary = await in_thread(create_directory, prefix)
+            self._watchdog.begin(run_id, temporary)
             with contextlib.closing(await asyncio.start_server(self._accept, "127.0.0.1", 0)) as self._listener:
                 endpoint = f"{self._listener.sockets[0].getsockname()[1]}:{self._token}"
                 command = [sys.executable, "-P", "-u", "-m", f"{__package__}.handler_main", self._settings.app]
                 command.append(f"{RUN_ID_VARIABLE}={run_id}")  # Only root can read the environment of this process.
                 environment = {**without_secrets(), **dict(self._confinement.variables), ENDPOINT_VARIABLE: endpoint}
-                environment |= temporary
+                environment |= {"TMPDIR": temporary} if temporary else {}
                 self._child = await RunProcess.start(self._confinement.wrap(command), environment, run_id, self)
                 _prefer_to_kill(self._child.process_id)
                 exited = asyncio.create_task(self._child.wait())
@@ -301,7 +301,7 @@ class HandlerProcess:
             self.exit_reason = f"cannot create a handler process: {error}"
         finally:
             if temporary:  # Nothing waits for it, so that the tasks of a dead process are retried at once.
-                self._loop.run_in_executor(None, remove_tree, temporary["TMPDIR"])
+                self._loop.run_in_executor(None, remove_tree, temporary)
             self._watchdog.end(run_id)
             self._connected.set()
             self.retired.set()
