@@ -29,8 +29,8 @@ COLUMNS = (
 
 
 def masters_table(masters: Iterable[cluster_pb2.Master]) -> str:
-    """Format masters as a table, followed by their problems."""
-    now_ms, rows, problems = now_unix_ms(), [], []
+    """Format masters as a table, followed by the load of their hosts and their problems."""
+    now_ms, rows, hosts, problems = now_unix_ms(), [], [], []
     for master in masters:
         stats = [
             str(master.term),
@@ -45,9 +45,12 @@ def masters_table(masters: Iterable[cluster_pb2.Master]) -> str:
         rows.append([master.id, master.role, master.grpc_address, *(stats if answered else [NOTHING] * 7)])
         if master.problem:
             problems.append(paragraph(master.problem, f"{master.id}: "))
+        if master.host_percent:
+            loads = (f"{name} {value:.0f}%" for name, value in sorted(master.host_percent.items()))
+            hosts.append(f"host of {master.id}: {', '.join(loads)}")
         if master.clock_is_skewed or master.refuses_to_lead:
             problems.append(paragraph(clock_skew_text(master), f"{master.id}: "))
-    return join_lines(table(COLUMNS, rows), *problems)
+    return join_lines(table(COLUMNS, rows), *hosts, *problems)
 
 
 def clock_skew_text(master: cluster_pb2.Master) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import html
 import statistics
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from itertools import pairwise
 from typing import Any
@@ -81,6 +81,22 @@ def percentile_figure(points: Sequence[tuple[int, Percentiles]], bounds_ms: tupl
             "hovermode": "x unified",
             "xaxis": {"type": "date", "range": [_date(start_ms), _date(end_ms)], "showgrid": False, "automargin": True},
             "yaxis": _VALUE_AXIS | {"ticksuffix": unit, "ticklabelposition": "outside top"},
+        },
+    }
+
+
+def lines_figure(series: Mapping[str, Points], unit: str, bounds_ms: tuple[int, int]) -> Figure:
+    """Draw up to three named lines over a period. Percentages have a fixed scale."""
+    colors = ("--accent", "--good", "--muted")
+    return {
+        "data": [_line(name, points, color) for (name, points), color in zip(series.items(), colors, strict=False)],
+        "layout": {
+            "margin": {"l": 44, "r": 8, "t": 8, "b": 36},
+            "showlegend": True,
+            "legend": {"orientation": "h", "y": 1.02, "yanchor": "bottom"},
+            "hovermode": "x unified",
+            "xaxis": {"type": "date", "range": list(map(_date, bounds_ms)), "showgrid": False, "automargin": True},
+            "yaxis": _VALUE_AXIS | {"ticksuffix": unit} | ({"range": [0, 103]} if unit == "%" else {}),
         },
     }
 

@@ -12,6 +12,7 @@ from google.protobuf.message import Message
 
 from coordinator.api.v1.task_pb2 import TaskOutput
 from coordinator.common.console import formatting
+from coordinator.features.monitoring.capacity import INDICATORS
 from coordinator.features.monitoring.cli.formatting import format_share, format_value
 from coordinator.features.tasks.model import CLASSES
 from coordinator.ui.period import RANGES_S
@@ -65,7 +66,8 @@ def _enum_word(message: Message, field: str) -> str:
 
 
 def _utc(at_ms: float, pattern: str = "%b %d %H:%M:%S") -> str:
-    return datetime.fromtimestamp(at_ms / 1_000, UTC).strftime(pattern)
+    # Times in a journal are whatever an instance wrote.
+    return datetime.fromtimestamp(at_ms / 1_000, UTC).strftime(pattern) if 0 <= at_ms < 2e14 else formatting.NOTHING
 
 
 def create_environment() -> jinja2.Environment:
@@ -77,7 +79,7 @@ def create_environment() -> jinja2.Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    environment.globals.update(classes=CLASSES, int=int, ranges=RANGES_S, symbols=SYMBOLS)
+    environment.globals.update(classes=CLASSES, indicators=INDICATORS, int=int, ranges=RANGES_S, symbols=SYMBOLS)
     environment.filters.update(
         age=formatting.age,
         ahead=formatting.ahead,
@@ -87,6 +89,7 @@ def create_environment() -> jinja2.Environment:
         money=formatting.money,
         percent=formatting.percent,
         share=format_share,
+        size=formatting.size,
         split_problem=split_problem,
         tone=lambda word: TONES.get(word, "idle"),
         utc=_utc,

@@ -58,6 +58,12 @@ class View:
         value: T | None = reading.value
         return value
 
+    async def read_as(
+        self, method: str, fetch: Callable[..., Awaitable[T]], *arguments: Any, **options: Any
+    ) -> T | None:
+        """Like `read`, but return None without a call if the user's role may not call "Service/Method"."""
+        return await self.read(fetch, *arguments, **options) if self.user.may(method) else None
+
 
 async def gather(**reads: Awaitable[Any]) -> Context:
     """Run reads concurrently and return their results by name."""
@@ -72,7 +78,10 @@ class Done(NamedTuple):
 
 
 class Page(NamedTuple):
-    """A GET route. `method` is the most restricted gRPC method whose data it shows, as "Service/Method"."""
+    """A GET route. `method` is the most restricted gRPC method whose data it shows, as "Service/Method".
+
+    A part that fewer roles may see is read with `View.read_as`.
+    """
 
     path: str
     method: str

@@ -24,12 +24,26 @@ from coordinator.common.runtime.http_listener import PUBLIC_PORT, HttpListener
 from coordinator.common.tls import attribution, audit
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.ui.cache import ReadCache, is_outage
-from coordinator.ui.pages import alerts, cron, events, latency, overview, quotas, scaling, tasks, usage, workers
+from coordinator.ui.pages import (
+    alerts,
+    cron,
+    events,
+    latency,
+    overview,
+    quotas,
+    scaling,
+    task,
+    tasks,
+    usage,
+    users,
+    worker,
+    workers,
+)
 from coordinator.ui.rendering import create_environment, output_event
 from coordinator.ui.routing import Action, Done, Page, View
 from coordinator.ui.security import HEADERS, LOOPBACK_HOSTS, STATUS, Sessions, check_source
 
-SECTIONS = (overview, workers, tasks, latency, cron, scaling, quotas, usage, alerts, events)
+SECTIONS = (overview, workers, worker, tasks, task, users, latency, cron, scaling, quotas, usage, alerts, events)
 PAGES: list[Page] = [page for section in SECTIONS for page in section.PAGES]
 ACTIONS: list[Action] = [action for section in SECTIONS for action in getattr(section, "ACTIONS", ())]
 

@@ -83,5 +83,9 @@ CASES = [
     Case("tasks_over_quota", "pool/gpt", "tasks_over_quota", 9, 10, 5, "warning", WARN, (("tasks_completed", 0),)),
     Case("shards_under_replicated", "cluster", "shards_under_replicated", 0, 1, 5, "critical", PAGE),
     Case("masters_unavailable", "cluster", "masters_unavailable", 0, 1, 1, "critical", PAGE),
+    Case("master_high_cpu_usage", "cluster", "master_cpu_percent", 85, 86, 5, "warning", WARN),
+    Case("master_cpu_usage", "cluster", "master_cpu_percent", 95, 96, 2, "critical", PAGE),
+    Case("master_high_memory_usage", "cluster", "master_memory_percent", 90, 91, 5, "warning", WARN),
+    Case("master_memory_usage", "cluster", "master_memory_percent", 95, 96, 2, "critical", PAGE),
     Case("master_disk_usage", "cluster", "master_disk_percent", 95, 96, 2, "critical", PAGE),
 ]

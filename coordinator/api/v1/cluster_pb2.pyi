@@ -201,6 +201,26 @@ class Master(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class HostPercentEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     GRPC_ADDRESS_FIELD_NUMBER: _builtins.int
     HTTP_ADDRESS_FIELD_NUMBER: _builtins.int
@@ -223,6 +243,7 @@ class Master(_message.Message):
     REFUSES_TO_LEAD_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_UNIX_MS_FIELD_NUMBER: _builtins.int
     SETTINGS_DIGEST_FIELD_NUMBER: _builtins.int
+    HOST_PERCENT_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_MAX_FIELD_NUMBER: _builtins.int
     REJECTED_PER_S_FIELD_NUMBER: _builtins.int
     STOPPED_UNIX_MS_FIELD_NUMBER: _builtins.int
@@ -278,6 +299,10 @@ class Master(_message.Message):
     def connected_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Ids of its connected peers."""
 
+    @_builtins.property
+    def host_percent(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """The utilization of its host by resource: cpu, memory and disk. Set only in a leader's GetStatus."""
+
     def __init__(
         self,
         *,
@@ -303,13 +328,14 @@ class Master(_message.Message):
         refuses_to_lead: _builtins.bool = ...,
         certificate_expires_unix_ms: _builtins.int = ...,
         settings_digest: _builtins.str = ...,
+        host_percent: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
         cluster_version_max: _builtins.int = ...,
         rejected_per_s: _builtins.float = ...,
         stopped_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_is_skewed", b"clock_is_skewed", "clock_offset_ms", b"clock_offset_ms", "clocks_known", b"clocks_known", "cluster_id", b"cluster_id", "cluster_version_max", b"cluster_version_max", "commit_index", b"commit_index", "connected_peers", b"connected_peers", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_entries", b"log_entries", "peer_address", b"peer_address", "problem", b"problem", "refuses_to_lead", b"refuses_to_lead", "rejected_per_s", b"rejected_per_s", "role", b"role", "settings_digest", b"settings_digest", "started_unix_ms", b"started_unix_ms", "stopped_unix_ms", b"stopped_unix_ms", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_is_skewed", b"clock_is_skewed", "clock_offset_ms", b"clock_offset_ms", "clocks_known", b"clocks_known", "cluster_id", b"cluster_id", "cluster_version_max", b"cluster_version_max", "commit_index", b"commit_index", "connected_peers", b"connected_peers", "grpc_address", b"grpc_address", "host_percent", b"host_percent", "http_address", b"http_address", "id", b"id", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_entries", b"log_entries", "peer_address", b"peer_address", "problem", b"problem", "refuses_to_lead", b"refuses_to_lead", "rejected_per_s", b"rejected_per_s", "role", b"role", "settings_digest", b"settings_digest", "started_unix_ms", b"started_unix_ms", "stopped_unix_ms", b"stopped_unix_ms", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -837,6 +837,8 @@ class GetLatestFramesRequest(_message.Message):
     IS_LEARNER_FIELD_NUMBER: _builtins.int
     DISK_PERCENT_FIELD_NUMBER: _builtins.int
     IS_STOPPING_FIELD_NUMBER: _builtins.int
+    CPU_PERCENT_FIELD_NUMBER: _builtins.int
+    MEMORY_PERCENT_FIELD_NUMBER: _builtins.int
     after_unix_ms: _builtins.int
     """The time of the last frame that it has."""
     master_id: _builtins.str
@@ -849,6 +851,10 @@ class GetLatestFramesRequest(_message.Message):
     """Space used on the file system of its data directory; 0 if unknown."""
     is_stopping: _builtins.bool
     """It is stopping cleanly. This is sent to every master."""
+    cpu_percent: _builtins.float
+    """CPU utilization of its host since its previous sample."""
+    memory_percent: _builtins.float
+    """Memory utilization of its host."""
     def __init__(
         self,
         *,
@@ -858,12 +864,21 @@ class GetLatestFramesRequest(_message.Message):
         is_learner: _builtins.bool = ...,
         disk_percent: _builtins.float = ...,
         is_stopping: _builtins.bool = ...,
+        cpu_percent: _builtins.float | None = ...,
+        memory_percent: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_cpu_percent", b"_cpu_percent", "_memory_percent", b"_memory_percent", "cpu_percent", b"cpu_percent", "memory_percent", b"memory_percent"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_unix_ms", b"after_unix_ms", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "disk_percent", b"disk_percent", "is_learner", b"is_learner", "is_stopping", b"is_stopping", "master_id", b"master_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cpu_percent", b"_cpu_percent", "_memory_percent", b"_memory_percent", "after_unix_ms", b"after_unix_ms", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "is_learner", b"is_learner", "is_stopping", b"is_stopping", "master_id", b"master_id", "memory_percent", b"memory_percent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__cpu_percent: _TypeAlias = _typing.Literal["cpu_percent"]  # noqa: Y015
+    _WhichOneofArgType__cpu_percent: _TypeAlias = _typing.Literal["_cpu_percent", b"_cpu_percent"]  # noqa: Y015
+    _WhichOneofReturnType__memory_percent: _TypeAlias = _typing.Literal["memory_percent"]  # noqa: Y015
+    _WhichOneofArgType__memory_percent: _TypeAlias = _typing.Literal["_memory_percent", b"_memory_percent"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__cpu_percent) -> _WhichOneofReturnType__cpu_percent | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__memory_percent) -> _WhichOneofReturnType__memory_percent | None: ...
 
 Global___GetLatestFramesRequest: _TypeAlias = GetLatestFramesRequest  # noqa: Y015
 

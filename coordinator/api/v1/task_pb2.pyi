@@ -425,6 +425,7 @@ class JournalEntry(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     STARTED_UNIX_MS_FIELD_NUMBER: _builtins.int
     FINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    CHILD_ID_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """In the output log: output or retraction. In the line log: line. In the step log: step, failure, wake (the end of
     a wait), call (a model call), and others that only a replay needs.
@@ -443,6 +444,8 @@ class JournalEntry(_message.Message):
     """When a step began, or a line was written."""
     finished_unix_ms: _builtins.int
     """When a step ended."""
+    child_id: _builtins.str
+    """The task that this step submitted. ReadJournal derives it; a stored value is ignored."""
     def __init__(
         self,
         *,
@@ -454,10 +457,11 @@ class JournalEntry(_message.Message):
         value: _builtins.str = ...,
         started_unix_ms: _builtins.int = ...,
         finished_unix_ms: _builtins.int = ...,
+        child_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "finished_unix_ms", b"finished_unix_ms", "index", b"index", "key", b"key", "kind", b"kind", "name", b"name", "started_unix_ms", b"started_unix_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "child_id", b"child_id", "finished_unix_ms", b"finished_unix_ms", "index", b"index", "key", b"key", "kind", b"kind", "name", b"name", "started_unix_ms", b"started_unix_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1154,6 +1158,9 @@ class ReadJournalResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ENTRIES_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    """The length of the whole log."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___JournalEntry]:
         """In order; empty if there are no more at the moment."""
@@ -1162,10 +1169,11 @@ class ReadJournalResponse(_message.Message):
         self,
         *,
         entries: _abc.Iterable[Global___JournalEntry] | None = ...,
+        count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "entries", b"entries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,6 +8,8 @@ from coordinator.api.v1.metrics_pb2 import GetLatestFramesRequest
 from coordinator.common.model import WallMs
 from coordinator.common.model.formatting import format_names
 
+RESOURCES = ("cpu", "memory", "disk")
+
 
 class MasterReports:
     """A master polls only the leader that it follows, so a poll also shows that it takes part in Raft."""
@@ -53,6 +55,16 @@ class MasterReports:
             if name not in recent or recent[name].is_learner
         ]
         found = {"masters_unavailable": (float(len(missing)), format_names(missing))}
-        if disks := [(report.disk_percent, name) for name, report in recent.items() if report.disk_percent]:
-            found["master_disk_percent"] = max(disks)[0], f"master {max(disks)[1]}"
+        hosts = {name: self.host_percent(name, now_s) for name in recent}
+        for resource in RESOURCES:
+            if values := [(host[resource], name) for name, host in hosts.items() if resource in host]:
+                found[f"master_{resource}_percent"] = max(values)[0], f"master {max(values)[1]}"
         return found
+
+    def host_percent(self, master_id: str, now_s: float) -> dict[str, float]:
+        """Return the utilization of a master's host by resource, as far as it has recently been reported."""
+        at_s, report = self._reports.get(master_id, (0, None))
+        if report is None or at_s < now_s - self._silence_s_max:
+            return {}
+        present = {field.name: value for field, value in report.ListFields()}
+        return {name: present[f"{name}_percent"] for name in RESOURCES if f"{name}_percent" in present}

@@ -74,7 +74,7 @@ class Monitor:
         silence_s = STALE_REPORTS * master.config.monitoring.interval_s + CALL_TIMEOUT_S
         self.masters = MasterReports({master.self_id, *(each.id for each in master.config.masters)}, silence_s)
         self._master_notes: dict[str, str] = {}
-        self._disk_percent = 0.0
+        self._host = metrics_pb2.GetLatestFramesRequest()
         self._directory = Path(master.config.data_directory) / master.self_id
         self._history = History(self._directory / HISTORY_FILE)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="metrics")
@@ -183,12 +183,22 @@ class Monitor:
         self._bucket += [frames.pack(scope, now_ms, self.snapshot[scope]) for scope in SCOPES if scope != "node"]
 
     def _report(self) -> metrics_pb2.GetLatestFramesRequest:
-        return metrics_pb2.GetLatestFramesRequest(
+        report = metrics_pb2.GetLatestFramesRequest(
             after_unix_ms=self._latest[-1].time_unix_ms if self._latest else 0,
             master_id=self._master.self_id,
             certificate_expires_unix_ms=self._master.certificate_expires_ms,
-            disk_percent=self._disk_percent,
         )
+        report.MergeFrom(self._host)
+        return report
+
+    def _sample_host(self) -> metrics_pb2.GetLatestFramesRequest:
+        """Run it on the history's thread: psutil averages the CPU since the same thread's previous call."""
+        sample = metrics_pb2.GetLatestFramesRequest()
+        with suppress(OSError):
+            sample.cpu_percent, sample.memory_percent = psutil.cpu_percent(), psutil.virtual_memory().percent
+        with suppress(OSError):
+            sample.disk_percent = psutil.disk_usage(str(self._directory)).percent
+        return sample
 
     def _interval_frame(self, scope: Scope) -> MetricFrame:
         if scope == "node":  # Workers have already averaged over the interval.
@@ -233,9 +243,7 @@ class Monitor:
                 self._has_unwritten.clear()
                 batch = list(self._unwritten)
                 self._unwritten.clear()
-                with suppress(OSError):
-                    usage = await asyncio.wrap_future(self._thread.submit(psutil.disk_usage, str(self._directory)))
-                    self._disk_percent = usage.percent
+                self._host = await asyncio.wrap_future(self._thread.submit(self._sample_host))
                 try:
                     last_ms = await self.use_history(History.last_sample_ms)
                     if batch[0].time_unix_ms - last_ms > MINUTE_MS:

@@ -157,6 +157,8 @@ METRICS: dict[str, Metric] = {
         ("shards_unavailable", "", "sum", "Shards without a serving primary."),
         ("shards_under_replicated", "", "sum", "Shards that lack an in-sync replica; no data during a restart."),
         ("masters_unavailable", "", "sum", "Masters that do not follow the leader, or do not vote."),
+        ("master_cpu_percent", "%", "max", "CPU utilization of the busiest host of a master."),
+        ("master_memory_percent", "%", "max", "Memory utilization of the fullest host of a master."),
         ("master_disk_percent", "%", "max", "Space used on the fullest file system of a master's data directory."),
         ("cron_missed", "", "sum", "Cron launches that were missed in the last ten minutes."),
         ("cron_stalled", "", "sum", "Unpaused cron jobs that no worker can run."),

@@ -183,6 +183,8 @@ def _fill_masters(views: Iterable[cluster_pb2.Master], master: Master) -> None:
     for view in views:
         if view.role == "unreachable":
             view.stopped_unix_ms = master.shared(Monitor).masters.stopped_ms.get(view.id, 0)
+        else:
+            view.host_percent.update(master.shared(Monitor).masters.host_percent(view.id, master.clock.monotonic()))
 
 
 PART = ServerPart(

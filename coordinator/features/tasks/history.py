@@ -48,18 +48,21 @@ class Step:
     finished_unix_ms: int
     model_call: ModelCall | None = None
     """Set if the step is a model call. The result is then the text of the reply."""
+    child_id: str = ""
+    """Set if the step submitted a task."""
 
     @classmethod
     def from_entry(cls, stage: int, entry: JournalEntry) -> Self:
         """Convert an entry of kind step, wake, failure or call."""
+        times = entry.started_unix_ms, entry.finished_unix_ms
         if entry.kind == "call":
-            call, times = ModelCall.from_json(entry.value), (entry.started_unix_ms, entry.finished_unix_ms)
+            call = ModelCall.from_json(entry.value)
             return cls(stage, entry.attempt, entry.name, None if call.error else call.reply, call.error, *times, call)
         result, error = decode_value(entry.value), ""
         if entry.kind == "failure":
             error = f"{result['type']}: {result['message']}".removesuffix(": ")
             result = None
-        return cls(stage, entry.attempt, entry.name, result, error, entry.started_unix_ms, entry.finished_unix_ms)
+        return cls(stage, entry.attempt, entry.name, result, error, *times, child_id=entry.child_id)
 
 
 @dataclass(frozen=True)
@@ -126,9 +129,8 @@ class Overview:
                 continue
             error = Step.from_entry(stage, entry).error if entry.kind == "failure" else ""
             name, result, error = map(shorten, (entry.name, "" if error else entry.value, error))
-            self.steps.append(
-                Step(stage, entry.attempt, name, result, error, entry.started_unix_ms, entry.finished_unix_ms)
-            )
+            times = entry.started_unix_ms, entry.finished_unix_ms
+            self.steps.append(Step(stage, entry.attempt, name, result, error, *times, child_id=entry.child_id))
 
     def add_lines(self, stage: int, entries: Iterable[JournalEntry]) -> None:
         """Add a page of log lines."""

@@ -242,11 +242,11 @@ class TaskRouter:
                 stages.insert(0, await self._get_stage(stages[0].parent_id))
         return stages
 
-    async def read_journal(self, task_id: str, log: str, after: int = 0) -> Sequence[task_pb2.JournalEntry]:
+    async def read_journal(self, task_id: str, log: str, after: int = 0) -> task_pb2.ReadJournalResponse:
         """Return the next page of one stage's "steps" or "lines"; empty at the end. Raises TaskNotFound."""
         request = task_pb2.ReadJournalRequest(id=task_id, log=log, after=after)
         response: task_pb2.ReadJournalResponse = await self._call(model.task_partition(task_id), "ReadJournal", request)
-        return response.entries
+        return response
 
     async def journal(
         self, task_id: str, log: str, after: tuple[int, int] = (0, 0), *, follow: bool = False
@@ -273,7 +273,9 @@ class TaskRouter:
             stage = task.pipeline.stage
             after = max(after, (stage, 0))
             # The record was read first, so if it is final, these pages are complete.
-            while after[0] == stage and (page := await call(partial(self.read_journal, task.id, log, after[1]))):
+            while after[0] == stage:
+                if not (page := (await call(partial(self.read_journal, task.id, log, after[1]))).entries):
+                    break
                 after = stage, page[-1].index
                 if entries := [entry for entry in page if history.is_shown(entry)]:
                     yield stage, entries

@@ -7,7 +7,6 @@ import json
 from coordinator.api.v1.task_pb2 import TASK_STATE_FAILED
 from coordinator.common.model.errors import InvalidArguments, RefusalReason, Refused
 from coordinator.dev.app import example_arguments
-from coordinator.features.tasks.history import Overview
 from coordinator.features.tasks.model import find_definition, state_name
 from coordinator.features.tasks.summary import QueueSummary
 from coordinator.features.tasks.waits import parse_value
@@ -50,13 +49,6 @@ async def _tasks(view: View) -> Context:
 def _is_used(queue: QueueSummary) -> bool:
     counts = (queue.ready, queue.running, queue.delayed, queue.blocked, queue.dead)
     return any(counts) or bool(queue.problem) or queue.sla_share is not None
-
-
-async def _task(view: View) -> Context:
-    router, task_id = view.cluster.task_router, view.text("id")
-    if not (stages := await view.read(router.stages, task_id)):
-        return {"task": None}
-    return {"stages": stages, "task": stages[-1], "overview": await view.read(router.overview, task_id) or Overview()}
 
 
 async def _form(view: View) -> Context:
@@ -105,7 +97,6 @@ async def _replay(view: View) -> Done:
 PAGES = [
     Page("/tasks", "TaskService/ListTasks", "tasks.html", _tasks),
     Page("/tasks/new", SUBMIT, "submit.html", _form),
-    Page("/tasks/{id}", "TaskService/GetTask", "task.html", _task),
 ]
 ACTIONS = [
     Action("submit", SUBMIT, _submit),

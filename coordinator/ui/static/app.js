@@ -38,6 +38,9 @@ async function refresh() {
   }
   if (number !== latestRefresh) return;
   $("#offline").hidden = Boolean(fresh);
+  for (const each of fresh?.querySelectorAll("details[id]") ?? []) {
+    each.open = document.getElementById(each.id)?.open ?? each.open;
+  }
   if (fresh) patch(main, fresh);
   else main.classList.add("stale");
   updateWidgets();

@@ -8,7 +8,7 @@ cancellation on in the same way. The journal of a child that has ended otherwise
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Protocol, TypeVar
@@ -90,23 +90,12 @@ class Cascade:
         for child in found:
             if child.user == parent.user or not is_confined:
                 generation = parent.generation if child.user == parent.user else self._journals.clock.wall_ms()
-                key = f"{parent.id}.{head.submitted_unix_ms}/{child.key}"
-                submission = TaskSubmission(name=child.name, user=child.user, parent_id=parent.id, idempotency_key=key)
                 children += [
                     Task(id=each, name=child.name, user=child.user, generation=generation)
-                    for each in self._ids(submission, catalog)
+                    for each in child_ids(child, parent.id, head.submitted_unix_ms, catalog, self._secret)
                 ]
             await asyncio.sleep(0)
         return children
-
-    def _ids(self, submission: TaskSubmission, catalog: Catalog) -> Iterator[str]:
-        """Yield the ids that a child may have. If its definition has been deleted, that is one in each pool."""
-        if model.defines_all(catalog, [submission]):
-            partitions = model.possible_partitions(submission, catalog)
-        else:
-            partitions = [model.partition_in(pool, submission, catalog) for pool in catalog.partitions]
-        for partition in partitions:
-            yield model.new_task_id(submission, partition, self._secret)
 
     async def _cancel(self, child: Task) -> None:
         try:
@@ -133,6 +122,17 @@ class Cascade:
             if is_done
             else [Task(id=each.id, name=each.name, user=each.user, generation=each.generation) for each in stages]
         )
+
+
+def child_ids(child: Child, parent_id: str, submitted_ms: int, catalog: Catalog, secret: bytes) -> list[str]:
+    """Return the ids that a child may have. If its definition has been deleted, that is one in each pool."""
+    key = f"{parent_id}.{submitted_ms}/{child.key}"
+    submission = TaskSubmission(name=child.name, user=child.user, parent_id=parent_id, idempotency_key=key)
+    if model.defines_all(catalog, [submission]):
+        partitions = model.possible_partitions(submission, catalog)
+    else:
+        partitions = [model.partition_in(pool, submission, catalog) for pool in catalog.partitions]
+    return [model.new_task_id(submission, partition, secret) for partition in partitions]
 
 
 async def _each(call: Callable[[Task], Awaitable[T]], tasks: list[Task]) -> list[T]:

@@ -101,6 +101,8 @@ def step_lines(step: Step, result_json: str) -> list[str]:
     if call := step.model_call:
         details = (f"    {label}: {shorten(text, MESSAGE_CHARS_MAX)}" for label, text in _call_details(call))
         return [f"{heading} (call {call.number}): {call_usage_text(call)}", *details]
+    if step.child_id:
+        return [f"{heading}: task {step.child_id}"]
     return [f"{heading}: {shorten(f'raised {step.error}' if step.error else result_json, RESULT_CHARS_MAX)}"]
 
 

@@ -19,6 +19,9 @@ from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.grpc_errors import encode_error
 from coordinator.common.tls import audit
 from coordinator.features.tasks import model
+from coordinator.features.tasks.children import ENTRY_PREFIX, Child
+from coordinator.features.tasks.router import TaskRouter
+from worker_agent.tasks.dispatcher.children import child_ids
 from worker_agent.tasks.dispatcher.decisions import lifecycle
 from worker_agent.tasks.dispatcher.decisions.queues import Entry, Phase
 from worker_agent.tasks.dispatcher.decisions.waits import describe
@@ -125,9 +128,9 @@ async def stream_task(
 
 
 async def read_journal(
-    dispatcher: Dispatcher, request: task_pb2.ReadJournalRequest, scope: Scope = UNLIMITED
-) -> list[task_pb2.JournalEntry]:
-    """Return a page of a task's steps or log lines. Raises TaskNotFound."""
+    dispatcher: Dispatcher, request: task_pb2.ReadJournalRequest, scope: Scope, router: TaskRouter, secret: bytes
+) -> task_pb2.ReadJournalResponse:
+    """Return a page of a task's steps or log lines. Ids of children derive from `secret`. Raises TaskNotFound."""
     if request.log not in (STEPS, LINES):
         raise InvalidRequest(f"unknown journal log {request.log[:100]!r}; use {STEPS} or {LINES}")
     task = await get_task(dispatcher, request.id, scope)
@@ -135,7 +138,20 @@ async def read_journal(
         raise Forbidden("a user's token may not read steps and logs; use a service token")
     address = Address.of(task.id, task.user)
     head, _ = await dispatcher.journals.head(address)
-    return await dispatcher.journals.read(address, head, request.log, request.after)
+    entries = await dispatcher.journals.read(address, head, request.log, request.after)
+    candidates: list[tuple[task_pb2.JournalEntry, list[str]]] = []
+    for entry in entries:
+        entry.child_id = ""
+        if entry.name.startswith(ENTRY_PREFIX):
+            if child := Child.of(entry):
+                catalog = await router.catalog.get()
+                candidates.append((entry, child_ids(child, task.id, head.submitted_unix_ms, catalog, secret)))
+            await asyncio.sleep(0)
+    # A definition that has changed its pool leaves several ids, of which one has a record.
+    states = await router.states(each for _, ids in candidates if len(ids) > 1 for each in ids)
+    for entry, ids in candidates:
+        entry.child_id = max(ids, key=lambda each: bool(states.get(each)), default="")
+    return task_pb2.ReadJournalResponse(entries=entries, count=getattr(head, request.log))
 
 
 async def task_states(dispatcher: Dispatcher, task_ids: Sequence[str]) -> dict[str, task_pb2.TaskState.ValueType]:

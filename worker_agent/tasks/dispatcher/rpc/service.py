@@ -74,10 +74,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     async def ReadJournal(self, request: task_pb2.ReadJournalRequest, context: Context) -> task_pb2.ReadJournalResponse:
         caller = await self._caller(request, context, "ReadJournal")
         if not request.partition:
-            entries = await self._router.read_journal(request.id, request.log, request.after)
-        else:
-            entries = await queries.read_journal(await self._dispatchers.get(request.partition), request, caller.scope)
-        return task_pb2.ReadJournalResponse(entries=entries)
+            return await self._router.read_journal(request.id, request.log, request.after)
+        dispatcher, secret = await self._dispatchers.get(request.partition), self._dispatchers.grants.keys().task_id_key
+        return await queries.read_journal(dispatcher, request, caller.scope, self._router, secret)
 
     async def GetTaskStates(
         self, request: dispatch_pb2.GetTaskStatesRequest, context: Context

@@ -1,0 +1,113 @@
+"""One user: state, tasks, schedules and spending."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
+
+from coordinator.api.v1.state_pb2 import Item, LogRange, ReadRequest, ScanRequest
+from coordinator.client import AsyncClusterClient
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
+from coordinator.common.model.logs import LOG_MARKER
+from coordinator.features.blobs.reference import parse_reference
+from coordinator.features.quotas.cli.usage import notes, numbers
+from coordinator.features.quotas.usage import UsageTotal
+from coordinator.ui.cache import SLOW_REFRESH_S
+from coordinator.ui.pages.usage import daily_figure
+from coordinator.ui.routing import Context, Page, View, gather
+
+KEYS_READ = 15
+ENTRIES_READ = 20
+TASKS_READ = 50
+SPENDING_DAYS = 30
+PREVIEW_BYTES = 200
+ENTRY_BYTES_MAX = 2_000
+VALUE_BYTES_MAX = 50_000
+
+
+class Preview(NamedTuple):
+    """The start of a stored value."""
+
+    text: str
+    size_bytes: int
+
+    @classmethod
+    def of(cls, value: bytes, bytes_max: int) -> Preview:
+        """Shorten a value. A large one is never downloaded."""
+        if reference := parse_reference(value):
+            return cls("(too large to show; use clusterctl state get)", reference.size_bytes)
+        return cls(value[:bytes_max].decode(errors="replace") + "..." * (len(value) > bytes_max), len(value))
+
+
+class Key(NamedTuple):
+    """A value, or a log and its length."""
+
+    name: str
+    value: Preview | None = None
+    length: int = 0
+
+
+class Entries(NamedTuple):
+    """Consecutive entries of a log that has the positions from `first` up to `end`."""
+
+    values: list[Preview]
+    start: int
+    first: int
+    end: int
+
+
+async def _keys(cluster: AsyncClusterClient, user: str, from_key: str) -> tuple[list[Key], str]:
+    """Return a page of keys, and the first key of the next."""
+
+    async def describe(item: Item) -> Key:
+        if item.value == LOG_MARKER:
+            return Key(item.key, length=await cluster.state.length(user, item.key))
+        return Key(item.key, Preview.of(item.value, PREVIEW_BYTES))
+
+    page = await cluster.state.send(ScanRequest(user=user, from_key=from_key, limit=KEYS_READ))
+    return await asyncio.gather(*map(describe, page.items)), page.next_key
+
+
+async def _contents(cluster: AsyncClusterClient, user: str, key: str, start: int | None) -> Preview | Entries:
+    """Return a value, or a log's entries from `start`, by default its last ones."""
+    wanted = LogRange(start=start, last=ENTRIES_READ if start is None else None, limit=ENTRIES_READ)
+    response = await cluster.state.send(ReadRequest(user=user, keys=[key], log=wanted))
+    if response.items:
+        return Preview.of(response.items[0].value, VALUE_BYTES_MAX)
+    log = response.log
+    return Entries([Preview.of(each, ENTRY_BYTES_MAX) for each in log.values], log.start, log.first, log.end)
+
+
+async def _user(view: View) -> Context:
+    cluster, user, key = view.cluster, view.text("id"), view.text("key")
+    if not user:
+        return {"user": "", "top": await view.read(cluster.quotas.top)}
+    check_key(user, "user")
+    if user.startswith(SYSTEM_PREFIX):
+        raise InvalidRequest(f"user {user[:40]!r} starts with a reserved prefix; use another name")
+    today = datetime.fromtimestamp(view.now_ms / 1_000, UTC).date()
+    since = today - timedelta(SPENDING_DAYS - 1)
+    start = view.number("start", int) if view.text("start") else None
+    slowly = {"interval_s": SLOW_REFRESH_S}
+    context = await gather(
+        about=view.read_as("StateService/DescribeUser", cluster.state.describe_user, user),
+        located=view.read(cluster.shards.locate, (user,), interval_s=SLOW_REFRESH_S),
+        keys=view.read_as("StateService/Scan", _keys, cluster, user, view.text("from"), **slowly),
+        tasks=view.read(cluster.tasks.list, user=user, limit=TASKS_READ, interval_s=SLOW_REFRESH_S / 2),
+        schedules=view.read_as("ScheduleService/ListSchedules", cluster.schedules.list, user=user, **slowly),
+        days=view.read(cluster.quotas.history, ("day", "model"), since=since, user=user, interval_s=SLOW_REFRESH_S),
+        by_task=view.read(cluster.quotas.history, "task", since=since, user=user, interval_s=SLOW_REFRESH_S),
+    )
+    if key:
+        context["contents"] = await view.read_as("StateService/Read", _contents, cluster, user, key, start, **slowly)
+    if days := context["days"]:
+        total, models = UsageTotal.of(days), sorted({each.model for each in days})
+        # Without any price, tokens are the only measure.
+        context |= {"total": total, "figure": daily_figure(days, models, since, today, is_cost=bool(total.cost_usd))}
+    return context | {"user": user, "since": since, "numbers": numbers, "notes": notes, "page_size": ENTRIES_READ}
+
+
+# The id is in the query, because a browser would rewrite a path that ends with the user "..".
+PAGES = [Page("/users", "TaskService/ListTasks", "user.html", _user)]

@@ -1,0 +1,76 @@
+"""One worker: its health, load, tasks, shards and events."""
+
+from __future__ import annotations
+
+from coordinator.api.v1.types_pb2 import Shard
+from coordinator.client import AsyncClusterClient
+from coordinator.common.console.session import now_unix_ms
+from coordinator.features.tasks.balancing.cli.health import CHECK_LABELS, LAYERS, health_report
+from coordinator.ui.cache import SLOW_REFRESH_S
+from coordinator.ui.charts import Points, lines_figure
+from coordinator.ui.pages.events import EVENTS_READ, latest_events
+from coordinator.ui.period import Period, read_period
+from coordinator.ui.routing import Context, Page, View, gather
+
+TASKS_READ = 1_000
+CHARTS = {
+    "CPU": ("%", {"Host": "host_cpu_percent", "This worker": "cpu_percent"}),
+    "Memory and disk": (
+        "%",
+        {"Host memory": "host_memory_percent", "This worker": "memory_percent", "Disk": "disk_percent"},
+    ),
+    "Busy slots": ("", {"Running tasks": "busy_slots"}),
+}
+"""The unit of each chart, and the metric of each of its lines."""
+
+
+async def _history(cluster: AsyncClusterClient, worker: str, period: Period) -> dict[str, Points]:
+    start_ms, end_ms = period.bounds(now_unix_ms())
+    found = await gather(
+        **{
+            metric: cluster.metrics.query(metric, scope="node", name=worker, start_ms=start_ms, end_ms=end_ms)
+            for _, lines in CHARTS.values()
+            for metric in lines.values()
+        }
+    )
+    return {metric: series.get(worker, ()) for metric, series in found.items()}
+
+
+async def _shards(cluster: AsyncClusterClient, worker: str) -> list[Shard]:
+    shards = (await cluster.shards.list()).shards
+    return [each for each in shards if worker in (each.primary, *each.in_sync, *each.joining, *each.absent)]
+
+
+async def _worker(view: View) -> Context:
+    cluster, worker, period = view.cluster, view.text("id"), read_period(view)
+    context = await gather(
+        nodes=view.read(cluster.nodes.list),
+        pools=view.read(cluster.pools.list),
+        alerts=view.read(cluster.alerts.list),
+        running=view.read(cluster.tasks.list, states=("running",), limit=TASKS_READ, interval_s=SLOW_REFRESH_S / 2),
+        shards=view.read(_shards, cluster, worker, interval_s=SLOW_REFRESH_S),
+        history=view.read(_history, cluster, worker, period, interval_s=SLOW_REFRESH_S),
+        events=view.read(latest_events, cluster, "", EVENTS_READ, period.since_ms, period.until_ms),
+    )
+    nodes, running, history = context["nodes"], context["running"], context["history"] or {}
+    found = next((each for each in nodes.nodes if each.node.id == worker), None) if nodes else None
+    bounds_ms = period.bounds(view.now_ms - view.now_ms % 10_000 + 10_000)
+    figures = {
+        title: lines_figure({name: history.get(metric, ()) for name, metric in lines.items()}, unit, bounds_ms)
+        for title, (unit, lines) in CHARTS.items()
+        if any(history.get(metric) for metric in lines.values())
+    }
+    tasks = running.tasks if running else ()
+    return context | {
+        "id": worker,
+        "worker": found,
+        "report": found and health_report(found),
+        "layers": LAYERS,
+        "check_labels": CHECK_LABELS,
+        "figures": figures,
+        "tasks": [each for each in tasks if each.attempts and each.attempts[-1].instance_id == worker],
+        "slots": [(pool, each) for pool in context["pools"] or () for each in pool.instances if each.id == worker],
+    }
+
+
+PAGES = [Page("/workers/{id}", "ClusterService/ListNodes", "worker.html", _worker)]

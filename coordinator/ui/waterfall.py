@@ -1,0 +1,182 @@
+"""Turn a task's record and a part of its journal into the rows of a waterfall. Pure.
+
+Entries are shortened before they are cached, so neither the cache nor a page grows with the values in a journal.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.task_pb2 import JournalEntry, Task, TaskAttempt
+from coordinator.common.console.formatting import word
+from coordinator.features.tasks.children import ENTRY_PREFIX
+from coordinator.features.tasks.cli.formatting import call_usage_text
+from coordinator.features.tasks.history import Step, is_shown, shorten
+from coordinator.features.tasks.model import state_name
+from coordinator.features.tasks.model_calls import ModelMessage
+
+NAME_CHARS_MAX = 100
+TEXT_CHARS_MAX = 1_500
+"""For a result, an error or a reply, and for a whole prompt."""
+MESSAGES_MAX = 25
+SHORT_GAP_MS = 50
+"""A shorter pause between two attempts gets no row."""
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """One bar."""
+
+    kind: Literal["queue", "attempt", "step", "call", "wait", "child"]
+    name: str
+    start_ms: int
+    end_ms: int
+    """0 while it lasts."""
+    state: str = ""
+    note: str = ""
+    texts: Sequence[tuple[str, str]] = ()
+    """Labelled payloads, which are shown on request."""
+    is_cut: bool = False
+    index: int = 0
+    """The position of its journal entry."""
+    attempt: int = 0
+    link: str = ""
+    """The id of an attempt's worker, or of a child."""
+    path: str = ""
+    """Pairs the start of a wait with its end."""
+
+
+def entry_row(entry: JournalEntry, chars_max: int = TEXT_CHARS_MAX) -> Row | None:
+    """Return the row of an entry of the step log, or None if only a replay needs it."""
+    if not is_shown(entry) and entry.kind != "wait":
+        return None
+    name, start_ms = shorten(entry.name, NAME_CHARS_MAX), entry.started_unix_ms
+    row = Row("step", name, start_ms, max(start_ms, entry.finished_unix_ms), index=entry.index, attempt=entry.attempt)
+    texts = [("result", entry.value)]
+    # An instance can write anything into its journal. What cannot be decoded is shown as it is stored.
+    with suppress(ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError):
+        if entry.kind == "call":
+            return _call_row(row, Step.from_entry(0, entry), chars_max)
+        if entry.child_id:
+            return replace(row, kind="child", name=name.removeprefix(ENTRY_PREFIX), link=entry.child_id)
+        if entry.kind == "wait":
+            return replace(row, kind="wait", end_ms=0, path=shorten(entry.key))
+        if entry.kind == "wake":
+            path, outcome = json.loads(entry.key)
+            expired = "" if name == "ctx.sleep" else "timed out"
+            note = "cancelled" if outcome == "cancelled" else "signalled" if outcome else expired
+            row = replace(row, kind="wait", note=note, path=shorten(str(path)))
+            texts = [("signal", entry.value)] * (note == "signalled")
+        elif entry.kind == "failure":
+            row, texts = replace(row, state="failed"), [("error", Step.from_entry(0, entry).error)]
+        elif name == "ctx.result":
+            row = replace(row, kind="wait")
+    is_cut = any(len(text) > chars_max for _, text in texts)
+    return replace(row, texts=[(label, shorten(text, chars_max)) for label, text in texts], is_cut=is_cut)
+
+
+def _call_row(row: Row, step: Step, chars_max: int) -> Row:
+    call = step.model_call
+    assert call is not None
+    prompt = call.prompt[-MESSAGES_MAX:]
+    share = chars_max // max(1, len(prompt))
+    if call.repeated_messages:
+        earlier = f"The first {call.repeated_messages:d} messages are those of call {call.repeated_from:d}."
+        prompt = [ModelMessage("repeated", earlier), *prompt]
+    limited = [("parameters", call.parameters, chars_max), *((each.role, each.text, share) for each in prompt)]
+    limited += [("reply", call.reply, chars_max), ("error", call.error, chars_max)]
+    notes = [f"call {call.number:d}", call_usage_text(call)]
+    notes += [f"finish reason {call.finish_reason}"] * (call.finish_reason not in ("", "stop"))
+    return replace(
+        row,
+        kind="call",
+        state="failed" if call.error else "",
+        note=shorten(" · ".join(notes)),
+        texts=[(shorten(label, 40), shorten(text, limit)) for label, text, limit in limited if text],
+        is_cut=any(len(text) > limit for _, text, limit in limited),
+    )
+
+
+def arrange(
+    task: Task, steps: Sequence[Row], children: Mapping[str, Task], *, is_first: bool, is_last: bool
+) -> list[Row]:
+    """Return one stage's queueing, attempts and steps in the order in which they began.
+
+    Args:
+        steps: The rows of consecutive entries.
+        children: The records that exist, by id.
+        is_first: Whether `steps` start at the start of the journal. If not, earlier attempts are left out.
+        is_last: Likewise for its end.
+    """
+    begun = {row.path: row for row in steps if row.kind == "wait" and not row.end_ms}
+    ended = {row.path for row in steps if row.kind == "wait" and row.end_ms}
+    by_attempt: defaultdict[int, list[Row]] = defaultdict(list)
+    for row in steps:
+        if row.kind == "child":
+            row = _with_record(row, children.get(row.link))
+        elif row.kind == "wait" and not row.end_ms:
+            if row.path in ended or not is_last:
+                continue
+            note = "did not end" if task.finished_unix_ms else "still waiting"
+            row = replace(row, end_ms=task.finished_unix_ms, note=note)
+        # A long wait is ended by a later attempt than the one that it belongs to.
+        by_attempt[begun.get(row.path, row).attempt].append(row)
+    numbers = [row.attempt for row in steps] or [0]
+    rows, attempts = [], {each.number: each for each in task.attempts}
+    if is_first and (not attempts or 1 in attempts):
+        end_ms = attempts[1].started_unix_ms if attempts else task.finished_unix_ms
+        rows.append(Row("queue", "Queued", task.submitted_unix_ms, end_ms))
+    for number in sorted({*attempts, *by_attempt}):
+        if (number < min(numbers) and not is_first) or (number > max(numbers) and not is_last):
+            continue
+        own = sorted(by_attempt[number], key=lambda row: (row.start_ms, row.index))
+        if attempt := attempts.get(number):
+            rows += [_attempt_row(attempt), *own, *_gap(task, attempt, attempts.get(number + 1))]
+        else:  # A record keeps only its latest attempts.
+            end_ms = max(row.end_ms for row in own)
+            rows += [Row("attempt", f"Attempt {number}", own[0].start_ms, end_ms, note="no longer recorded"), *own]
+    return rows
+
+
+def _with_record(row: Row, child: Task | None) -> Row:
+    if child is None:
+        return replace(row, note="no record: it is not queued yet, was refused, or has expired")
+    return replace(row, end_ms=child.finished_unix_ms, state=state_name(child.state), note=child.waiting_reason)
+
+
+def _attempt_row(attempt: TaskAttempt) -> Row:
+    return Row(
+        "attempt",
+        f"Attempt {attempt.number}",
+        attempt.started_unix_ms,
+        attempt.finished_unix_ms,
+        word(task_pb2.AttemptOutcome.DESCRIPTOR, attempt.outcome) if attempt.outcome else "running",
+        " · ".join(filter(None, [attempt.tokens and f"{attempt.tokens:,.0f} tokens", shorten(attempt.error)])),
+        link=attempt.instance_id,
+    )
+
+
+def _gap(task: Task, attempt: TaskAttempt, following: TaskAttempt | None) -> Iterator[Row]:
+    """Yield the time between an attempt and the next, or the present."""
+    start_ms, end_ms = attempt.finished_unix_ms, following.started_unix_ms if following else task.finished_unix_ms
+    if (end_ms - start_ms < SHORT_GAP_MS) if following else task.state != task_pb2.TASK_STATE_WAITING:
+        return
+    if attempt.is_rate_limited or attempt.is_over_quota:
+        name = "Waiting for the provider's rate limit" if attempt.is_rate_limited else "Waiting for a quota"
+    else:
+        name = "Suspended" if attempt.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED else "Waiting to run again"
+    yield Row("queue", name, start_ms, end_ms)
+
+
+def time_axis(rows: Sequence[Row], now_ms: int, *, is_whole: bool) -> tuple[int, int]:
+    """Return the period to draw. A part of a long journal is drawn at its own scale."""
+    shown = rows if is_whole else [row for row in rows if row.index] or rows
+    start_ms = min((row.start_ms for row in shown), default=now_ms)
+    # A child that outlives the task would shrink all other bars.
+    return start_ms, max([start_ms + 1, *(row.end_ms or now_ms for row in shown if row.kind != "child")])
