@@ -42,6 +42,8 @@ def test_a_host_that_other_processes_saturate(tmp_path: Path) -> None:
             stack.callback(burner.kill)
         operator.wait_for_page("critical_cpu_usage", "host_cpu_percent=", timeout_s=PAGE_S)
         operator.wait_for_first_problem("the CPU is saturated")
+        operator.wait_for_page("master_cpu_usage", "master m1")
+        assert "✕" in operator.overview("Masters")
         assert "emergency" in operator.overview("CPU usage")
         output = operator.clusterctl("bottlenecks")
         assert "cpu_saturation on node w1: high, active" in output

@@ -43,3 +43,20 @@ app.pipeline("relay", echo, hold)
 @app.task
 async def approve(ctx: Context) -> object:
     return await ctx.wait_for("approval")
+
+
+@app.task
+async def delegate(ctx: Context, text: str) -> None:
+    await ctx.call("shout", {"text": text})
+    await ctx.state.put("note", text)
+    await ctx.state.append("history", *range(5_000), text)
+    await ctx.schedule("daily", "shout", {"text": text}, every_s=86_400)
+    ctx.log.info("asking about %s", text)
+    await ctx.wait_for("approval")
+    ctx.log.info("approved")
+
+
+@app.task
+async def many(ctx: Context) -> None:
+    await asyncio.gather(*(ctx.step(f"s{number}", asyncio.sleep, 0, "<" * 5_000) for number in range(450)))
+    ctx.log.info("\n".join(f"line {number}." for number in range(3_000)))

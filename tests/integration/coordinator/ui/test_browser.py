@@ -30,7 +30,19 @@ from tests.support.waiting import WAIT_S, wait_until
 pytestmark = [pytest.mark.full, pytest.mark.asyncio(loop_scope="module")]
 APP = "tests.integration.coordinator.ui.app:app"
 MARKUP = "\"'><img src=x onerror=alert(1)>"
-SECTIONS = ("Workers", "Tasks", "Latency", "Cron", "Scaling", "Quotas", "Usage", "Alerts", "Events", "Overview")
+SECTIONS = (
+    "Workers",
+    "Tasks",
+    "Users",
+    "Latency",
+    "Cron",
+    "Scaling",
+    "Quotas",
+    "Usage",
+    "Alerts",
+    "Events",
+    "Overview",
+)
 
 
 def configure(config: ClusterConfig) -> ClusterConfig:
@@ -159,8 +171,13 @@ async def test_dead_letter_timeline_replay_and_quota(page: Page, client: Cluster
     await click(page, "Tasks")
     await expect(card(page, "Pipelines")).to_contain_text("shout")
     await click(row(page, "Dead letters", MARKUP), "fail_once")
-    for text in (f"Step {MARKUP}", f"got {MARKUP}", f"ValueError: {MARKUP}", "50 tokens"):
+    for text in (f"Step {MARKUP}", f"ValueError: {MARKUP}", "50 tokens"):
         await expect(card(page, "Timeline")).to_contain_text(text)
+    await expect(card(page, "Log")).to_contain_text(f"got {MARKUP}")
+    await card(page, "Timeline").get_by_text(f"Step {MARKUP}").click()
+    for _ in range(2):  # A live update leaves the step open.
+        await page.wait_for_event("response", lambda response: response.url == page.url)
+    await expect(card(page, "Timeline").get_by_role("definition")).to_be_visible()
     await click(page, "Replay")
     await expect(card(page, "Summary")).to_contain_text("succeeded")
     await click(page, "Quotas")

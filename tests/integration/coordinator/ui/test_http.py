@@ -15,7 +15,7 @@ from tests.support.app_cluster import app_cluster
 from tests.support.dashboard import Visitor
 from tests.support.waiting import WAIT_S, wait_until
 
-PATHS = [page.path.format(id="x", job="x", time=1) for page in PAGES] + ["/tasks/x/output"]
+PATHS = [page.path.format(id="x", job="x", time=1, index=1) for page in PAGES] + ["/tasks/x/output"]
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +58,7 @@ def test_roles_follow_the_api(url: str, client: ClusterClient) -> None:
     """A reader sees no payloads and changes nothing, and a service only runs work."""
     reader, service = (Visitor(url).sign_in(client.tokens.create(role, role=role)) for role in ("reader", "service"))
     refused = {path for path in PATHS if reader.get(path).status_code == 403}
-    assert refused == {"/workers/x/drain", "/tasks/new", "/tasks/x", "/tasks/x/output", "/cron/x/1"}
+    assert refused == {"/workers/x/drain", "/tasks/new", "/tasks/x", "/tasks/x/steps/1", "/tasks/x/output", "/cron/x/1"}
     assert {reader.post(f"/actions/{action.name}").status_code for action in ACTIONS} == {403}
     allowed = {
         action.name for action in ACTIONS if service.post(f"/actions/{action.name}", user="a").status_code != 403
@@ -112,6 +112,10 @@ def test_empty_pages_and_bad_input_are_explained(url: str, secret: str) -> None:
         "/workers?page=x": "invalid page",
         "/workers?user=" + "x" * 600: "512",
         "/workers/w1/drain": "unsafe",
+        "/workers/gone": "No worker has this id",
+        "/users?id=nobody": "No state is stored",
+        "/users?id=" + "x" * 600: "512",
+        "/tasks/x/steps/0": "invalid step",
         "/nowhere": "no such page",
     }.items():
         text = visitor.get(path).text
@@ -163,3 +167,44 @@ def test_a_waiting_task_has_a_button_for_its_signal(url: str, secret: str, clien
     assert visitor.post("/actions/signal", id=handle.id, name="approval", value='"yes"').ok
     assert handle.result(WAIT_S) == "yes"
     assert "ctx.wait_for approval" in visitor.get(f"/tasks/{handle.id}").text
+
+
+def test_the_pages_of_a_task_its_user_and_its_worker(url: str, secret: str, client: ClusterClient) -> None:
+    """They link to each other, escape what they show, and give a reader no payload."""
+    visitor, user = Visitor(url).sign_in(secret), "../<i>"
+    handle, user_path = client.tasks.submit("delegate", {"text": "<private>"}, user=user), "/users?id=..%2F%3Ci%3E"
+
+    def page_with(path: str, *texts: str) -> str:
+        def read() -> str:
+            page = visitor.get(path).text
+            return page if all(text in page for text in texts) else ""
+
+        page = wait_until(read, f"{path} has {texts}")
+        assert "<private>" not in page
+        assert user not in page
+        return page
+
+    page = page_with(f"/tasks/{handle.id}", "still waiting", "asking about &lt;private&gt;", user_path, "/workers/w1")
+    (child_id,) = (step.child_id for step in handle.steps() if step.child_id)
+    assert client.tasks.handle(child_id).get().parent_id == handle.id
+    assert f"/tasks/{child_id}" in page
+    handle.signal("approval", True)
+    page_with(f"/tasks/{handle.id}", "signalled", "approved</samp>")
+    page = page_with(f"{user_path}&key=history", "5,001 entries", "&lt;private&gt;", "every 1d", handle.id)
+    assert len(page) < 30_000
+    page_with("/workers/w1", "primary", "default")
+    reader = Visitor(url).sign_in(client.tokens.create("auditor", role="reader"))
+    page = reader.get(f"{user_path}&key=note").text
+    assert handle.id in page
+    assert not [text for text in ("private", "history", "daily") if text in page]
+
+
+@pytest.mark.full
+def test_a_long_journal_is_shown_in_parts(url: str, secret: str, client: ClusterClient) -> None:
+    visitor, handle = Visitor(url).sign_in(secret), client.tasks.submit("many", user="ann")
+    handle.result(WAIT_S)
+    latest, first = (visitor.get(f"/tasks/{handle.id}{query}").text for query in ("", "?steps0=200&lines0=200"))
+    assert ("entries 301 to 450 of 450" in latest, "line 2999." in latest, "line 1." in latest) == (True, True, False)
+    assert ("entries 1 to 200 of 450" in first, "line 2999." in first, "line 1." in first) == (True, False, True)
+    assert "&lt;" * 2_000 not in latest
+    assert "&lt;" * 5_000 in visitor.get(f"/tasks/{handle.id}/steps/450").text

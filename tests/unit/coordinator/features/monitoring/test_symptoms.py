@@ -123,6 +123,18 @@ def test_masters_that_are_silent_or_do_not_vote() -> None:
         assert masters.measure(now_s) == (missing if now_s else {})
 
 
+def test_the_busiest_host_of_a_master_is_named() -> None:
+    """An idle CPU is a value, which can end an alert. A master that has fallen silent has none."""
+    masters = MasterReports(["m1", "m2"], silence_s_max=30)
+    masters.on_report(GetLatestFramesRequest(master_id="m1", cpu_percent=0, memory_percent=97), 0, WallMs(1))
+    masters.on_report(GetLatestFramesRequest(master_id="m2", cpu_percent=99, memory_percent=5), 0, WallMs(1))
+    found = masters.measure(0)
+    assert (found["master_cpu_percent"], found["master_memory_percent"]) == ((99, "master m2"), (97, "master m1"))
+    masters.on_report(GetLatestFramesRequest(master_id="m1", cpu_percent=0), 40, WallMs(1))
+    assert masters.measure(40)["master_cpu_percent"] == (0, "master m1")
+    assert masters.host_percent("m2", 40) == {}
+
+
 def test_a_full_host_colours_the_capacity() -> None:
     cpu, memory, *_ = capacity.assess(
         {"cpu_percent": 0.5, "host_cpu_percent": 100, "host_memory_percent": 91}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing
 from copy import copy
 from unittest.mock import AsyncMock, Mock
@@ -25,7 +25,7 @@ from coordinator.features.tasks.client import AsyncTaskHandle, TaskHandle
 from coordinator.features.tasks.history import OutputDecoder
 from coordinator.features.tasks.model import STATES
 from coordinator.features.tasks.router import TaskRouter
-from coordinator.ui.rendering import create_environment, output_event
+from coordinator.ui.rendering import output_event
 from worker_agent.tasks.gateway.openapi import openapi_document
 from worker_agent.tasks.gateway.responses import encode_output
 from worker_agent.tasks.gateway.routes import TaskRoutes
@@ -61,11 +61,11 @@ class FakeRouter(TaskRouter):
     async def cancel(self, task_id: str) -> Task:
         return self.records[task_id]
 
-    async def read_journal(self, task_id: str, log: str, after: int = 0) -> Sequence[JournalEntry]:
+    async def read_journal(self, task_id: str, log: str, after: int = 0) -> task_pb2.ReadJournalResponse:
         self.reads += 1
         if not (page := self.logs.get((task_id, log), [])[after : after + 2]) and self.changes:
             self.changes.pop(0)()
-        return page
+        return task_pb2.ReadJournalResponse(entries=page)
 
 
 @pytest.fixture
@@ -181,20 +181,6 @@ async def test_the_gateway_pages_across_stages(router: FakeRouter, monkeypatch: 
         pages.append((len(page["lines"]), after := page["next"]))
     assert pages == [(2, "0.2"), (1, "0.3"), (1, "1.1"), (0, "1.1")]
     assert {"StepPage", "LogLine"} <= openapi_document(Catalog(), Scope())["components"]["schemas"].keys()
-
-
-async def test_the_timeline_has_step_times_and_logs(router: FakeRouter) -> None:
-    """The record no longer lists the attempt that ran the step."""
-    del router.records["a"].attempts[0]
-    router.add("a", "step", '"<b>"')
-    router.add("a", "line", "<script>", attempt=2)
-    environment, view = create_environment(), Mock(now_ms=5_000)
-    ui = environment.get_template("components.html").make_module({"view": view})
-    template, task = environment.get_template("task.html"), router.records["a"]
-    variables = {"ui": ui, "view": view, "task": task, "stages": [task], "overview": await router.overview("a")}
-    text = "".join(template.blocks["content"](template.new_context(variables)))
-    for expected in ("Step ask", "2.5s", "&lt;b&gt;", "<pre>&lt;script&gt;</pre>"):
-        assert expected in text
 
 
 def test_following_a_result_reports_retractions(router: FakeRouter, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
