@@ -47,8 +47,10 @@ async def _query(cluster: AsyncClusterClient, metric: str, pool: str, period: Pe
     return found.get(pool, ())
 
 
-def indicator_figure(indicator: CapacityIndicator, points: Points) -> Figure:
-    """Draw an indicator's history under a line at its warning threshold."""
+def indicator_figure(indicator: CapacityIndicator, points: Points, end_ms: int, is_live: bool) -> Figure:
+    """Draw an indicator's history under a line at its warning threshold. Without recent data, the line ends early."""
+    if is_live and indicator.HasField("value"):  # Stored samples trail the value above the chart.
+        points = [*points, (end_ms, indicator.value)]
     warning = indicator.thresholds[0]
     line = {"color": "--warn", "width": 1, "dash": "dot"}
     hover = f"%{{x|%H:%M:%S}}  %{{y:,.3~r}} {indicator.unit}<extra></extra>"
@@ -56,7 +58,7 @@ def indicator_figure(indicator: CapacityIndicator, points: Points) -> Figure:
         "data": [_line("", points, "--accent") | {"fill": "tozeroy", "fillcolor": "--area", "hovertemplate": hover}],
         "layout": {
             "margin": {"l": 0, "r": 0, "t": 0, "b": 2},
-            "xaxis": {"visible": False},
+            "xaxis": {"visible": False, "range": [_date(points[0][0]), _date(end_ms)]},
             "yaxis": {"visible": False, "range": [0, 1.1 * max([warning, *(value for _, value in points)])]},
             "shapes": [{"type": "line", "xref": "paper", "x0": 0, "x1": 1, "y0": warning, "y1": warning, "line": line}],
         },
@@ -102,7 +104,12 @@ def lines_figure(series: Mapping[str, Points], unit: str, bounds_ms: tuple[int, 
 
 
 def scaling_figure(
-    load: Points, forecast: Points, instances: Points, decisions: Sequence[ScalingDecision], backlog: Points
+    load: Points,
+    forecast: Points,
+    instances: Points,
+    decisions: Sequence[ScalingDecision],
+    backlog: Points,
+    throttled: Points,
 ) -> Figure:
     """Draw a pool's load, backlog and size, with each decision. A forecast is drawn at the time that it predicts."""
     texts = (Decision.from_proto(each).describe() for each in decisions)
@@ -124,7 +131,7 @@ def scaling_figure(
         "hoverinfo": "text",
     }
     size_max = max([1, *(value for _, value in instances), *(each.after for each in decisions)])
-    backlog_max = max([1, *(value for _, value in backlog)])
+    backlog_max = max([1, *(value for _, value in (*backlog, *throttled))])
     size_axis = {
         "overlaying": "y",
         "side": "right",
@@ -143,6 +150,7 @@ def scaling_figure(
             markers,
             # It can be a hundred times the load, so it has a panel of its own.
             _line("Backlog", backlog, "--bad") | {"yaxis": "y3"},
+            _line("Throttled", throttled if any(value for _, value in throttled) else (), "--warn") | {"yaxis": "y3"},
         ],
         "layout": {
             "margin": {"l": 44, "r": 40, "t": 8, "b": 36},

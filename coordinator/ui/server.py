@@ -140,10 +140,10 @@ class _Dashboard:
 
     async def _show(self, page: Page, request: web.Request) -> web.Response:
         view = await self._view(request, page.method)
-        context = await page.load(view)
+        context, critical = await asyncio.gather(page.load(view), overview.critical_problems(view))
         outages = [each for each in view.failures if each.error and is_outage(each.error)]
         refusals = dict.fromkeys(str(each.error) for each in view.failures if each not in outages)
-        common = {"view": view, "path": request.path, "outages": outages, "refusals": refusals}
+        common = {"view": view, "path": request.path, "outages": outages, "refusals": refusals, "critical": critical}
         return self._render(page.template, **(common | context))
 
     async def _act(self, action: Action, request: web.Request) -> web.Response:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 from itertools import chain
 
 from coordinator.api.v1.types_pb2 import Event
@@ -37,14 +39,21 @@ async def _decisions(view: View, events: Sequence[Event]) -> list[Event]:
     return sorted(chain(*chosen), key=lambda event: -event.sequence)
 
 
+async def critical_problems(view: View) -> Sequence[str]:
+    """Return the critical problems for the notice on every page, or none if the status is unavailable."""
+    own = replace(view, failures=[])  # A page that does not need the masters still works without them.
+    status = await own.read(view.cluster.status)
+    return status.problems[: status.critical_problems] if status and not own.failures else ()
+
+
 async def _overview(view: View) -> Context:
-    cluster = view.cluster
+    cluster, period, now_ms = view.cluster, read_period(view), view.now_ms - view.now_ms % 10_000 + 10_000
     context = await gather(
         status=view.read(cluster.status),
         pools=view.read(cluster.pools.list),
         bottlenecks=view.read(cluster.bottlenecks.list),
         capacity=view.read(cluster.metrics.capacity),
-        by_class=view.read(read_latency, cluster, read_period(view), ("class",), interval_s=SLOW_REFRESH_S),
+        by_class=view.read(read_latency, cluster, period, ("class",), interval_s=SLOW_REFRESH_S),
         availability=view.read(cluster.metrics.availability, interval_s=SLOW_REFRESH_S),
         events=view.read(latest_events, cluster, ""),
         history=gather(**{metric: read_history(view, metric) for metric in CHARTED}),
@@ -64,7 +73,7 @@ async def _overview(view: View) -> Context:
         ],
         "full_pools": [pool for pool in context["pools"] or () if pool.waiting and 0 < pool.slots <= pool.running],
         "decisions": await _decisions(view, context["events"] or ()),
-        "figure": indicator_figure,
+        "figure": partial(indicator_figure, end_ms=period.bounds(now_ms)[1], is_live=not period.until_ms),
     }
 
 

@@ -29,6 +29,7 @@ async def _pool(view: View, name: str) -> Context:
         current=view.read(view.cluster.metrics.current, "pool"),
         load=read_history(view, "busy_slots", name),
         backlog=read_history(view, "queue_depth", name),
+        throttled=read_history(view, "tasks_throttled", name),
         forecast=read_history(view, "demand_forecast", name, ahead_ms=FORECAST_AHEAD_MS),
         instances=read_history(view, "healthy_instances", name),
     )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from coordinator.api.v1.types_pb2 import Shard
 from coordinator.client import AsyncClusterClient
 from coordinator.common.console.session import now_unix_ms
@@ -60,6 +62,7 @@ async def _worker(view: View) -> Context:
         for title, (unit, lines) in CHARTS.items()
         if any(history.get(metric) for metric in lines.values())
     }
+    named = re.compile(rf"(?<![\w.-]){re.escape(worker)}(?![\w-])")
     tasks = running.tasks if running else ()
     return context | {
         "id": worker,
@@ -68,6 +71,7 @@ async def _worker(view: View) -> Context:
         "layers": LAYERS,
         "check_labels": CHECK_LABELS,
         "figures": figures,
+        "own_events": [each for each in context["events"] or () if named.search(f"{each.subject} {each.message}")],
         "tasks": [each for each in tasks if each.attempts and each.attempts[-1].instance_id == worker],
         "slots": [(pool, each) for pool in context["pools"] or () for each in pool.instances if each.id == worker],
     }

@@ -136,6 +136,7 @@ def test_a_provider_that_only_answers_429(operator: Operator) -> None:
     operator.wait_for_first_problem(cause)
     wait_for_bottleneck(operator, cause)
     wait_until(lambda: "Throttled tasks" in operator.clusterctl("capacity", "show"), "the queue is shown")
+    wait_until(lambda: cause in operator.visitor.get("/workers").text, "every page names the cause")
     del operator.provider.headers["Retry-After"]
 
 

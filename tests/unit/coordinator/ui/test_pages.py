@@ -30,8 +30,9 @@ TEMPLATES = create_environment()
 
 async def render(page: Page, cluster: AsyncClusterClient, cache: ReadCache) -> str:
     user = User(Token("ann", "operator", b"", 0, 0, Scope(), b""), "", "")
-    view = View(cluster, cache, user, {"id": "x", "job": "x", "time": "1"}, SystemClock().wall_ms())
+    view = View(cluster, cache, user, {"id": "x", "job": "x", "time": "1", "index": "1"}, SystemClock().wall_ms())
     context = await page.load(view) | {"refusals": (), "plotly_url": "", "actions": {a.name: a for a in ACTIONS}}
+    context["critical"] = ()
     return TEMPLATES.get_template(page.template).render(context, view=view, path=page.path, outages=view.failures)
 
 
@@ -49,11 +50,12 @@ async def test_every_page_renders_without_a_cluster() -> None:
 def test_scaling_figure() -> None:
     """Missing samples leave a gap, a forecast is drawn where it applies, and a reason cannot inject a link."""
     load = [(at_s * 1_000, 1.0) for at_s in (0, 10, 20, 30, 600)]
-    traces = scaling_figure(load, [(0, 5)], (), [ScalingDecision(reason="<a href='x'>")], [(0, 70)])["data"]
+    traces = scaling_figure(load, [(0, 5)], (), [ScalingDecision(reason="<a href='x'>")], [(0, 70)], [(0, 9)])["data"]
     assert traces[0]["y"] == [1, 1, 1, 1, None, 1]
     assert traces[1]["x"] == ["1970-01-01 00:15:00"]
     assert "<a" not in traces[3]["hovertext"][0]
     assert (traces[4]["name"], traces[4]["y"]) == ("Backlog", [70])
+    assert (traces[5]["name"], traces[5]["y"]) == ("Throttled", [9])
 
 
 @pytest.mark.parametrize(("shards", "arcs"), [(0, 0), (1, 2), (4, 4), (4_096, SEGMENTS)])

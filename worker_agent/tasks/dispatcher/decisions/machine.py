@@ -741,6 +741,8 @@ class DispatchMachine:
             case Phase.DELAYED:
                 due = f"the next attempt is due in {max(0, entry.due_ms - now_ms) / 1000:.1f} s"
                 attempts = entry.record.attempts if entry.record else None
+                if attempts and attempts[-1].is_rate_limited:
+                    return f"throttled by a provider; {due}"
                 was_throttled = attempts and attempts[-1].error.startswith("Throttled:")
                 return f"throttled by a quota or a provider; {due}" if was_throttled else due
             case Phase.SERIAL if self.table.is_partial:

@@ -135,6 +135,11 @@ def test_the_busiest_host_of_a_master_is_named() -> None:
     assert masters.host_percent("m2", 40) == {}
 
 
+def test_a_few_tasks_that_a_provider_keeps_refusing_are_not_ok() -> None:
+    levels = [capacity.assess({"tasks_throttled": 9, "throttled_time": time_ms}).level for time_ms in (1_000, 60_000)]
+    assert levels == ["ok", "critical"]
+
+
 def test_a_full_host_colours_the_capacity() -> None:
     cpu, memory, *_ = capacity.assess(
         {"cpu_percent": 0.5, "host_cpu_percent": 100, "host_memory_percent": 91}
