@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from coordinator.features.monitoring.alerts.rules import SEVERITIES
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.routing import Action, Context, Done, Page, View, gather
 
@@ -11,8 +10,7 @@ async def _alerts(view: View) -> Context:
     alerts = view.cluster.alerts
     context = await gather(alerts=view.read(alerts.list), rules=view.read(alerts.rules, interval_s=SLOW_REFRESH_S))
     active = context["alerts"].alerts if context["alerts"] else ()
-    ranks = {severity: -rank for rank, severity in enumerate(SEVERITIES)}
-    ranked = sorted(active, key=lambda each: (each.state != "firing", ranks.get(each.severity, 0), each.state))
+    ranked = sorted(active, key=lambda each: (each.state != "firing", each.severity == "info", each.severity))
     return context | {"ranked": ranked}
 
 
