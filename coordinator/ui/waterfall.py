@@ -157,7 +157,7 @@ def _attempt_row(attempt: TaskAttempt) -> Row:
         attempt.started_unix_ms,
         attempt.finished_unix_ms,
         word(task_pb2.AttemptOutcome.DESCRIPTOR, attempt.outcome) if attempt.outcome else "running",
-        " · ".join(filter(None, [attempt.tokens and f"{attempt.tokens:,.0f} tokens", shorten(attempt.error)])),
+        " · ".join(filter(None, [f"{attempt.tokens:,.0f} tokens" * bool(attempt.tokens), shorten(attempt.error)])),
         link=attempt.instance_id,
     )
 

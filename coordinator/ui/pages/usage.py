@@ -36,12 +36,17 @@ async def _usage(view: View) -> Context:
     models.sort(key=lambda each: (-(each.cost_usd or 0), -each.input_tokens - each.output_tokens))
     context |= {"since": since, "periods": PERIOD_MONTHS, "models": models, "total": UsageTotal.of(models)}
     if models:
-        first = max(date.fromisoformat(since), today - timedelta(400))
-        period = first, min(date.fromisoformat(until) if until else today, today)
+        period = charted_days(since, until, today)
         priced = [each.model for each in models if each.cost_usd]
         context["cost_figure"] = priced and daily_figure(context["days"], priced, *period, is_cost=True)
         context["token_figure"] = daily_figure(context["days"], [each.model for each in models], *period, is_cost=False)
     return context | {"numbers": numbers, "notes": notes}
+
+
+def charted_days(since: str, until: str, today: date) -> tuple[date, date]:
+    """Limit a period that the API has accepted to the days that can have data."""
+    first = max(date.fromisoformat(since), today - timedelta(400))
+    return first, min(date.fromisoformat(until) if until else today, today)
 
 
 def daily_figure(days: Sequence[UsageTotal], models: Sequence[str], first: date, last: date, is_cost: bool) -> Figure:

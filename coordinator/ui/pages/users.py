@@ -15,7 +15,7 @@ from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.quotas.cli.usage import notes, numbers
 from coordinator.features.quotas.usage import UsageTotal
 from coordinator.ui.cache import SLOW_REFRESH_S
-from coordinator.ui.pages.usage import daily_figure
+from coordinator.ui.pages.usage import charted_days, daily_figure
 from coordinator.ui.routing import Context, Page, View, gather
 
 KEYS_READ = 15
@@ -72,7 +72,7 @@ async def _keys(cluster: AsyncClusterClient, user: str, from_key: str) -> tuple[
 
 async def _contents(cluster: AsyncClusterClient, user: str, key: str, start: int | None) -> Preview | Entries:
     """Return a value, or a log's entries from `start`, by default its last ones."""
-    wanted = LogRange(start=start, last=ENTRIES_READ if start is None else None, limit=ENTRIES_READ)
+    wanted = LogRange(start=start or 0, last=ENTRIES_READ if start is None else None, limit=ENTRIES_READ)
     response = await cluster.state.send(ReadRequest(user=user, keys=[key], log=wanted))
     if response.items:
         return Preview.of(response.items[0].value, VALUE_BYTES_MAX)
@@ -88,7 +88,8 @@ async def _user(view: View) -> Context:
     if user.startswith(SYSTEM_PREFIX):
         raise InvalidRequest(f"user {user[:40]!r} starts with a reserved prefix; use another name")
     today = datetime.fromtimestamp(view.now_ms / 1_000, UTC).date()
-    since = today - timedelta(SPENDING_DAYS - 1)
+    since, until = view.text("since") or (today - timedelta(SPENDING_DAYS - 1)).isoformat(), view.text("until")
+    spending = {"since": since, "until": until, "user": user}
     start = view.number("start", int) if view.text("start") else None
     slowly = {"interval_s": SLOW_REFRESH_S}
     context = await gather(
@@ -97,15 +98,16 @@ async def _user(view: View) -> Context:
         keys=view.read_as("StateService/Scan", _keys, cluster, user, view.text("from"), **slowly),
         tasks=view.read(cluster.tasks.list, user=user, limit=TASKS_READ, interval_s=SLOW_REFRESH_S / 2),
         schedules=view.read_as("ScheduleService/ListSchedules", cluster.schedules.list, user=user, **slowly),
-        days=view.read(cluster.quotas.history, ("day", "model"), since=since, user=user, interval_s=SLOW_REFRESH_S),
-        by_task=view.read(cluster.quotas.history, "task", since=since, user=user, interval_s=SLOW_REFRESH_S),
+        days=view.read(cluster.quotas.history, ("day", "model"), interval_s=SLOW_REFRESH_S, **spending),
+        by_task=view.read(cluster.quotas.history, "task", interval_s=SLOW_REFRESH_S, **spending),
     )
     if key:
         context["contents"] = await view.read_as("StateService/Read", _contents, cluster, user, key, start, **slowly)
     if days := context["days"]:
         total, models = UsageTotal.of(days), sorted({each.model for each in days})
         # Without any price, tokens are the only measure.
-        context |= {"total": total, "figure": daily_figure(days, models, since, today, is_cost=bool(total.cost_usd))}
+        figure = daily_figure(days, models, *charted_days(since, until, today), is_cost=bool(total.cost_usd))
+        context |= {"total": total, "figure": figure}
     return context | {"user": user, "since": since, "numbers": numbers, "notes": notes, "page_size": ENTRIES_READ}
 
 

@@ -115,6 +115,7 @@ def test_empty_pages_and_bad_input_are_explained(url: str, secret: str) -> None:
         "/workers/gone": "No worker has this id",
         "/users?id=nobody": "No state is stored",
         "/users?id=" + "x" * 600: "512",
+        "/users?id=ann&since=soon": "invalid",
         "/tasks/x/steps/0": "invalid step",
         "/nowhere": "no such page",
     }.items():
