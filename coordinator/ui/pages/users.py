@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from coordinator.api.v1.state_pb2 import Item, LogRange, ReadRequest, ScanRequest
+from coordinator.api.v1.task_pb2 import TASK_STATE_FAILED
 from coordinator.client import AsyncClusterClient
-from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.errors import InvalidRequest, TaskNotFound
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
 from coordinator.common.model.logs import LOG_MARKER
 from coordinator.features.blobs.reference import parse_reference
@@ -80,6 +82,14 @@ async def _contents(cluster: AsyncClusterClient, user: str, key: str, start: int
     return Entries([Preview.of(each, ENTRY_BYTES_MAX) for each in log.values], log.start, log.first, log.end)
 
 
+async def _errors(cluster: AsyncClusterClient, task_ids: tuple[str, ...]) -> dict[str, str]:
+    errors = {}
+    for task_id in task_ids:
+        with suppress(TaskNotFound):
+            errors[task_id] = (await cluster.task_router.get(task_id)).error
+    return errors
+
+
 async def _user(view: View) -> Context:
     cluster, user, key = view.cluster, view.text("id"), view.text("key")
     if not user:
@@ -101,6 +111,9 @@ async def _user(view: View) -> Context:
         days=view.read(cluster.quotas.history, ("day", "model"), interval_s=SLOW_REFRESH_S, **spending),
         by_task=view.read(cluster.quotas.history, "task", interval_s=SLOW_REFRESH_S, **spending),
     )
+    tasks = context["tasks"].tasks if context["tasks"] else ()
+    failed = tuple(each.id for each in tasks if each.state == TASK_STATE_FAILED)
+    context["errors"] = await view.read_as("TaskService/GetTask", _errors, cluster, failed, **slowly) or {}
     if key:
         context["contents"] = await view.read_as("StateService/Read", _contents, cluster, user, key, start, **slowly)
     if days := context["days"]:
