@@ -182,6 +182,8 @@ async def test_dead_letter_timeline_replay_and_quota(page: Page, client: Cluster
     await expect(card(page, "Summary")).to_contain_text("succeeded")
     await click(page, "Quotas")
     await click(card(page, "Top users today"), MARKUP)
+    await expect(card(page, "Latest tasks")).to_contain_text("fail_once")
+    await click(card(page, "Spending"), "Limits")
     await expect(row(page, f"Limits of user {MARKUP}", "tokens per day")).to_contain_text("100")
 
 
