@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import socket
 from collections.abc import Iterator
 
@@ -172,8 +173,9 @@ def test_a_waiting_task_has_a_button_for_its_signal(url: str, secret: str, clien
 
 def test_the_pages_of_a_task_its_user_and_its_worker(url: str, secret: str, client: ClusterClient) -> None:
     """They link to each other, escape what they show, and give a reader no payload."""
-    visitor, user = Visitor(url).sign_in(secret), "../<i>"
-    handle, user_path = client.tasks.submit("delegate", {"text": "<private>"}, user=user), "/users?id=..%2F%3Ci%3E"
+    visitor, name = Visitor(url).sign_in(secret), f"u{secrets.token_hex(4)}"
+    user, user_path = f"../<i>{name}", f"/users?id=..%2F%3Ci%3E{name}"
+    handle = client.tasks.submit("delegate", {"text": "<private>"}, user=user)
 
     def page_with(path: str, *texts: str) -> str:
         def read() -> str:
@@ -194,7 +196,7 @@ def test_the_pages_of_a_task_its_user_and_its_worker(url: str, secret: str, clie
     page = page_with(f"{user_path}&key=history", "5,001 entries", "&lt;private&gt;", "every 1d", handle.id)
     assert len(page) < 30_000
     page_with("/workers/w1", "primary", "default")
-    reader = Visitor(url).sign_in(client.tokens.create("auditor", role="reader"))
+    reader = Visitor(url).sign_in(client.tokens.create(name, role="reader"))
     page = reader.get(f"{user_path}&key=note").text
     assert handle.id in page
     assert not [text for text in ("private", "history", "daily") if text in page]
