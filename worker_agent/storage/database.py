@@ -54,6 +54,11 @@ BATCH_SIZES = (64, 8, 1)
 releases the GIL, which costs more than a row.
 """
 
+BULK_RECORD_BYTES = 128 << 10
+"""Batching saves nothing for a record of this size, and the shard's small writes wait for the batch."""
+BULK_WEIGHT = 4
+"""The pages of such records count this many times towards a checkpoint, which keeps it short."""
+
 SCHEMA = """
 CREATE TABLE meta(
     id INTEGER PRIMARY KEY CHECK (id = 1), format INTEGER, shard_id INTEGER, lo INTEGER, through INTEGER,
@@ -237,7 +242,10 @@ def connect_reader(path: Path) -> sqlite3.Connection:
     connection = sqlite3.connect(
         f"{path.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None, check_same_thread=False
     )
-    connection.executescript("PRAGMA query_only=ON; PRAGMA cell_size_check=ON; PRAGMA trusted_schema=OFF")
+    # Every commit empties a reader's cache, so it only has to hold the upper levels of the trees.
+    connection.executescript(
+        "PRAGMA query_only=ON; PRAGMA cell_size_check=ON; PRAGMA trusted_schema=OFF; PRAGMA cache_size=-256"
+    )
     return connection
 
 
@@ -349,13 +357,16 @@ class Writer:
                 connection.execute("ROLLBACK")
             raise
         self._pages += 2 + (connection.total_changes - changes if pages is None else pages)
+        # The cache keeps a transaction from writing a page twice. Between them, the operating system's is enough.
+        connection.executescript("PRAGMA shrink_memory")
 
     def checkpoint_if_due(self, written: Iterable[LogRecord] = ()) -> None:
         """Checkpoint if the WAL is large enough. A failed checkpoint does not affect committed data.
 
         `written` holds the latest transaction's records, since large values take more than one page per row.
         """
-        self._pages += sum(len(record.payload) >> 12 for record in written)
+        sizes = [len(record.payload) for record in written]
+        self._pages += sum((size >> 12) * (BULK_WEIGHT if size >= BULK_RECORD_BYTES else 1) for size in sizes)
         if self._pages < self._checkpoint_pages or self._failure is not None:
             return
         self._pages = 0
