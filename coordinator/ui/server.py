@@ -24,12 +24,26 @@ from coordinator.common.runtime.http_listener import PUBLIC_PORT, HttpListener
 from coordinator.common.tls import attribution, audit
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.ui.cache import ReadCache, is_outage
-from coordinator.ui.pages import alerts, cron, events, latency, overview, quotas, scaling, tasks, usage, workers
+from coordinator.ui.pages import (
+    alerts,
+    cron,
+    events,
+    latency,
+    overview,
+    quotas,
+    scaling,
+    task,
+    tasks,
+    usage,
+    users,
+    worker,
+    workers,
+)
 from coordinator.ui.rendering import create_environment, output_event
 from coordinator.ui.routing import Action, Done, Page, View
 from coordinator.ui.security import HEADERS, LOOPBACK_HOSTS, STATUS, Sessions, check_source
 
-SECTIONS = (overview, workers, tasks, latency, cron, scaling, quotas, usage, alerts, events)
+SECTIONS = (overview, workers, worker, tasks, task, users, latency, cron, scaling, quotas, usage, alerts, events)
 PAGES: list[Page] = [page for section in SECTIONS for page in section.PAGES]
 ACTIONS: list[Action] = [action for section in SECTIONS for action in getattr(section, "ACTIONS", ())]
 
@@ -126,10 +140,10 @@ class _Dashboard:
 
     async def _show(self, page: Page, request: web.Request) -> web.Response:
         view = await self._view(request, page.method)
-        context = await page.load(view)
+        context, critical = await asyncio.gather(page.load(view), overview.critical_problems(view))
         outages = [each for each in view.failures if each.error and is_outage(each.error)]
         refusals = dict.fromkeys(str(each.error) for each in view.failures if each not in outages)
-        common = {"view": view, "path": request.path, "outages": outages, "refusals": refusals}
+        common = {"view": view, "path": request.path, "outages": outages, "refusals": refusals, "critical": critical}
         return self._render(page.template, **(common | context))
 
     async def _act(self, action: Action, request: web.Request) -> web.Response:

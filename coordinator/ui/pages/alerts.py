@@ -8,7 +8,10 @@ from coordinator.ui.routing import Action, Context, Done, Page, View, gather
 
 async def _alerts(view: View) -> Context:
     alerts = view.cluster.alerts
-    return await gather(alerts=view.read(alerts.list), rules=view.read(alerts.rules, interval_s=SLOW_REFRESH_S))
+    context = await gather(alerts=view.read(alerts.list), rules=view.read(alerts.rules, interval_s=SLOW_REFRESH_S))
+    active = context["alerts"].alerts if context["alerts"] else ()
+    ranked = sorted(active, key=lambda each: (each.state != "firing", each.severity == "info", each.severity))
+    return context | {"ranked": ranked}
 
 
 async def _silence(view: View) -> Done:

@@ -17,6 +17,11 @@ async def process_id(rows: list[int], text: str = "") -> int:
 
 
 @app.task
+async def occupy(text: str) -> None:
+    await asyncio.Event().wait()
+
+
+@app.task
 async def read_rows(ctx: Context) -> list[int]:
     first = await ctx.step("first", os.getpid)
     await ctx.emit(first)

@@ -306,8 +306,8 @@ class DispatchMachine:
             return BackendUnavailable(f"cannot look up task {task_id}: {next(iter(self.problems.values()))}")
         ttl_s = self._settings.result_ttl_s
         return TaskNotFound(
-            f"task {task_id} not found; it may have been dropped, and results expire after {ttl_s:g} s, "
-            "or sooner beyond tasks.history_bytes_max"
+            f"task {task_id} not found; it may have been dropped or its user erased, and results expire after "
+            f"{ttl_s:g} s, or sooner beyond tasks.history_bytes_max"
         )
 
     def on_sealed(self, task_id: str, head: JournalHead) -> None:
@@ -741,6 +741,8 @@ class DispatchMachine:
             case Phase.DELAYED:
                 due = f"the next attempt is due in {max(0, entry.due_ms - now_ms) / 1000:.1f} s"
                 attempts = entry.record.attempts if entry.record else None
+                if attempts and attempts[-1].is_rate_limited:
+                    return f"throttled by a provider; {due}"
                 was_throttled = attempts and attempts[-1].error.startswith("Throttled:")
                 return f"throttled by a quota or a provider; {due}" if was_throttled else due
             case Phase.SERIAL if self.table.is_partial:

@@ -63,6 +63,12 @@ def test_a_long_retry_after_is_an_outage_also_for_the_next_dispatcher(pool: Pool
         pool.restart()
 
 
+def test_the_pool_reports_the_sla_of_its_tasks(pool: Pool) -> None:
+    pool.submit()
+    pool.pass_time(1)
+    pool.leader.check(WORK, sla_time=2_000)
+
+
 def test_a_retry_is_not_demand_and_a_long_one_is_no_outage(pool: Pool) -> None:
     pool.submit()
     pool.refuse(1)
@@ -121,6 +127,23 @@ def test_masters_that_are_silent_or_do_not_vote() -> None:
         masters.on_report(GetLatestFramesRequest(master_id="m2", is_learner=True), now_s, WallMs(1))
         missing = {"masters_unavailable": (2, "master m2 does not vote, master m3 does not respond")}
         assert masters.measure(now_s) == (missing if now_s else {})
+
+
+def test_the_busiest_host_of_a_master_is_named() -> None:
+    """An idle CPU is a value, which can end an alert. A master that has fallen silent has none."""
+    masters = MasterReports(["m1", "m2"], silence_s_max=30)
+    masters.on_report(GetLatestFramesRequest(master_id="m1", cpu_percent=0, memory_percent=97), 0, WallMs(1))
+    masters.on_report(GetLatestFramesRequest(master_id="m2", cpu_percent=99, memory_percent=5), 0, WallMs(1))
+    found = masters.measure(0)
+    assert (found["master_cpu_percent"], found["master_memory_percent"]) == ((99, "master m2"), (97, "master m1"))
+    masters.on_report(GetLatestFramesRequest(master_id="m1", cpu_percent=0), 40, WallMs(1))
+    assert masters.measure(40)["master_cpu_percent"] == (0, "master m1")
+    assert masters.host_percent("m2", 40) == {}
+
+
+def test_a_few_tasks_that_a_provider_keeps_refusing_are_not_ok() -> None:
+    levels = [capacity.assess({"tasks_throttled": 9, "throttled_time": time_ms}).level for time_ms in (1_000, 60_000)]
+    assert levels == ["ok", "critical"]
 
 
 def test_a_full_host_colours_the_capacity() -> None:
