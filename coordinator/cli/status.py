@@ -55,7 +55,7 @@ def status_text(response: cluster_pb2.GetStatusResponse, pools: Sequence[PoolSum
         ("moves", moves),
         ("cron jobs", jobs),
         *([("tasks", _tasks_text(pools))] if pools else []),
-        ("time", local_time(response.time_unix_ms)),
+        ("last change", local_time(response.time_unix_ms)),
     ]
     parts = [*warnings, *([""] if warnings else []), facts(pairs), "", masters_table(response.masters)]
     return join_lines(*parts)

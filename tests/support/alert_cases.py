@@ -5,6 +5,7 @@ from typing import NamedTuple
 WARN = ("email", "slack")
 PAGE = ("email", "pagerduty", "slack")
 FLEET = (("desired_instances", 14), ("pending_instances", 4))
+SILENT = (("gpt_replies_per_min", 0), ("usual_quiet_time", 0))
 STEADY = (("pending_instances", 0),)
 
 
@@ -75,8 +76,10 @@ CASES = [
         (("gpt_errors_per_min", 4),),
     ),
     Case(
-        "provider_hanging", "pool/gpt", "gpt_calls_unanswered", 2, 3, 1, "critical", PAGE, (("gpt_replies_per_min", 0),)
+        "provider_hanging", "pool/gpt", "gpt_calls_unanswered", 2, 3, 1, "critical", PAGE, (*SILENT, ("queue_depth", 5))
     ),
+    Case("provider_slow", "pool/gpt", "gpt_calls_unanswered", 2, 3, 1, "warning", WARN, SILENT),
+    Case("handler_hanging", "pool/gpt", "tasks_stuck", 0, 1, 1, "critical", PAGE),
     Case("tasks_failing", "pool/gpt", "handler_error_rate", 50, 51, 0.75, "critical", PAGE),
     Case("tasks_stalled", "pool/gpt", "stalled_time", 60_000, 60_001, 1, "critical", PAGE, STEADY),
     Case("tasks_late", "pool/gpt", "overdue_time", 30_000, 30_001, 5, "warning", WARN, STEADY),

@@ -20,7 +20,9 @@ import os, sys
 programs = [os.path.basename(each) for each in sys.orig_argv]
 if "coordinator" in programs:
     from coordinator.features.monitoring.alerts import evaluation
+    from coordinator.features.monitoring import hangs
     evaluation.NO_DATA_MS //= {factor}
+    hangs.QUIET_S_MIN /= {factor}
 elif any(each.startswith(("worker-agent", "worker_agent.")) for each in programs):
     from coordinator.features.monitoring import samples
     from worker_agent.sdk.llm import health
@@ -53,4 +55,7 @@ def fast_rules(factor: int) -> list[AlertRule]:
 
 
 def _fast_condition(text: str, factor: int) -> str:
-    return re.sub(r"\b(\d+)([sm])\b", lambda found: f"{int(found[1]) / factor:g}{found[2]}", text)
+    # What is usual for a handler includes its imports, which are no faster.
+    return re.sub(
+        r"(?<!usual_quiet_time < )\b(\d+)([sm])\b", lambda found: f"{int(found[1]) / factor:g}{found[2]}", text
+    )

@@ -220,6 +220,8 @@ class AlertGroup(_message.Message):
     QUEUED_UNIX_MS_FIELD_NUMBER: _builtins.int
     OUTBOX_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    EARLY_COUNT_FIELD_NUMBER: _builtins.int
+    EARLIER_SUBJECTS_FIELD_NUMBER: _builtins.int
     channel: _builtins.str
     """The channel's name."""
     rule: _builtins.str
@@ -228,6 +230,8 @@ class AlertGroup(_message.Message):
     """When the latest notification was queued."""
     error: _builtins.str
     """Why the last delivery failed. Contains no part of the channel's URL."""
+    early_count: _builtins.int
+    """How many notifications in a row were sent before the group interval had passed."""
     @_builtins.property
     def subjects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The firing subjects in the latest notification."""
@@ -235,6 +239,10 @@ class AlertGroup(_message.Message):
     @_builtins.property
     def outbox(self) -> _containers.RepeatedCompositeFieldContainer[Global___Notification]:
         """Undelivered notifications, oldest first."""
+
+    @_builtins.property
+    def earlier_subjects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The subjects of the notifications before those. They cannot cause another early one."""
 
     def __init__(
         self,
@@ -245,10 +253,12 @@ class AlertGroup(_message.Message):
         queued_unix_ms: _builtins.int = ...,
         outbox: _abc.Iterable[Global___Notification] | None = ...,
         error: _builtins.str = ...,
+        early_count: _builtins.int = ...,
+        earlier_subjects: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["channel", b"channel", "error", b"error", "outbox", b"outbox", "queued_unix_ms", b"queued_unix_ms", "rule", b"rule", "subjects", b"subjects"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["channel", b"channel", "earlier_subjects", b"earlier_subjects", "early_count", b"early_count", "error", b"error", "outbox", b"outbox", "queued_unix_ms", b"queued_unix_ms", "rule", b"rule", "subjects", b"subjects"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -347,8 +357,11 @@ class QueueNotification(_message.Message):
     NOTIFICATION_FIELD_NUMBER: _builtins.int
     SUBJECTS_FIELD_NUMBER: _builtins.int
     AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    IS_EARLY_FIELD_NUMBER: _builtins.int
     at_unix_ms: _builtins.int
     """The proposer's clock. Log time never decreases, so it can stay ahead after a clock error."""
+    is_early: _builtins.bool
+    """It reports a new subject before the group interval has passed."""
     @_builtins.property
     def notification(self) -> Global___Notification:
         """The message."""
@@ -363,10 +376,11 @@ class QueueNotification(_message.Message):
         notification: Global___Notification | None = ...,
         subjects: _abc.Iterable[_builtins.str] | None = ...,
         at_unix_ms: _builtins.int = ...,
+        is_early: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["notification", b"notification"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "notification", b"notification", "subjects", b"subjects"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_unix_ms", b"at_unix_ms", "is_early", b"is_early", "notification", b"notification", "subjects", b"subjects"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

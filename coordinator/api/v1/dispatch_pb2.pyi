@@ -497,6 +497,7 @@ class AttemptTiming(_message.Message):
     STARTED_UNIX_MS_FIELD_NUMBER: _builtins.int
     IDLE_MS_FIELD_NUMBER: _builtins.int
     IDLE_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    PROGRESSED_UNIX_MS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
@@ -507,6 +508,8 @@ class AttemptTiming(_message.Message):
     """The length of its earlier waits for a time, a signal or a child."""
     idle_since_unix_ms: _builtins.int
     """When the current wait began; 0 if it has none."""
+    progressed_unix_ms: _builtins.int
+    """When the handler last used its context, logged or ended a wait. Up to a few seconds behind; 0 at first."""
     def __init__(
         self,
         *,
@@ -515,10 +518,11 @@ class AttemptTiming(_message.Message):
         started_unix_ms: _builtins.int = ...,
         idle_ms: _builtins.int = ...,
         idle_since_unix_ms: _builtins.int = ...,
+        progressed_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "idle_ms", b"idle_ms", "idle_since_unix_ms", b"idle_since_unix_ms", "started_unix_ms", b"started_unix_ms", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "idle_ms", b"idle_ms", "idle_since_unix_ms", b"idle_since_unix_ms", "progressed_unix_ms", b"progressed_unix_ms", "started_unix_ms", b"started_unix_ms", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

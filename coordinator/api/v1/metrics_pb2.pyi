@@ -1097,6 +1097,7 @@ class PartitionSamples(_message.Message):
     USER_HASHES_FIELD_NUMBER: _builtins.int
     BROKER_LOSS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    HANDLERS_FIELD_NUMBER: _builtins.int
     partition: _builtins.str
     """"POOL.INDEX"."""
     problem: _builtins.str
@@ -1113,6 +1114,10 @@ class PartitionSamples(_message.Message):
     def broker_loss(self) -> Global___BrokerLoss:
         """The latest loss of its records, if it is recent."""
 
+    @_builtins.property
+    def handlers(self) -> _containers.RepeatedCompositeFieldContainer[Global___HandlerProgress]:
+        """The progress of its handlers."""
+
     def __init__(
         self,
         *,
@@ -1121,14 +1126,104 @@ class PartitionSamples(_message.Message):
         user_hashes: _abc.Iterable[_builtins.int] | None = ...,
         broker_loss: Global___BrokerLoss | None = ...,
         problem: _builtins.str = ...,
+        handlers: _abc.Iterable[Global___HandlerProgress] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["broker_loss", b"broker_loss"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["broker_loss", b"broker_loss", "partition", b"partition", "problem", b"problem", "samples", b"samples", "user_hashes", b"user_hashes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["broker_loss", b"broker_loss", "handlers", b"handlers", "partition", b"partition", "problem", b"problem", "samples", b"samples", "user_hashes", b"user_hashes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PartitionSamples: _TypeAlias = PartitionSamples  # noqa: Y015
+
+@_typing.final
+class HandlerProgress(_message.Message):
+    """Whether the attempts of one handler in one partition make progress. Attempts in a wait are left out."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class QuietEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class OvertakenEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NAME_FIELD_NUMBER: _builtins.int
+    QUIET_FIELD_NUMBER: _builtins.int
+    OVERTAKEN_FIELD_NUMBER: _builtins.int
+    USUAL_QUIET_S_FIELD_NUMBER: _builtins.int
+    SINCE_SUCCESS_S_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The task name."""
+    usual_quiet_s: _builtins.int
+    """The longest time without progress in a recent attempt that ended well. Unset without a history."""
+    since_success_s: _builtins.int
+    """Unset if this dispatcher has seen no success."""
+    @_builtins.property
+    def quiet(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The number of running attempts, by the seconds since their last progress."""
+
+    @_builtins.property
+    def overtaken(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """Those that are not in `quiet`, because a newer task has succeeded."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        quiet: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        overtaken: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        usual_quiet_s: _builtins.int | None = ...,
+        since_success_s: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_since_success_s", b"_since_success_s", "_usual_quiet_s", b"_usual_quiet_s", "since_success_s", b"since_success_s", "usual_quiet_s", b"usual_quiet_s"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_since_success_s", b"_since_success_s", "_usual_quiet_s", b"_usual_quiet_s", "name", b"name", "overtaken", b"overtaken", "quiet", b"quiet", "since_success_s", b"since_success_s", "usual_quiet_s", b"usual_quiet_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__since_success_s: _TypeAlias = _typing.Literal["since_success_s"]  # noqa: Y015
+    _WhichOneofArgType__since_success_s: _TypeAlias = _typing.Literal["_since_success_s", b"_since_success_s"]  # noqa: Y015
+    _WhichOneofReturnType__usual_quiet_s: _TypeAlias = _typing.Literal["usual_quiet_s"]  # noqa: Y015
+    _WhichOneofArgType__usual_quiet_s: _TypeAlias = _typing.Literal["_usual_quiet_s", b"_usual_quiet_s"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__since_success_s) -> _WhichOneofReturnType__since_success_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__usual_quiet_s) -> _WhichOneofReturnType__usual_quiet_s | None: ...
+
+Global___HandlerProgress: _TypeAlias = HandlerProgress  # noqa: Y015
 
 @_typing.final
 class BrokerLoss(_message.Message):

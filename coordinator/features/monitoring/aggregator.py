@@ -10,16 +10,18 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from coordinator.api.v1.metrics_pb2 import MetricSample
+from coordinator.api.v1.metrics_pb2 import HandlerProgress, MetricSample
 from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import NodeState
 from coordinator.common.model.formatting import format_names
 from coordinator.core.machine.shard_summary import unserved_primaries
 from coordinator.core.machine.state import State
+from coordinator.features.monitoring.hangs import HangDetector
 from coordinator.features.monitoring.registry import (
     CLUSTER,
     METRICS,
@@ -49,7 +51,7 @@ def _names(source: Source) -> list[str]:
 
 
 _SYSTEM, _HANDLER, _DISPATCHER = _names("system"), _names("handler"), _names("dispatcher")
-_POOL_TOTALS = ("queue_depth_gpt", "partitions_offline", "partitions_silent")
+_POOL_TOTALS = ("queue_depth_gpt", "partitions_offline", "partitions_silent", "tasks_stuck", "usual_quiet_time")
 _THIS_NODE = Subject("node")
 
 
@@ -68,6 +70,7 @@ class _Partition(NamedTuple):
     samples: dict[Subject, Sample]
     user_hashes: Sequence[int]
     problem: str
+    handlers: Sequence[HandlerProgress]
 
 
 class _Instance(NamedTuple):
@@ -87,6 +90,8 @@ class Aggregator:
         self._stateless_stale_s = max(STALE_S_MIN, STALE_REPORTS * slowest.heartbeat_s)
         self._workers: defaultdict[str, _Worker] = defaultdict(_Worker)
         self._partitions: dict[str, _Partition] = {}
+        self._hangs = defaultdict[str, HangDetector](HangDetector)
+        self._hang_notes: dict[str, str] = {}
         self._published: dict[Subject, dict[str, float]] = {}
         self._instances: list[_Instance] = []
         self._instance_sources: tuple[object, object] = None, None
@@ -103,8 +108,10 @@ class Aggregator:
             worker.by_pool = {subject.name: each for subject, each in samples.items() if subject.scope == "pool"}
         if partitions := heartbeat.partition_samples:
             for each in partitions:
-                report = _Partition(now_s, _decode(each.samples), each.user_hashes[:], clean_note(each.problem))
-                self._partitions[each.partition] = report
+                handlers = [copy(one) for one in each.handlers]  # The originals would keep the heartbeat in memory.
+                self._partitions[each.partition] = _Partition(
+                    now_s, _decode(each.samples), each.user_hashes[:], clean_note(each.problem), handlers
+                )
 
     def publish(self, subject: Subject, values: Mapping[str, float | None]) -> None:
         """Set gauges that the leader computes. None removes one. Raises InvalidRequest for an unknown metric."""
@@ -123,6 +130,8 @@ class Aggregator:
         reports = [each for name, each in self._partitions.items() if covers(name.rpartition(".")[0])]
         if metric == "partitions_offline":
             return max((each.problem for each in reports), default="")
+        if metric == "tasks_stuck":
+            return max((text for pool, text in self._hang_notes.items() if covers(pool)), default="")
         if metric == "healthy_instances":
             names = sorted(each.id for each in self._instances if covers(*each.pools) and each.status == "unhealthy")
             return f"no heartbeat from {format_names(names)}" if names else ""
@@ -149,7 +158,8 @@ class Aggregator:
             name: {**worker.own.values, "busy_slots": worker.running_tasks} for name, worker in self._workers.items()
         }
         pools = {*partitions, *(subject.name for subject in self._published if subject.scope == "pool")}
-        parts = self._resources, self._count_instances(pools), self._combine_dispatchers(partitions), self._published
+        dispatched = self._combine_dispatchers(partitions, now_s)
+        parts = self._resources, self._count_instances(pools), dispatched, self._published
         for part in parts:
             for subject, values in part.items():
                 snapshot[subject.scope].setdefault(subject.name, {}).update(values)
@@ -228,7 +238,9 @@ class Aggregator:
             },
         }
 
-    def _combine_dispatchers(self, partitions: Mapping[str, list[str]]) -> dict[Subject, dict[str, float]]:
+    def _combine_dispatchers(
+        self, partitions: Mapping[str, list[str]], now_s: float
+    ) -> dict[Subject, dict[str, float]]:
         readable = {name for name, report in self._partitions.items() if report.samples}
         complete = {pool: names for pool, names in partitions.items() if readable >= set(names)}
         has_all_pools = len(complete) == len(partitions)
@@ -246,6 +258,13 @@ class Aggregator:
         combined = {subject: combine(each, _DISPATCHER) for subject, each in samples.items()}
         for subject, sketches in users.items():
             combined[subject]["active_users"] = count_users(sketches)
+        self._hang_notes = {}
+        for pool, names in complete.items():
+            values = combined[Subject("pool", pool)]
+            handlers = (one for name in names for one in self._partitions[name].handlers)
+            found = self._hangs[pool].assess(handlers, values, now_s)
+            values |= found.values
+            self._hang_notes[pool] = found.notes.get("tasks_stuck", "")
         return combined
 
     def _complete_cluster(self, cluster: dict[str, float], pools: list[dict[str, float]], state: State) -> None:

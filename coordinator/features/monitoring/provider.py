@@ -5,4 +5,10 @@ Each needs more evidence than one unlucky call gives.
 
 PROVIDER_RATE_LIMITED = "throttled_time > 20s"
 PROVIDER_FAILING = "gpt_failure_percent > 50% and gpt_errors_per_min > 3/min"
-PROVIDER_HANGING = "gpt_calls_unanswered >= 3 and gpt_replies_per_min == 0"
+PROVIDER_SLOW = "gpt_calls_unanswered >= 3 and gpt_replies_per_min == 0 and usual_quiet_time < 30s"
+"""A hang begins like this, but so do a few long calls to a healthy model."""
+PROVIDER_HANGING = (
+    "gpt_calls_unanswered >= 3 and (tasks_stuck > 0 or (gpt_replies_per_min == 0 and "
+    "(max(gpt_failure_percent, 5m) > 50% or (gpt_calls_unanswered + queue_depth >= 8 and usual_quiet_time < 30s))))"
+)
+"""The calls take far longer than usual, or earlier ones have timed out, or tasks pile up."""

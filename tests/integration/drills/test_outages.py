@@ -127,6 +127,17 @@ def test_a_provider_that_hangs(operator: Operator) -> None:
     wait_for_bottleneck(operator, cause)
 
 
+def test_a_handler_that_hangs(operator: Operator) -> None:
+    operator.client.tasks.submit("freeze", {"seconds": 0}).result(WAIT_S)
+    frozen = [operator.client.tasks.submit("freeze", {"seconds": 3_600}) for _ in range(5)]
+    try:
+        operator.wait_for_page("handler_hanging", cause := "task freeze has made no progress")
+        operator.wait_for_first_problem(cause)
+    finally:
+        for each in frozen:
+            each.cancel()
+
+
 def test_a_provider_that_only_answers_429(operator: Operator) -> None:
     """The tasks are shown as stuck, and those that try again are not demand."""
     operator.provider.status, operator.provider.headers["Retry-After"] = 429, "1"

@@ -20,6 +20,11 @@ async def broken(ctx: Context) -> None:
 
 
 @app.task(pool="gpt")
+async def freeze(ctx: Context, seconds: float) -> None:
+    await asyncio.sleep(seconds)
+
+
+@app.task(pool="gpt")
 async def wait(ctx: Context, for_signal: bool) -> None:
     await (ctx.wait_for("go", timeout_s=3_600) if for_signal else ctx.sleep(3_600))
 

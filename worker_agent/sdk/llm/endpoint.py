@@ -284,7 +284,7 @@ async def _stream_chat(
     )
     async with chunks:
         async for chunk in chunks:
-            request.on_reply()
+            pieces = call.pieces
             call.read_usage(chunk)
             for choice in chunk.get("choices") or []:
                 reply.finish_reason = choice.get("finish_reason") or reply.finish_reason
@@ -299,6 +299,8 @@ async def _stream_chat(
                 if text:
                     reply.text += text
                     await emit(text)
+            if call.pieces > pieces:  # An empty delta only keeps the connection open.
+                request.on_reply()
     if not reply.finish_reason:
         raise ModelError(f"the model's stream ended early, after {len(reply.text)} characters")
 

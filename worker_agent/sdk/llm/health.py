@@ -6,7 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from worker_agent.sdk.errors import PermanentError
 from worker_agent.sdk.llm.errors import describe_fault
@@ -21,11 +21,13 @@ class OpenRequest:
 
     pool: str
     heard_at_s: float
+    sent_at_s: float = field(default_factory=lambda: time.monotonic())
 
     def on_reply(self) -> None:
-        """Record a reply, or a piece of a streamed one."""
+        """Record a piece of a streamed reply that has content."""
         self.heard_at_s = time.monotonic()
-        record("gpt_replies_per_min")
+        if self.heard_at_s - self.sent_at_s > UNANSWERED_S:  # A stream that is about to stall has first pieces too.
+            record("gpt_replies_per_min")
 
 
 _open: set[OpenRequest] = set()
@@ -48,7 +50,7 @@ def watch_request(host: str) -> Iterator[OpenRequest]:
             note("gpt_failure_percent", fault)
         raise
     else:
-        request.on_reply()
+        record("gpt_replies_per_min")
         record("gpt_failure_percent", 0)
     finally:
         _open.remove(request)

@@ -90,6 +90,8 @@ Report = AttemptRef | AttemptPause | AttemptResult | AttemptTiming
 
 RELEASE_DELAY_S = 1.0
 """Delay before a task is tried again after this instance could not start it."""
+PROGRESS_REPORT_S = 5.0
+"""Progress is reported at most this often, so a short task sends no report."""
 FLUSH_TIMEOUT_S = 2.0
 """How long an unsuccessful attempt waits for its last entries to be written."""
 
@@ -158,6 +160,7 @@ class Attempt:
         self.pause = Pause(assignment, self._journals.clock, self._on_pause)
         self._calls: set[asyncio.Task[Any]] = set()
         self._timing = AttemptTiming(task_id=assignment.task_id, attempt=assignment.attempt)
+        self._progress_due_s = self._journals.clock.monotonic() + PROGRESS_REPORT_S
         self.key = (assignment.task_id, assignment.attempt)
         self.user = assignment.user
         self.quotas = AttemptQuotas(services.quotas, assignment, lambda: self.grant, self._journal.add_call)
@@ -216,6 +219,14 @@ class Attempt:
     def write_log(self, unix_ms: int, text: str) -> None:
         """Add a line to the task's log."""
         self._lines.write(unix_ms, text)
+        self._note_progress()
+
+    def _note_progress(self) -> None:
+        """Tell the dispatcher that the handler does not hang."""
+        clock = self._journals.clock
+        if (now_s := clock.monotonic()) >= self._progress_due_s and self._result is None:
+            self._progress_due_s, self._timing.progressed_unix_ms = now_s + PROGRESS_REPORT_S, clock.wall_ms()
+            self._stream.send(self, self._timing)
 
     async def _run(self) -> None:
         try:
@@ -341,6 +352,7 @@ class Attempt:
             timing, now_ms = self._timing, self._journals.clock.wall_ms()
             timing.idle_ms += now_ms - (timing.idle_since_unix_ms or now_ms)
             timing.idle_since_unix_ms = now_ms if is_idle else 0
+            timing.progressed_unix_ms = now_ms
             if self._result is None:
                 self._stream.send(self, timing)
             self._stream.send_status()
@@ -363,6 +375,7 @@ class Attempt:
         call = asyncio.current_task()
         assert call is not None
         self._calls.add(call)
+        self._note_progress()
         try:
             if self._journal.is_fence_due and self._needs_fence(request):
                 await self._journal.fence()

@@ -39,6 +39,8 @@ NO_DATA_MS = 300_000
 UNCONFIGURED_MS = DAY_S * 1_000
 """How long notifications wait for a channel that this leader does not have. Another master may have it."""
 CHANGES_PER_COMMAND = 200
+EARLY_MESSAGES_MAX = 5
+"""New critical subjects skip the group interval this often in a row, after 1/32, 1/16, ... 1/2 of it."""
 IS_FALSE = "the condition is false"
 
 
@@ -166,9 +168,23 @@ class Evaluation:
             wait_s = self._settings.repeat_s if current == notified else self._settings.group_interval_s
         else:
             since_ms, wait_s = min(alerts[subject].fired_unix_ms for subject in unmuted), self._settings.group_wait_s
-        if not self._has_passed(since_ms, wait_s * 1_000):
+        is_early = not self._has_passed(since_ms, wait_s * 1_000)
+        if is_early and not self._is_urgent(group, [alerts[subject] for subject in unmuted - notified]):
             return None
-        return firing_message(group.channel, rule, [alerts[subject] for subject in sorted(current)], ended)
+        firing = [alerts[subject] for subject in sorted(current)]
+        message = firing_message(group.channel, rule, firing, ended, current - notified if notified else ())
+        message.is_early = is_early
+        return message
+
+    def _is_urgent(self, group: AlertGroup, added: list[Alert]) -> bool:
+        """Return whether a second outage should be reported now, instead of waiting behind the first."""
+        paged = set(group.earlier_subjects)
+        fired_ms = [alert.fired_unix_ms for alert in added if alert.subject not in paged]
+        if not fired_ms or self.rules[group.rule].severity != "critical":
+            return False
+        gap_s = self._settings.group_interval_s / 2 ** (EARLY_MESSAGES_MAX - group.early_count)
+        has_waited = self._has_passed(min(fired_ms), self._settings.group_wait_s * 1_000)
+        return has_waited and self._has_passed(group.queued_unix_ms, gap_s * 1_000)
 
 
 def _is_removed_worker(state: State, subject: str) -> bool:

@@ -87,6 +87,9 @@ def queue_notification(draft: Draft, command: alert_types_pb2.QueueNotification)
         channel=channel, rule=rule, subjects=command.subjects, queued_unix_ms=command.at_unix_ms, outbox=outbox
     )
     group.outbox[-1].index = draft.index
+    if command.is_early:
+        group.early_count = before.early_count + 1
+        group.earlier_subjects.extend(sorted({*before.earlier_subjects, *before.subjects}))
     if not command.subjects:
         # Any other message resets the error, so that `alerts test` reports a fresh attempt.
         group.error = before.error

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 
 from coordinator.api.v1.alert_types_pb2 import Alert, AlertRule, Notification, QueueNotification
@@ -15,21 +15,21 @@ LINES_MAX = 10
 
 
 def firing_message(
-    channel: str, rule: AlertRule, alerts: Sequence[Alert], ended: Mapping[str, str]
+    channel: str, rule: AlertRule, alerts: Sequence[Alert], ended: Mapping[str, str], new: Collection[str] = ()
 ) -> QueueNotification:
-    """Describe a rule's firing alerts, and the subjects that ended since the previous message."""
+    """Describe a rule's firing alerts, the `new` subjects first, and those that ended since the previous message."""
     firing = [
-        f"{alert.subject}: {alert.cause and f'{alert.cause}; '}{alert.values} "
+        f"{'NEW ' if alert.subject in new else ''}{alert.subject}: {alert.cause and f'{alert.cause}; '}{alert.values} "
         f"at {datetime.fromtimestamp(alert.fired_unix_ms / 1_000, UTC):%F %T} UTC"
         + (", no data now" if alert.no_data_since_unix_ms else "")
-        for alert in alerts
+        for alert in sorted(alerts, key=lambda alert: alert.subject not in new)
     ]
     lines = [rule.summary, f"Condition: {rule.condition}", *_shorten(firing), *_ended_lines(ended)]
     notification = Notification(
         channel=channel,
         rule=rule.name,
         severity=rule.severity,
-        title=f"{rule.severity.upper()}: {rule.name} ({len(alerts)} firing)",
+        title=f"{rule.severity.upper()}: {rule.name} ({len(alerts)} firing{f', {len(new)} new' if new else ''})",
         body="\n".join(escape(line) for line in lines if line),
     )
     return QueueNotification(notification=notification, subjects=[alert.subject for alert in alerts])

@@ -12,7 +12,12 @@ from coordinator.common.model.options import DAY_S, check_id
 from coordinator.core.machine.state import State
 from coordinator.features.monitoring.alerts.machine import RULES, RULES_MAX
 from coordinator.features.monitoring.expression import check_expression, parse
-from coordinator.features.monitoring.provider import PROVIDER_FAILING, PROVIDER_HANGING, PROVIDER_RATE_LIMITED
+from coordinator.features.monitoring.provider import (
+    PROVIDER_FAILING,
+    PROVIDER_HANGING,
+    PROVIDER_RATE_LIMITED,
+    PROVIDER_SLOW,
+)
 from coordinator.features.monitoring.registry import SCOPES, parse_scope
 
 SEVERITIES = ("info", "warning", "critical")
@@ -87,6 +92,15 @@ _CAUSES = (
         "The model provider hangs. Check its status page and the network.",
         pages=True,
     ),
+    _rule(
+        "handler_hanging",
+        "tasks_stuck > 0",
+        "pool",
+        1,
+        "A handler hangs. Check what it calls, and roll back a recent deployment; more instances would not help.",
+        pages=True,
+        inhibited_by=["provider_hanging"],
+    ),
 )
 CAUSES = tuple(rule.name for rule in _CAUSES)
 """Rules that say why work is stuck. The status shows them first, as soon as their condition holds."""
@@ -99,14 +113,14 @@ _SYMPTOMS = (
         0.75,
         "A handler keeps failing. See `clusterctl queues dead`, and roll back a recent deployment.",
         pages=True,
-        inhibited_by=["provider_failing", "provider_hanging"],
+        inhibited_by=["provider_failing", "provider_hanging", "handler_hanging"],
     ),
     _rule(
         "tasks_stalled",
         "stalled_time > 1m and pending_instances == 0",
         "pool",
         1,
-        "Overdue tasks do not start. See `clusterctl pools list`, and add instances.",
+        "Overdue tasks do not start. See `clusterctl pools list`, and add instances unless the running tasks hang.",
         pages=True,
         inhibited_by=CAUSES,
     ),
@@ -177,6 +191,14 @@ _BUILT_IN = (
         "high_disk_usage", "disk_percent > 90", "node", 5, "Disk space is low.", inhibited_by=["critical_disk_usage"]
     ),
     _rule("critical_disk_usage", "disk_percent > 95", "node", 2, "The disk is almost full. Add space.", pages=True),
+    _rule(
+        "provider_slow",
+        PROVIDER_SLOW,
+        "pool",
+        1,
+        "Model calls are slow, or the provider has begun to hang. Check its status page.",
+        inhibited_by=["provider_hanging"],
+    ),
     _rule("gpt_52_latency_high", "gpt_response_time > 5000", "pool", 10, "Model calls are slow.", channels=["slack"]),
     _rule("queue_backlog", "queue_depth > 100", "pool", 5, "Tasks are waiting. See `clusterctl scale status`."),
     _rule(

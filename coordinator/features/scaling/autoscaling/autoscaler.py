@@ -4,7 +4,7 @@ Each round, the first step that applies decides:
 
 1. A size outside the limits is corrected, even while paused or without data.
 2. If every instance is unhealthy, all are replaced.
-3. Without metrics, the size is held.
+3. Without metrics, or while all running tasks hang, the size is held.
 4. Of the rules that ask for more instances, the largest wins. A rule whose last instances did not help is held.
 5. Of those that ask for fewer, the largest step wins. Demand, CPU load and the forecast can veto it.
 
@@ -161,6 +161,8 @@ class Autoscaler:
             return _Proposal(size, Cause.EMERGENCY, "all instances are unhealthy"), Bound(size, limit)
         if demand is None:
             return _Proposal(size, Cause.NO_DATA, "the pool's metrics are unavailable"), Bound(size)
+        if size and 0 < seen.metrics["busy_slots"] <= seen.metrics.get("tasks_stuck", 0):
+            return _Proposal(size, Cause.STEADY, "all running tasks hang"), Bound(size, Limit.HANGING)
         increases = [self._limit_increase(scale, seen, demand, each) for each in self._increases(scale, seen, demand)]
         useless = [pair for pair in increases if pair[1].limit == Limit.NO_RELIEF]
         if len(useless) < len(increases):

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from coordinator.features.monitoring.expression import parse
-from coordinator.features.monitoring.provider import PROVIDER_HANGING
+from coordinator.features.monitoring.provider import PROVIDER_SLOW
 from coordinator.features.scaling.autoscaling.headroom import BurstMeter, Headroom
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.windows import MeanWindow, PeakWindow
@@ -20,7 +20,7 @@ DEFAULT_STARTUP_S = 30.0
 """Assumed until the provisioner has started an instance."""
 BURST_MEMORY_FACTOR = 3
 """Bursts are remembered for this many scale-in cooldowns: 15 minutes by default."""
-_HANGING = parse(PROVIDER_HANGING, "pool")
+_SLOW = parse(PROVIDER_SLOW, "pool")
 
 
 class Demand(NamedTuple):
@@ -30,7 +30,7 @@ class Demand(NamedTuple):
     burst: float
     stable: float
     occupied: float
-    """`current` plus tasks that a provider throttles or never answers. They justify no new instance, but hold slots."""
+    """`current` plus tasks that hang or that a provider throttles. They justify no new instance, but hold slots."""
     peak: float
     """The highest mean of `occupied` over half a scale-in cooldown. A longer period trails a falling load."""
     long_peak: float
@@ -59,7 +59,9 @@ class DemandTracker:
         """Add a sample, which must contain busy_slots and queue_depth."""
         busy, waiting = metrics["busy_slots"], metrics["queue_depth"]
         backlog = waiting * min(1.0, metrics.get("service_time", float("inf")) / 1_000 / BACKLOG_DRAIN_S)
-        hanging = metrics["gpt_calls_unanswered"] if _HANGING.evaluate(metrics) else 0.0
+        hanging = metrics.get("tasks_stuck", 0.0)
+        if _SLOW.evaluate(metrics):  # If nothing completes, the younger calls will go unanswered too.
+            hanging = max(hanging, metrics["gpt_calls_unanswered"] if metrics.get("tasks_completed") else busy)
         throttled = min(busy, metrics.get("throttled_slots", 0.0) + hanging)
         if "sla_time" in metrics:
             self._sla_s = -self._urgency.add(now_s, -metrics["sla_time"] / 1_000)

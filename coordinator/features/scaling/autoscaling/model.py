@@ -43,6 +43,7 @@ class Limit(enum.StrEnum):
     FORECAST = "forecast"
     SETTLING = "waiting for the last increase to take effect"
     NO_RELIEF = "more instances do not help"
+    HANGING = "hanging tasks"
     PROBE = "testing whether more instances help"
     BACKOFF = "replacement backoff"
 

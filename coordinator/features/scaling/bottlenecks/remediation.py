@@ -106,6 +106,8 @@ class _Planner:
             return "the pool is not autoscaled"
         if "demand" not in values:
             return "the pool's metrics are unavailable"
+        if values.get("tasks_stuck"):
+            return "the pool's tasks hang"
         if cause.signature == GPT.name:
             if values.get("throttled_slots") or values.get("tasks_throttled") or values.get("gpt_throttled_per_min"):
                 return "more instances would share the provider's rate limit"

@@ -9,6 +9,7 @@ from coordinator.features.monitoring.registry import Subject
 from coordinator.features.monitoring.samples import ActiveUsers, EventWindow, Sample
 from coordinator.features.tasks.model import CLASSES, Priority
 from worker_agent.tasks.dispatcher.decisions.machine import DispatchMachine
+from worker_agent.tasks.dispatcher.decisions.progress import ProgressMeter
 from worker_agent.tasks.dispatcher.decisions.queues import Phase
 from worker_agent.tasks.dispatcher.decisions.symptoms import SymptomMeter
 from worker_agent.tasks.dispatcher.decisions.table import Turn
@@ -34,6 +35,7 @@ class LoadMeter:
         self._events = EventWindow[tuple[str, Priority, str]](now_s)
         self._users = ActiveUsers()
         self._symptoms = SymptomMeter(now_s)
+        self._progress = ProgressMeter()
 
     def observe(self, turn: Turn, now_s: float) -> None:
         """Record a committed turn."""
@@ -43,6 +45,7 @@ class LoadMeter:
         if turn.observations:
             self._users.add({entry.user for _, entry, _ in turn.observations}, now_s)
             self._symptoms.observe(turn)
+        self._progress.observe(turn)
 
     def report(self, partition: str, machine: DispatchMachine, now_s: float, now_ms: int) -> PartitionSamples:
         """Return the current samples. The cost does not depend on the number of queued tasks."""
@@ -96,4 +99,5 @@ class LoadMeter:
             partition=partition,
             samples=[sample.to_proto(subject) for subject, sample in samples.items()],
             user_hashes=self._users.hashes(now_s),
+            handlers=self._progress.report(machine, now_ms),
         )

@@ -194,6 +194,35 @@ def test_a_flapping_rule_is_one_incident() -> None:
     assert fleet.titles() == ["WARNING: flaps (1 firing)"]
 
 
+def test_a_second_outage_does_not_wait_behind_the_first() -> None:
+    """It comes first and is marked. A subject that was paged a moment ago cannot do the same by flapping."""
+    fleet = Fleet()
+
+    def pages(*pools: str) -> list[Notification]:
+        fleet.values = {f"pool/{name}": {"partitions_offline": name in pools} for name in "abz"}
+        fleet.advance(0, 30, 10)
+        return [each for each in fleet.deliver() if each.channel == "slack"]
+
+    assert "NEW" not in pages("a", "b")[0].body
+    (page,) = pages("b", "z")
+    assert page.title == "CRITICAL: broker_unavailable (2 firing, 1 new)"
+    assert [line.partition(":")[0] for line in page.body.splitlines()[2:]] == ["NEW pool/z", "pool/b", "pool/a"]
+    for _ in range(3):
+        assert not pages("a", "b") + pages("b", "z")
+
+
+def test_a_storm_of_new_subjects_is_bounded() -> None:
+    """Another pool fails every ten seconds for twenty minutes. Each is reported in the end."""
+    fleet, titles = Fleet(), []
+    for number in range(120):
+        fleet.values[f"pool/p{number}"] = {"partitions_offline": 1}
+        fleet.advance(10)
+        titles += fleet.titles()
+    assert 6 < len(titles) <= 13
+    fleet.advance(300)
+    assert "(120 firing" in fleet.titles()[-1]
+
+
 def test_grouping_and_reminders() -> None:
     """Many workers share one short message, changes are rate limited, and a steady state writes nothing."""
     fleet = Fleet(**{f"w{number}": 90 for number in range(450)})

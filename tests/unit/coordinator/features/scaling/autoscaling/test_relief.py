@@ -125,8 +125,21 @@ def test_a_hanging_provider_gets_no_instances() -> None:
     """Every new slot would only hold another unanswered call."""
     pool = ScaledPool(2, step_s=5)
     pool.forecast = 20
-    pool.run(1_000, 500, gpt_calls_unanswered=20, gpt_replies_per_min=0)
+    pool.run(1_000, 500, gpt_calls_unanswered=20, gpt_replies_per_min=0, usual_quiet_time=0)
     assert pool.changes == []
+
+
+def test_a_model_that_is_always_slow_gets_instances() -> None:
+    pool = ScaledPool(2, step_s=5)
+    assert pool.run(30, 50, gpt_calls_unanswered=20, gpt_replies_per_min=0, usual_quiet_time=130_000).after > 2
+
+
+@both_policies
+def test_a_hanging_handler_gets_no_instances(policy: str) -> None:
+    """Not even if it spins. The history says why."""
+    pool = ScaledPool(2, step_s=5, policy=policy)
+    pool.run(1_000, 500, tasks_stuck=20, cpu_percent=100)
+    assert [(each.after, each.limit) for each in pool.scale.decisions] == [(2, Limit.HANGING)]
 
 
 @pytest.mark.parametrize("ending", ["cleared", "set by hand"])
