@@ -9,11 +9,9 @@ from __future__ import annotations
 import os
 from collections import Counter
 from pathlib import Path
-from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
-from xdist.scheduler import LoadScopeScheduling
 
 from coordinator.dev import ports
 from tests.support.examples import examples
@@ -37,9 +35,6 @@ if worker := os.environ.get("PYTEST_XDIST_WORKER"):
     ports.LAST = ports.FIRST + width - 1
 
 
-SHARED = "shared_cluster"
-
-
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Collect tests/windows only on request, because its tests install services."""
     if collection_path == Path(__file__).with_name("windows"):
@@ -47,30 +42,16 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return None
 
 
-@pytest.hookimpl(tryfirst=True)  # Before xdist reads its markers.
+@pytest.hookimpl(trylast=True)  # After the deselection.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Check the markers, give every test a time limit, and order the integration tests for `GroupScheduling`."""
+    """Check the markers, give every test a time limit, and order the files of a parallel run."""
     for item in items:
         if item.get_closest_marker("cpu_bound") and not item.get_closest_marker("full"):
             raise pytest.UsageError(f"{item.nodeid} would never run: a `cpu_bound` test must also be marked `full`")
         if not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(5 * WAIT_S))
-    if getattr(config.option, "loadgroup", False):
-        groups = {item: SHARED if SHARED in getattr(item, "fixturenames", ()) else str(item.path) for item in items}
-        for item in items:
-            if groups[item] == SHARED:
-                item.add_marker(pytest.mark.xdist_group(SHARED))
-        sizes = Counter(groups.values())
-        items.sort(key=lambda item: (sizes[groups[item]], groups[item]))  # Small groups have the slow tests.
-
-
-class GroupScheduling(LoadScopeScheduling):  # type: ignore[misc]
-    """Sends tests that may share a cluster to one process: those of a file, and all that use the shared cluster."""
-
-    def _split_scope(self, nodeid: str) -> str:
-        return SHARED if nodeid.endswith(f"@{SHARED}") else nodeid.partition("::")[0]
-
-
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> GroupScheduling | None:
-    """Use `GroupScheduling` for --dist=loadgroup."""
-    return GroupScheduling(config, log) if config.getoption("dist") == "loadgroup" else None
+    if hasattr(config, "workerinput"):  # Each process takes the next file in this order.
+        sizes = Counter(item.path for item in items)
+        sharing = {item.path for item in items if "shared_cluster" in getattr(item, "fixturenames", ())}
+        # Once started, a shared cluster costs CPU time until the end. Small files have the slow tests.
+        items.sort(key=lambda item: (item.path in sharing, sizes[item.path], item.path))

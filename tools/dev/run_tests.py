@@ -81,7 +81,7 @@ def selection(markers: str, is_full: bool) -> str:
 def suite_steps(pytest: Sequence[str], tier: str, is_full: bool) -> list[Step]:
     """Return the groups of tests. They run one after another, so that none that depends on timing lacks a core."""
     computing = [*pytest, "-m", tier, f"--numprocesses={CORES}", "--dist=worksteal"]
-    waiting = [*pytest, f"--numprocesses={INTEGRATION_PROCESSES}", "--dist=loadgroup", "--no-loadscope-reorder"]
+    waiting = [*pytest, f"--numprocesses={INTEGRATION_PROCESSES}", "--dist=loadfile", "--no-loadscope-reorder"]
     steps: list[Step] = [
         ("unit, property and simulation tests", [*computing, "tests/unit", "tests/property", "tests/sim"]),
         ("integration tests", [*waiting, "-m", f"{tier} and not cpu_bound", "tests/integration"]),
