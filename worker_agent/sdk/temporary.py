@@ -1,21 +1,32 @@
-"""Give each attempt a temporary directory of its own. It is created on first use, so most attempts pay nothing."""
+"""Give each attempt a temporary directory of its own. It is created on first use, so most attempts pay nothing.
+
+The handler can read more than its programs, so it must not follow a link that one of them has planted for it.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import errno
+import functools
 import os
 import secrets
 import sys
 import tempfile
 import weakref
 from contextvars import ContextVar
-from typing import Self
+from typing import Any, Self
 
 from coordinator.common.runtime.files import remove_tree
 from coordinator.common.runtime.threads import in_thread
 
 _SHARED_CALLERS = ("importlib._bootstrap", "multiprocessing.popen_", "multiprocessing.util", "joblib.externals.loky")
 """What these modules create outlives the task that happens to come first: a module's globals, or a pool of workers."""
+_FOLLOWING = ("open", "os.listdir", "os.scandir", "os.chmod", "os.truncate")
+_NOT_FOLLOWING = ("os.remove", "os.rmdir", "os.mkdir", "os.rename")
+"""Audit events that follow links only in the directories of a path."""
+_O_PATH = getattr(os, "O_PATH", 0)
+_guarded: dict[str, str] = {}
+"""Each private directory that is in use, and how the paths begin to which its links may not lead."""
 
 
 class PrivateFiles:
@@ -32,15 +43,16 @@ class PrivateFiles:
     async def __aexit__(self, *_: object) -> None:
         current_files.reset(self._token)
         if self._paths:
-            await in_thread(remove_tree, self._paths[0])
+            await in_thread(_remove, self._paths[0])
 
     def directory(self, parent: str) -> str:
         """Return the temporary directory, and create it in `parent` if need be. Raises OSError."""
         if not self._paths:
             self._paths.append(path := os.path.join(parent, secrets.token_hex(6)))
-            weakref.finalize(self, remove_tree, path).atexit = False  # A thread may use it after the attempt.
+            weakref.finalize(self, _remove, path).atexit = False  # A thread may use it after the attempt.
         with contextlib.suppress(FileExistsError):
             os.mkdir(self._paths[0], 0o700)
+            _guard(self._paths[0], os.path.dirname(parent))
         return self._paths[0]
 
 
@@ -63,3 +75,37 @@ def redirect_tempfile(parent: str) -> None:
     """Make `tempfile` use the calling task's directory, which is in `parent`."""
     shared = vars(tempfile)["_gettempdir"]
     vars(tempfile).update(_gettempdir=lambda: (private_paths(parent) or [shared()])[0])
+
+
+def is_within(path: str, directory: str) -> bool:
+    """Return whether `path` is `directory` or lies beneath it."""
+    return path == directory or path.startswith(directory + os.sep)
+
+
+def _remove(directory: str) -> None:
+    remove_tree(directory)
+    _guarded.pop(directory, None)
+
+
+def _guard(directory: str, forbidden_prefix: str) -> None:
+    _add_hook()
+    _guarded[directory] = forbidden_prefix
+
+
+@functools.cache
+def _add_hook() -> None:
+    sys.addaudithook(_check_links)
+
+
+def _check_links(event: str, arguments: tuple[Any, ...]) -> None:
+    if not _guarded or (event not in _FOLLOWING and event not in _NOT_FOLLOWING):
+        return
+    for given in arguments[: 2 if event == "os.rename" else 1]:
+        if not isinstance(given, str | bytes | os.PathLike) or (event == "open" and arguments[2] & _O_PATH):
+            continue
+        path = os.fsdecode(given)
+        for directory, forbidden_prefix in list(_guarded.items()):
+            if path.startswith(directory + os.sep):
+                real = os.path.realpath(path if event in _FOLLOWING else os.path.dirname(path))
+                if real.startswith(forbidden_prefix) and not is_within(real, directory):
+                    raise PermissionError(errno.EACCES, "The path leads outside the task's directory", path)

@@ -286,6 +286,16 @@ def test_programs_may_not_reach_the_temporary_files_of_another_user(cluster: Loc
     assert not file.parent.exists()
 
 
+def test_a_program_may_not_lead_its_handler_to_the_files_of_another_user(cluster: LocalCluster) -> None:
+    def follow(target: Path | str, name: str = "") -> str:
+        plant = f"link = tempfile.mkdtemp() + '/out'; subprocess.check_call(['ln', '-s', {str(target)!r}, link])"
+        return f"{plant}; open(link + {name!r}).close()"
+
+    with task_of_bob(cluster) as file:
+        assert not unexpected(in_handler(cluster, [follow(file), follow(file.parent, f"/{file.name}")]), DENIED)
+    assert not unexpected(in_handler(cluster, [follow("/etc/passwd")]), {"ok"})
+
+
 def test_programs_may_not_use_a_directory_that_all_users_can_reach(cluster: LocalCluster) -> None:
     public = ["/tmp", "/var/tmp", "/dev/shm"]
     denied = [f"mktemp -p {path}" for path in (*public, "/dev", "~", ".", "cluster/data/_apps/w1")]
