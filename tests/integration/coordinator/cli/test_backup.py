@@ -192,7 +192,7 @@ def test_leadership_transfers_to_the_named_master(
         assert shared_cluster.client([master_id]).masters.transfer(target).leader_id == target
     third = next(master_id for master_id in shared_cluster.master_ids if master_id not in (leader, target))
     assert shared_cluster.client([third]).masters.transfer(third).leader_id == third
-    assert shared_cluster.client([leader]).masters.transfer().leader_id != third
+    assert shared_cluster.client([leader]).masters.transfer(leader_id=third).leader_id != third
     assert shared_cluster.client().masters.transfer(leader_id=third).leader_id != third
     assert cli_main.run(["--config", config, "masters", "transfer", "m9"]) == 1
     assert "unknown master 'm9'" in capsys.readouterr().err

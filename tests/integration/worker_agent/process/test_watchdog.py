@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -65,7 +65,7 @@ async def host(directory: Path, lease_s: float = LEASE_S, grace_s: float = GRACE
         yield Host(process, numbers[0], numbers[1], numbers[2], float(said[3]))
     finally:
         for left in numbers:
-            if left.is_running():
+            with suppress(psutil.NoSuchProcess):
                 left.kill()
         if process.returncode is None:
             process.kill()

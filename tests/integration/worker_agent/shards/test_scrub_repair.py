@@ -37,18 +37,18 @@ def files_of(cluster: LocalCluster, worker: str, shard_id: int) -> list[Path]:
     return [folder / f"{shard_id}.sqlite", folder / f"{shard_id}.sqlite-wal"]
 
 
-def flip(paths: Iterable[Path]) -> int:
-    """Flip one bit in every occurrence of SECRET in the files, and return the number of occurrences."""
+def flip(paths: Iterable[Path], text: bytes = SECRET) -> int:
+    """Flip one bit in every occurrence of `text` in the files, and return the number of occurrences."""
     count = 0
     for path in paths:
         content = path.read_bytes()
-        place = content.find(SECRET)
+        place = content.find(text)
         with open(path, "r+b") as file:
             while place >= 0:
-                file.seek(place)
-                file.write(bytes([content[place] ^ 1]))
+                file.seek(last := place + len(text) - 1)
+                file.write(bytes([content[last] ^ 1]))
                 count += 1
-                place = content.find(SECRET, place + 1)
+                place = content.find(text, place + 1)
     return count
 
 
@@ -133,7 +133,8 @@ def test_corrupt_last_copy_is_reported_until_repaired(tmp_path: Path) -> None:
             state = connection.state
             state.put(USER, "secret", SECRET)
             shard_id = state.describe_user(USER).shard_id
-            wait_until(lambda: flip(files_of(cluster, "w1", shard_id)), "the value is in the files")
+            row = b"secret" + SECRET  # Not its log record, which no write would repair.
+            wait_until(lambda: flip(files_of(cluster, "w1", shard_id), row), "the value is in the files")
 
             def told() -> list[str]:
                 last_copy = f"last copy of shard {shard_id}, on w1"

@@ -28,9 +28,9 @@ VALUE = bytes(100_000)
 
 
 def one_copy(config: ClusterConfig) -> ClusterConfig:
-    """Use one shard with one replica, and abort a copy whose receiver stalls for a second."""
+    """Use one shard with one replica, and abort a copy whose receiver stalls for half of the test's pause."""
     placement = replace(config.placement, shards=1, replicas=1)
-    return replace(config, placement=placement, moves=replace(config.moves, copy_stall_s=1.0))
+    return replace(config, placement=placement, moves=replace(config.moves, copy_stall_s=4.0))
 
 
 def test_move_can_be_observed_throttled_and_rolled_back(tmp_path: Path) -> None:
