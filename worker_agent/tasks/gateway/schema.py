@@ -4,9 +4,9 @@ import json
 import secrets
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Any, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import AwareDatetime, BaseModel, ConfigDict, Field
+from pydantic import AwareDatetime, BaseModel, BeforeValidator, ConfigDict, Field
 
 from coordinator.api.v1 import task_pb2
 from coordinator.features.auth.tokens.user_tokens import DEFAULT_USER_TTL_S, USER_TTL_S_MAX
@@ -27,6 +27,16 @@ PLACEHOLDER = secrets.token_hex(16)
 State = Literal[
     "waiting", "running", "taken", "forwarding", "forwarded", "sealing", "succeeded", "failed", "cancelled", "expired"
 ]
+
+
+def _refuse_number(text: str) -> str:
+    """Pydantic would take `2026` for seconds since 1970."""
+    if ":" not in text:
+        raise ValueError("write a date and a time, such as 2026-11-23T09:00:00Z")
+    return text
+
+
+Time = Annotated[AwareDatetime, BeforeValidator(_refuse_number)]
 
 
 class Query(BaseModel):
@@ -77,8 +87,8 @@ class ListQuery(Query):
     user: str = ""
     pool: str = ""
     state: State | None = None
-    since: AwareDatetime | None = Field(None, description="Only tasks submitted from then on: 2026-11-23T09:00:00Z.")
-    until: AwareDatetime | None = Field(None, description="Only tasks submitted up to this time.")
+    since: Time | None = Field(None, description="Only tasks submitted from then on: 2026-11-23T09:00:00Z.")
+    until: Time | None = Field(None, description="Only tasks submitted up to this time.")
     limit: int = Field(model.LIST_TASKS_DEFAULT, ge=1, le=1_000)
 
 
