@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
+from coordinator.api.v1.dispatch_pb2 import AttemptTiming, ExecutorFrame
 from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.features.monitoring.alerts.observation import observe
 from coordinator.features.monitoring.alerts.rules import BUILT_IN
@@ -124,7 +124,7 @@ def test_tasks_that_make_progress_or_wait(pool: ModelPool, field: str) -> None:
         timing = {field: pool.clock.wall_ms()}
         pool.send(
             "w1",
-            ExecutorFrame(timings=[{"task_id": one.task_id, "attempt": 1, **timing} for one in pool.assigned]),
+            ExecutorFrame(timings=[AttemptTiming(task_id=one.task_id, attempt=1, **timing) for one in pool.assigned]),
         )
         pool.pass_time(30)
         assert not pool.holding()
