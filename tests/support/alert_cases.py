@@ -48,6 +48,8 @@ CASES = [
     Case("cron_runs_missed", "cluster", "cron_missed", 0, 1, 0, "warning", WARN),
     Case("cron_jobs_stalled", "cluster", "cron_stalled", 0, 1, 5, "warning", WARN),
     Case("users_near_limit", "cluster", "users_near_limit", 0, 1, 5, "warning", WARN),
+    Case("budget_nearly_spent", "cluster", "budget_percent", 79, 80, 0, "warning", WARN),
+    Case("budget_spent", "cluster", "budgets_spent", 0, 1, 0.5, "critical", PAGE),
     Case("certificate_expiring", "cluster", "certificate_days_left", 30, 29, 0, "warning", WARN),
     Case("broker_unavailable", "pool/gpt", "partitions_offline", 0, 1, 0.5, "critical", PAGE),
     Case("dispatcher_unavailable", "pool/gpt", "partitions_silent", 0, 1, 1, "critical", PAGE),

@@ -39,6 +39,7 @@ from coordinator.features.quotas.model import format_amount
 from coordinator.features.quotas.policy import PRIORITY_MULTIPLIERS, Amounts, Policy, Subject
 from coordinator.features.quotas.usage import COUNTERS, ERASED_USER, NAME_CHARS_MAX, check_model
 from worker_agent.quotas.account import DAY_MS, Account, Shortage, rounded
+from worker_agent.quotas.budgets import SharedBudgets
 from worker_agent.quotas.history import NOTHING, Changes, Counts, Labels, combine, day_of, read_counts
 
 ACCOUNTS, STATE = "account/", "state/"
@@ -66,8 +67,15 @@ class Reservation(NamedTuple):
     """It holds nothing, its `counts` are charged, and it only awaits a late settlement."""
 
 
-def _account_key(subject: Subject) -> str:
+def account_key(subject: Subject) -> str:
+    """Return the key of a subject's row."""
     return f"{ACCOUNTS}{subject.scope}/{subject.name}"
+
+
+def read_account(policy: Policy, key: str, row: bytes | None) -> Account:
+    """Decode an account's row."""
+    subject = Subject(*key.removeprefix(ACCOUNTS).split("/", 1))
+    return Account(subject, policy.limits(subject), row)
 
 
 class Ledger:
@@ -85,6 +93,7 @@ class Ledger:
         self._accounts: dict[Subject, Account] = {}
         self._changed: set[Subject] = set()
         self._rows: dict[str, bytes | None] = {}
+        self.budgets = SharedBudgets()
         self.history = Changes()
         """What the current turn adds to the usage history."""
 
@@ -117,7 +126,7 @@ class Ledger:
             elif reservation := self._open.get(request.reservation_id):
                 needed.update(reservation.subjects)
         self._needed = list(needed)
-        return list(map(_account_key, self._needed))
+        return list(map(account_key, self._needed))
 
     def supply(self, rows: Sequence[bytes | None]) -> None:
         """Load the rows that `begin` named, and expire overdue reservations."""
@@ -134,8 +143,7 @@ class Ledger:
     def sweep(self, rows: Iterable[tuple[str, bytes]]) -> None:
         """Delete those of the stored accounts whose counters have all returned to zero."""
         for key, row in rows:
-            subject = Subject(*key.removeprefix(ACCOUNTS).split("/", 1))
-            account = Account(subject, self._policy.limits(subject), row)
+            account = read_account(self._policy, key, row)
             account.advance(self._now_ms)
             if not account.charged and not account.held:
                 self._rows[key] = None  # `take_rows` overrides this if the turn changes the account.
@@ -151,7 +159,7 @@ class Ledger:
         rows = self._rows
         for subject in self._changed:
             account = self._accounts[subject]
-            rows[_account_key(subject)] = account.encode()
+            rows[account_key(subject)] = account.encode()
             if subject.scope == "user" and (tokens := account.charged.get("tokens_per_day")):
                 self._rank(subject.name, (account.time_ms // DAY_MS, tokens))
         self._rows, self._accounts, self._changed = {}, {}, set()
@@ -221,6 +229,7 @@ class Ledger:
             else:
                 required[resource] = spend.get(resource, 0) + amount
         if shortages := [each for account in accounts if account.limits for each in account.shortages(required)]:
+            self.budgets.on_refusal(shortages, self._now_ms)
             return self._refuse(max(shortages, key=lambda shortage: shortage.delay_ms))
         if len(self._open) >= RESERVATIONS_MAX:
             raise Overloaded(f"{RESERVATIONS_MAX} quota reservations are open; try again later")

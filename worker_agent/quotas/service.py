@@ -1,7 +1,7 @@
 """QuotaService: run the ledger on the primary of its system key.
 
 Each turn applies the waiting requests, commits once, and only then answers. The ledger is loaded on first use and has
-no timers, so a cluster that uses no quotas pays nothing for it.
+no timers, so a cluster that uses no quotas pays only for one read per sample of the metrics.
 """
 
 from __future__ import annotations
@@ -35,10 +35,12 @@ from coordinator.common.runtime.grpc_handlers import Context
 from coordinator.common.tls import audit
 from coordinator.common.tls.interceptor import instance_of
 from coordinator.features.auth.keys.grants import Grants
+from coordinator.features.monitoring.samples import Sample
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import LEDGER_KEY, OPERATIONS_MAX
 from worker_agent.quotas import history
-from worker_agent.quotas.ledger import ACCOUNTS, STATE, Ledger
+from worker_agent.quotas.budgets import SharedBudgets
+from worker_agent.quotas.ledger import ACCOUNTS, STATE, Ledger, account_key, read_account
 from worker_agent.state.embedded import EmbeddedStore, locate_primary
 from worker_agent.state.interface import ShardHost
 from worker_agent.state.writes import check_user
@@ -48,6 +50,7 @@ PAGE_ROWS = 200
 SWEEP_INTERVAL_S = 5.0
 """One page per interval visits a million accounts in seven hours."""
 REFRESH_TIMEOUT_S = 1.0
+MEASURE_TIMEOUT_S = 2.0
 QUERY_ROWS = 2_000
 """A query of the history returns after reading about this many rows."""
 
@@ -81,6 +84,24 @@ class QuotaService(QuotaServiceServicer):
         if self._turns is not None:
             self._turns.cancel()
             await asyncio.wait([self._turns])
+
+    async def measure_budgets(self) -> Sample:
+        """Return the metrics of the shared budgets. They are empty unless this worker hosts the ledger."""
+        with suppress(CoordinatorError, TimeoutError):
+            locate_primary(self._shards, LEDGER_KEY)
+            async with asyncio.timeout(MEASURE_TIMEOUT_S):
+                policy = await self._client.policy_cache.get()
+                budgets = self._ledger.budgets if self._ledger else SharedBudgets()
+                keys = list(map(account_key, budgets.subjects))
+                rows = dict(zip(keys, await self._store.read(keys), strict=True))
+                for scope in ("instance", "unreserved") if policy.has_instance_budgets else ():
+                    after = ""
+                    while page := await self._store.scan(f"{ACCOUNTS}{scope}/", after, PAGE_ROWS):
+                        rows.update(page)
+                        after = page[-1][0]
+                        await asyncio.sleep(0)
+            return budgets.measure((read_account(policy, *each) for each in rows.items()), self._clock.wall_ms())
+        return Sample()
 
     async def ApplyQuota(self, request: ApplyQuotaRequest, context: Context) -> ApplyQuotaResponse:
         if (count := len(request.operations)) > OPERATIONS_MAX:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 
 from coordinator.api.v1.metrics_pb2 import PartitionSamples
@@ -16,6 +16,7 @@ from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.common.model import Clock
 from coordinator.common.model.options import DAY_S
 from coordinator.common.runtime.threads import in_thread
+from coordinator.features.monitoring.samples import Sample
 from worker_agent.sdk.metrics import CollectionCounter
 from worker_agent.telemetry.histograms import HistogramReporter
 from worker_agent.telemetry.recorded import THIS_NODE, RecordedMetrics
@@ -46,13 +47,14 @@ class MetricsReporter:
         self._users_near_limit = users_near_limit
         self.resources: dict[str, float] = {}
         """The latest system metrics."""
+        self._notes: dict[str, str] = {}
         self._has_news = False
         self._partitions_due_s = -math.inf
         self._sent_at_s: dict[int, float] = {}
         self._round_trips_ms: list[float] = []
 
-    async def run(self, directory: Path, interval_s: float) -> None:
-        """Sample the system metrics until cancelled."""
+    async def run(self, directory: Path, interval_s: float, budgets: Callable[[], Awaitable[Sample]]) -> None:
+        """Sample the system metrics and the shared budgets until cancelled."""
         sampler, collections = ResourceSampler(directory), CollectionCounter()
 
         def sample() -> dict[str, float]:
@@ -61,7 +63,8 @@ class MetricsReporter:
         self.resources = await in_thread(sample)
         await asyncio.sleep(min(FIRST_SAMPLE_S, interval_s))
         while True:
-            values = await in_thread(sample)
+            measured = await budgets()
+            values, self._notes = await in_thread(sample) | measured.values, measured.notes
             if round_trips_ms := sorted(self._round_trips_ms):
                 values["network_latency"] = round_trips_ms[len(round_trips_ms) // 2]
             elif "network_latency" in self.resources:  # Heartbeats can be less frequent than samples.
@@ -82,6 +85,7 @@ class MetricsReporter:
             self._has_news = False
             samples = self._recorded.samples(now_s)
             samples[THIS_NODE].values.update(self.resources)
+            samples[THIS_NODE].notes.update(self._notes)
             heartbeat.samples.extend(sample.to_proto(subject) for subject, sample in samples.items())
         if is_new_session or now_s >= self._partitions_due_s:
             self._partitions_due_s = now_s + PARTITIONS_INTERVAL_S_MIN

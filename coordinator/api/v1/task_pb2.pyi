@@ -690,7 +690,7 @@ class Task(_message.Message):
     due_unix_ms: _builtins.int
     """Earliest start of the next attempt."""
     expires_unix_ms: _builtins.int
-    """No attempt starts after this time."""
+    """No attempt starts after this time. Without a deadline, each attempt and its delay postpone it."""
     has_deadline: _builtins.bool
     """Whether `expires_unix_ms` also limits a running attempt."""
     finished_unix_ms: _builtins.int

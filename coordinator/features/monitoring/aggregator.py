@@ -129,6 +129,8 @@ class Aggregator:
         samples = [each for report in reports for each in report.samples.values()]
         if subject.scope == "node":
             samples = [self._workers[subject.name].own] if subject.name in self._workers else []
+        elif METRICS[metric].source == "system" and subject == CLUSTER:
+            samples = [each.own for each in self._workers.values()]
         elif METRICS[metric].source == "handler":
             samples = [each for one in self._workers.values() for pool, each in one.by_pool.items() if covers(pool)]
         noted = [(each.values.get(metric, 0), each.notes[metric]) for each in samples if metric in each.notes]

@@ -83,6 +83,8 @@ METRICS: dict[str, Metric] = {
         ("bandwidth_utilization", "%", "mean", "Traffic of the busiest interface, relative to its link speed."),
         ("certificate_days_left", "days", "min", "Time until the first certificate of a worker or master expires."),
         ("users_near_limit", "", "sum", "Users who have used 80% or more of a limit on their state."),
+        ("budget_percent", "%", "max", "The most used daily or monthly budget of the cluster or an instance."),
+        ("budgets_spent", "", "max", "Such budgets that refused work in the last five minutes, and still would."),
     ),
     **_define(
         "handler",

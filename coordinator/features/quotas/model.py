@@ -18,6 +18,7 @@ GAUGES = ("concurrency", *TASK_RESOURCES)
 """Resources that are held and then returned. Each has one limit, of the same name."""
 RESOURCES = (*CONSUMABLES, *GAUGES)
 LIMITS = (*(f"{name}_{kind}" for name in CONSUMABLES for kind in ("per_min", "burst", "per_day", "per_month")), *GAUGES)
+BUDGETS = tuple(name for name in LIMITS if name.endswith(("_per_day", "_per_month")))
 
 AMOUNT_MAX = 1e13
 USD_DIGITS = 10

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from coordinator.api.v1.quota_types_pb2 import QuotaRule
-from coordinator.features.quotas.model import CONSUMABLES, TASK_RESOURCES
+from coordinator.features.quotas.model import BUDGETS, CONSUMABLES, TASK_RESOURCES
 
 Amounts = Mapping[str, float]
 
@@ -101,6 +101,8 @@ class Policy:
         names = {name for limits in PROFILES[self.profile].values() for name in limits}
         names.update(name for rule in self._rules.values() for name, _ in rule.limits)
         self._limited = frozenset(map(_resource, names))
+        of_instances = (rule for rule in self._rules.values() if rule.subject.scope == "instance")
+        self.has_instance_budgets = any(name in BUDGETS for rule in of_instances for name, _ in rule.limits)
 
     def tier(self, user: str) -> str:
         """Return a user's tier."""

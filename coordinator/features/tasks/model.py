@@ -58,7 +58,7 @@ class TaskClass(NamedTuple):
     sla_s: float
     """Target time from submission, or the end of a delay, to the start of the handler."""
     ttl_s: float
-    """A task without a deadline expires if it is still waiting this long after it was first due."""
+    """A task without a deadline expires once it has been due for this long. Attempts and their delays do not count."""
     balancer: str
     """Used unless the pool sets one."""
 

@@ -168,7 +168,7 @@ class Llm:
 
     async def _charge(self, send: Send, call: Call) -> None:
         """Send a request through the meter."""
-        await self._endpoint.prepare()
+        await self._endpoint.prepare(str(call.body["model"]))
         async with self._meter.call(call.request(self._endpoint.url), call.response):
             await self._measure(send, call)
         usage = call.usage()

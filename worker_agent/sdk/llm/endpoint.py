@@ -18,13 +18,13 @@ from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
-from coordinator.common.runtime.backoff import Backoff
 from coordinator.features.quotas.usage import NAME_CHARS_MAX, Usage
 from worker_agent.sdk.batching import Batcher
 from worker_agent.sdk.errors import PermanentError, Throttled
 from worker_agent.sdk.llm.errors import ModelError, error_for_status, requested_delay_s
 from worker_agent.sdk.llm.health import OpenRequest, watch_request
 from worker_agent.sdk.llm.messages import TOKEN_BYTES_TYPICAL, Reply, estimate_tokens
+from worker_agent.sdk.llm.pauses import ModelPauses
 from worker_agent.sdk.metering.call import ModelRequest, ModelResponse
 from worker_agent.sdk.metrics import record
 from worker_agent.sdk.resources import SdkSettings
@@ -37,8 +37,6 @@ NO_KEY = "no-key"
 """The library requires a key even if the server does not."""
 CONNECT_TIMEOUT_S = 10.0
 BATCH_WAIT_S = 0.01
-PAUSE_S_MAX = 300.0
-"""Other tasks try the endpoint after this long, because a long Retry-After may concern one model or be wrong."""
 DETAIL_CHARS_MAX = 600
 TOKENS_MAX = 1_000_000_000
 """A higher count is a fault of the provider."""
@@ -110,6 +108,9 @@ class Call:
         match usage := response.get("usage"):
             case {"prompt_tokens": int(prompt), "completion_tokens": int(output)}:
                 if 0 < prompt < TOKENS_MAX and 0 <= output < TOKENS_MAX:
+                    # Some providers count hidden reasoning only in the total.
+                    if isinstance(total := usage.get("total_tokens"), int) and total < TOKENS_MAX:
+                        output = max(output, total - prompt)
                     self.counted = Usage(prompt, min(prompt, _cached_tokens(usage)), output)
 
 
@@ -131,18 +132,18 @@ class Endpoint:
         self._creating = asyncio.Lock()
         self._batchers: WeakValueDictionary[str, Batcher] = WeakValueDictionary()
         self._batch_size = self.settings.batch_size
-        self._backoff = Backoff(1.0, 30.0)
-        self._paused_until_s = 0.0
+        self._pauses = ModelPauses()
 
     @property
     def chat_limit_name(self) -> str:
         """The parameter that limits a chat reply. OpenAI's models refuse the old name; some servers ignore the new."""
         return "max_completion_tokens" if self._host.endswith((".openai.com", ".azure.com")) else "max_tokens"
 
-    async def prepare(self) -> None:
-        """Load the client and the current key. Raises ConfigError, or Throttled while the provider wants a pause."""
-        if (left_s := self._paused_until_s - time.monotonic()) > 0:
-            raise Throttled(left_s, f"the model endpoint at {self._host} returned HTTP 429 a moment ago", pool=True)
+    async def prepare(self, model: str) -> None:
+        """Load the client and the current key. Raises ConfigError, or Throttled while the model is paused."""
+        if left_s := self._pauses.left_s(model, time.monotonic()):
+            reason = f"the model endpoint at {self._host} returned HTTP 429 for {model} a moment ago"
+            raise Throttled(left_s, reason, pool=True)
         async with self._creating:
             # The import takes a second, which would stall every other task.
             self._client = self._client or await asyncio.to_thread(self._create_client)
@@ -205,7 +206,7 @@ class Endpoint:
         import openai
 
         assert self._client is not None
-        key = self._client.api_key
+        key, model = self._client.api_key, str(calls[0].body["model"])
         record("gpt_requests_per_min")
         for call in calls:
             call.is_billable = True
@@ -219,20 +220,18 @@ class Endpoint:
             if not isinstance(error, openai.APIStatusError):
                 raise ModelError(f"the request to the model endpoint at {self._host} failed: {detail}") from None
             now_s = time.monotonic()
-            left_s = self._paused_until_s - now_s
-            # Requests that are refused together count as one step of the backoff.
-            backoff_s = self._backoff.next_s() if error.status_code == 429 and left_s <= 0 else left_s
+            backoff_s = self._pauses.backoff_s(model, now_s) if error.status_code == 429 else 0
             delay_s = requested_delay_s(error.response.headers, time.time())
             failure = error_for_status(self._host, error.status_code, detail, delay_s, backoff_s)
             if isinstance(failure, Throttled):
-                self._paused_until_s = max(self._paused_until_s, now_s + min(failure.delay_s, PAUSE_S_MAX))
+                self._pauses.extend(model, now_s, failure.delay_s)
             raise failure from None
         except (LookupError, TypeError, AttributeError, ValueError) as error:
             raise ModelError(
                 f"the model endpoint at {self._host} sent an invalid response ({type(error).__name__}); "
                 "check that llm.base_url is an OpenAI-compatible API"
             ) from None
-        self._backoff.reset()
+        self._pauses.on_success(model)
 
     def _create_client(self) -> AsyncOpenAI:
         with requires_extra("llm", "ctx.llm"):

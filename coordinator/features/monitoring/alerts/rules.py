@@ -88,7 +88,17 @@ _CAUSES = (
         pages=True,
     ),
 )
-CAUSES = tuple(rule.name for rule in _CAUSES)
+_POOL_CAUSES = tuple(rule.name for rule in _CAUSES)
+# It does not inhibit the rules about late tasks, because it would mute them in pools that need no budget.
+_BUDGET_SPENT = _rule(
+    "budget_spent",
+    "budgets_spent > 0",
+    "cluster",
+    0.5,
+    "A shared budget blocks tasks. Raise it, or wait for the next UTC day or month; see `clusterctl usage`.",
+    pages=True,
+)
+CAUSES = (_BUDGET_SPENT.name, *_POOL_CAUSES)
 """Rules that say why work is stuck. The status shows them first, as soon as their condition holds."""
 _SYMPTOMS = (
     # Shorter than the minute over which errors are counted, so that one burst of failed tasks is enough.
@@ -108,7 +118,7 @@ _SYMPTOMS = (
         1,
         "Overdue tasks do not start. See `clusterctl pools list`, and add instances.",
         pages=True,
-        inhibited_by=CAUSES,
+        inhibited_by=_POOL_CAUSES,
     ),
     _rule(
         "tasks_late",
@@ -116,7 +126,7 @@ _SYMPTOMS = (
         "pool",
         5,
         "Tasks start later than their SLA. See `clusterctl scale status`, and add instances.",
-        inhibited_by=[*CAUSES, "tasks_stalled"],
+        inhibited_by=[*_POOL_CAUSES, "tasks_stalled"],
     ),
     _rule(
         "tasks_over_quota",
@@ -130,8 +140,17 @@ _SYMPTOMS = (
 SYMPTOMS = tuple(rule.name for rule in _SYMPTOMS)
 """Rules that notice stuck work, whatever the reason. The status shows them while they are still pending."""
 _BUILT_IN = (
+    _BUDGET_SPENT,
     *_CAUSES,
     *_SYMPTOMS,
+    _rule(
+        "budget_nearly_spent",
+        "budget_percent >= 80%",
+        "cluster",
+        0,
+        "A shared budget is nearly spent. See `clusterctl usage --by user`.",
+        inhibited_by=["budget_spent"],
+    ),
     _rule(
         "dispatcher_unavailable",
         "partitions_silent > 0",

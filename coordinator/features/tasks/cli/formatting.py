@@ -65,10 +65,7 @@ def task_text(task: task_pb2.Task, overview: Overview) -> str:
         ("parent", task.parent_id),
         ("taken by", task.taker_id),
         ("submitted", local_time(task.submitted_unix_ms)),
-        (
-            "expires",
-            local_time(task.expires_unix_ms) if is_waiting and (task.has_deadline or not task.has_waited) else "",
-        ),
+        ("expires", _expiry(task) if is_waiting else ""),
         ("finished", local_time(task.finished_unix_ms) if task.finished_unix_ms else ""),
         ("failures", f"{task.failures} of {task.attempts_max} attempts" if task.failures else ""),
         ("model usage", _usage_text(task.attempts)),
@@ -271,6 +268,14 @@ def pool_text(pool: PoolSummary) -> str:
     ]
     columns = [Column("INSTANCE"), *_numbers("SLOTS", "RUNNING"), Column("STATUS", wrap=True)]
     return join_sections(pools_table([pool]), table(columns, rows) if rows else "no instance is connected")
+
+
+def _expiry(task: task_pb2.Task) -> str:
+    if task.has_deadline:
+        return local_time(task.expires_unix_ms)
+    if task.has_waited:
+        return ""
+    return local_time(task.expires_unix_ms) + (", or later if it is delayed again" if task.attempts else "")
 
 
 def _class_name(priority: Priority) -> str:

@@ -71,6 +71,19 @@ def test_parked_tasks_can_end_and_survive_a_failover(pool: MachineDriver) -> Non
     assert pool.finish() == kept
 
 
+@pytest.mark.parametrize("scope", ["USER", "POOL"])
+@pytest.mark.parametrize("deadline_s", [0, 595])
+def test_a_throttle_postpones_the_time_to_live_but_not_a_deadline(
+    pool: MachineDriver, scope: str, deadline_s: float
+) -> None:
+    pool.attach()
+    task = pool.submit("work", "P1", user="ann", deadline_s=deadline_s)
+    for _ in range(60):
+        throttle(pool, scope, 10)
+        pool.wait(10)
+    assert (pool.stored[task].state == EXPIRED) == bool(deadline_s)
+
+
 def test_a_parked_task_does_not_occupy_the_broker(pool: MachineDriver) -> None:
     """Its message is acked once, so other users' messages keep arriving."""
     pool.restart(brokered_queues=["high"])

@@ -23,7 +23,7 @@ from worker_agent import App, PermanentError, RetryAfter, Throttled
 from worker_agent.examples import chat, mail
 from worker_agent.sdk import metrics
 from worker_agent.sdk.llm import ModelError
-from worker_agent.sdk.llm.errors import requested_delay_s
+from worker_agent.sdk.llm.errors import describe_fault, requested_delay_s
 from worker_agent.sdk.testing import AppTester
 
 KEY = "sk-secret"
@@ -146,6 +146,9 @@ async def test_batching_stops_if_the_endpoint_refuses_lists(pairs: AppTester, pr
         (429, KEY, "", Throttled),
         (429, "Request too large for gpt-5.2", "", PermanentError),
         (429, "insufficient_quota", "", ModelError),
+        (402, KEY, "", ModelError),
+        (400, "Your credit balance is too low", "", ModelError),
+        (400, "Invalid value: Your credit balance is too low", "", PermanentError),
         (500, KEY, "", ModelError),
         (503, KEY, "5", RetryAfter),
         (403, KEY[:6], "5", RetryAfter),
@@ -171,6 +174,34 @@ async def test_a_429_also_stops_the_calls_of_running_tasks(tester: AppTester, pr
         assert raised.value.pool
         assert 80 < raised.value.delay_s <= 200
     assert len(provider.requests) == 1
+
+
+@pytest.mark.parametrize("request_", [{}, {"stream": True}, {"prompt": "hi"}])
+async def test_a_429_pauses_only_its_model(tester: AppTester, provider: Provider, request_: dict[str, Any]) -> None:
+    provider.script.append(failure(429, retry_after="200"))
+    for _ in range(2):
+        with pytest.raises(Throttled):
+            await ask(tester, model="gpt-4o", **request_)
+        assert (await ask(tester, **request_))["text"] == "HI"
+    assert [each["model"] for each in provider.requests] == ["gpt-4o", "gpt-5.2", "gpt-5.2"]
+
+
+async def test_exhausted_credit_is_named_and_pauses_nothing(tester: AppTester, provider: Provider) -> None:
+    provider.script.append(failure(429, "insufficient_quota of org-secret", "200"))
+    with pytest.raises(RetryAfter) as raised:
+        await ask(tester)
+    fault = describe_fault(str(raised.value))
+    assert fault == "the model endpoint at 127.0.0.1 reports that the account has no credit left"
+    assert (await ask(tester))["text"] == "HI"
+
+
+@pytest.mark.parametrize(("total", "output"), [(3_100, 2_100), (1_100, 100), (5, 100), (None, 100), (10**12, 100)])
+async def test_reasoning_that_only_the_total_counts_is_charged_as_output(
+    tester: AppTester, provider: Provider, total: int | None, output: int
+) -> None:
+    usage = {"prompt_tokens": 1_000, "completion_tokens": 100, "total_tokens": total}
+    provider.script.append(web.json_response({"choices": [{"message": {"content": "a"}}], "usage": usage}))
+    assert ((await ask(tester))["completion_tokens"], tester.tokens_used["ann"]) == (output, 1_000 + output)
 
 
 async def test_a_long_retry_after_binds_only_its_own_task(tester: AppTester, provider: Provider) -> None:
