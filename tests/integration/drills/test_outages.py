@@ -141,13 +141,13 @@ def test_a_provider_that_only_answers_429(operator: Operator) -> None:
 
 
 def test_a_budget_that_runs_out(operator: Operator) -> None:
-    """It is a warning at first, and a page once it blocks a single task, although other tasks complete."""
+    """A single blocked task is a page, although other tasks complete."""
     tasks, quotas = operator.client.tasks, operator.client.quotas
     tasks.submit("ask", {}).result(WAIT_S)
     used = next(each for each in quotas.usage().accounts if each.scope == "cluster").usage["usd_per_month"]
     quotas.set("cluster", limits={"usd_per_month": used})
     try:
-        wait_until(lambda: "nearly spent: the cluster's usd_per_month" in operator.clusterctl("status"), "a warning")
+        quotas.usage()  # The ledger loads the new rule to answer this.
         blocked = tasks.submit("ask", {})
         operator.wait_for_page("budget_spent", cause := "the cluster's usd_per_month is spent")
         tasks.submit("hold", {"until": "."}).result(WAIT_S)

@@ -106,10 +106,10 @@ class Call:
             if isinstance(value := response.get(name), str) and value:
                 self.labels[name] = value[:NAME_CHARS_MAX]
         match usage := response.get("usage"):
-            case {"prompt_tokens": int(prompt), "completion_tokens": int(output)}:
+            case {"prompt_tokens": int(prompt), "completion_tokens": int(output), **others}:
                 if 0 < prompt < TOKENS_MAX and 0 <= output < TOKENS_MAX:
                     # Some providers count hidden reasoning only in the total.
-                    if isinstance(total := usage.get("total_tokens"), int) and total < TOKENS_MAX:
+                    if isinstance(total := others.get("total_tokens"), int) and total < TOKENS_MAX:
                         output = max(output, total - prompt)
                     self.counted = Usage(prompt, min(prompt, _cached_tokens(usage)), output)
 
