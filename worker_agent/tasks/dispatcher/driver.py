@@ -635,12 +635,13 @@ class Dispatcher:
         """Tell the machine what the journals say about a taken message, until it needs no further check."""
         backoff = Backoff(0.5, SWEEP_S_MAX)
 
-        def report(heads: tuple[JournalHead, JournalHead]) -> bool:
-            return messages.on_checked(self.machine.table, task.id, *heads, self._turn_ms)
+        def report(heads: tuple[JournalHead, JournalHead], was_released: bool) -> bool:
+            return messages.on_checked(self.machine.table, task.id, *heads, self._turn_ms, was_released=was_released)
 
         while True:
+            was_released = messages.is_released(self.machine.table, task.id)
             heads = await self._call_journal(partial(taken.settle, self.journals, self._next_stage, task))
-            if await self._request(partial(self._unless_erased, task, partial(report, heads))):
+            if await self._request(partial(self._unless_erased, task, partial(report, heads, was_released))):
                 return
             await asyncio.sleep(backoff.next_s())
 

@@ -574,9 +574,9 @@ class Attempt:
 def _result_of(error: Exception) -> AttemptResult:
     """Return the result of an attempt that the executor or the journal ended."""
     match error:
-        case AlreadyEnded(head=head) if head.state == task_pb2.TASK_STATE_SUCCEEDED:
+        case AlreadyEnded(head=head) if head.state == task_pb2.TASK_STATE_SUCCEEDED and not head.taker_id:
             return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result=head.result)
-        case AlreadyEnded() | InvalidRequest() | Refused():
+        case AlreadyEnded() | InvalidRequest() | Refused():  # Sealing finds the outcome, and a message's taker.
             return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_REJECTED, error=str(error))
         case Expired():
             return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_LOST, error=str(error))

@@ -40,8 +40,9 @@ class Line(MachineDriver):
         taken = self.turn(partial(messages.take, self.machine.table, self.taker, request), *ids)
         return [each.id for each in taken or ()]
 
-    def check(self, task_id: str, head: JournalHead, taker: JournalHead) -> int:
-        self.turn(partial(messages.on_checked, self.machine.table, task_id, head, taker, self.clock.wall_ms()))
+    def check(self, task_id: str, head: JournalHead, taker: JournalHead, was_released: bool = True) -> int:
+        table, now_ms = self.machine.table, self.clock.wall_ms()
+        self.turn(partial(messages.on_checked, table, task_id, head, taker, now_ms, was_released=was_released))
         return self.stored[task_id].state
 
     def interrupt(self) -> bool:
@@ -81,6 +82,18 @@ def test_a_message_returns_to_its_place_after_a_failover_and_its_time_to_live() 
     assert line.stored[second].state == WAITING
     assert line.check(first, JournalHead(), JournalHead(outputs=3)) == RUNNING
     assert (line.stored[first].taker_id, line.stored[first].output_offset) == ("", 4)
+
+
+def test_a_check_that_began_before_the_takers_commit_does_not_give_the_message_back() -> None:
+    """It would run as a task of its own, and its caller would get the result without the output."""
+    line = Line()
+    message = line.chat()
+    line.take()
+    was_released = messages.is_released(line.machine.table, message)
+    line.finish("SUCCEEDED")
+    assert line.check(message, JournalHead(), JournalHead(outputs=1), was_released) == TAKEN
+    assert line.check(message, JournalHead(state=SUCCEEDED, taker_id=line.taker), JournalHead(outputs=1)) == SUCCEEDED
+    assert (line.stored[message].taker_id, line.stored[message].outputs) == (line.taker, 1)
 
 
 @pytest.mark.parametrize("is_committed", [True, False])

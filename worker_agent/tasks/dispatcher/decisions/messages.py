@@ -85,16 +85,30 @@ def _may_take(taker: Task, message: Task) -> bool:
     return not message.attempts and not message.signals and (ends_in_time or not message.has_deadline)
 
 
-def on_checked(table: TaskTable, task_id: str, head: JournalHead, taker: JournalHead, now_ms: int) -> bool:
-    """Apply the journal heads of a taken message and of its taker. Return False if they must be read again later."""
+def is_released(table: TaskTable, task_id: str) -> bool:
+    """Return whether a taken message's taker has ended or left the line, and so can no longer commit with it."""
+    if (entry := table.entries.get(task_id)) is None or entry.phase is not Phase.TAKEN:
+        return False
+    return entry.task.taker_id not in table.entries or next(table.line(entry), None) is entry
+
+
+def on_checked(
+    table: TaskTable, task_id: str, head: JournalHead, taker: JournalHead, now_ms: int, *, was_released: bool
+) -> bool:
+    """Apply the journal heads of a taken message and of its taker. Return False if they must be read again later.
+
+    `was_released` is `is_released` from before the heads were read. Otherwise they may predate the taker's commit.
+    """
     if (entry := table.entries.get(task_id)) is None or entry.phase is not Phase.TAKEN:
         return True
     task = entry.task
-    is_taker_queued = (head.taker_id or task.taker_id) in table.entries
     if not head.taker_id:
-        if not is_taker_queued or next(table.line(entry), None) is entry:
+        if not is_released(table, task_id):
+            return True
+        if was_released:
             _give_back(table, entry, taker.outputs, now_ms)
-        return True
+        return was_released
+    is_taker_queued = head.taker_id in table.entries
     if head.taker_id != task.taker_id:  # The record was rewound, and another turn has reserved it.
         table.drop_from_taker(entry)
         task.taker_id = head.taker_id

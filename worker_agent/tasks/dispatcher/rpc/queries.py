@@ -113,7 +113,9 @@ async def stream_task(
                     task = await get_task(dispatcher, task_id, scope)
             if retraction := reader.follow(finished or task):
                 yield task_pb2.StreamTaskResponse(output=[retraction])
-            if finished and finished.state == lifecycle.SUCCEEDED and reader.index >= finished.outputs:
+            # A message that was sealed does not know how much output its taker has.
+            is_counted = finished and finished.state == lifecycle.SUCCEEDED and not finished.taker_id
+            if finished and is_counted and reader.index >= finished.outputs:
                 break
             if output := await reader.read():
                 yield task_pb2.StreamTaskResponse(output=output)
