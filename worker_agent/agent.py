@@ -37,6 +37,7 @@ from coordinator.common.discovery import make_discovery
 from coordinator.common.discovery.interface import Discovery, Registration
 from coordinator.common.discovery.telemetry import ConsulCollector, with_consul_state
 from coordinator.common.model import NEVER_MS, Clock, SystemClock, WallMs
+from coordinator.common.rpc.workers import LocalWorker
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.endpoints import local_address, worker_endpoints
 from coordinator.common.runtime.files import read_if_exists
@@ -237,6 +238,8 @@ class WorkerAgent:
             await self._keys.start()
         grpc_bound = await self._server.start()
         self.grpc_address = node.grpc_address = self._endpoints["grpc"].advertised(grpc_bound)
+        if not self._settings.stateless:
+            self._cluster.worker_connections.local = LocalWorker(self.grpc_address, self._server.local, self._state.ask)
         # Closed a second time, because calls can be forwarded until the server has stopped.
         stack.push_async_callback(self._state.close)
         stack.push_async_callback(self._quotas.close)

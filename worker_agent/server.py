@@ -38,6 +38,7 @@ from coordinator.api.v1 import (
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.channels import server_options
+from coordinator.common.rpc.local import LocalServer
 from coordinator.common.runtime.grpc_errors import ErrorInterceptor
 from coordinator.common.runtime.grpc_handlers import Continuation, generic_handlers_only, wrap_handler
 from coordinator.common.tls.credentials import Credentials, add_port
@@ -46,6 +47,12 @@ from worker_agent.tasks.dispatcher.rpc.service import TaskService
 
 STOP_GRACE_S = 1.0
 """Grace period for in-flight calls at shutdown."""
+LOCAL_METHODS = (
+    "/coordinator.api.v1.TaskService/SubmitTasks",
+    "/coordinator.api.v1.TaskService/WaitTasks",
+    "/coordinator.api.v1.DispatchService/Attach",
+)
+"""What every task passes through. The worker calls these on itself without gRPC."""
 
 
 class WorkerServer:
@@ -71,7 +78,10 @@ class WorkerServer:
         self._health = health.aio.HealthServicer()
         interceptors = (ErrorInterceptor(), guard.interceptor, self._calls)
         self._server = aio.server(interceptors=interceptors, options=server_options())
-        registrar = generic_handlers_only(self._server)
+        self.local = LocalServer(lambda: credentials.loaded.pem[2] if credentials else b"")
+        self._services: list[grpc.GenericRpcHandler] = []
+        self._authorization = guard.interceptor
+        registrar = generic_handlers_only(self._server, self._services)
         state_pb2_grpc.add_StateServiceServicer_to_server(state, registrar)
         replication_pb2_grpc.add_ReplicationServiceServicer_to_server(replication, registrar)
         launch_pb2_grpc.add_LaunchServiceServicer_to_server(launches, registrar)
@@ -103,7 +113,7 @@ class WorkerServer:
     @property
     def open_calls(self) -> int:
         """The number of open calls and streams."""
-        return self._calls.count
+        return self._calls.count + len(self.local.calls)
 
     async def start(self) -> str:
         """Start listening and return the bound address.
@@ -118,6 +128,7 @@ class WorkerServer:
                 f"gRPC address {self._address} cannot be used; "
                 "free the port or configure another grpc_address or grpc_bind"
             )
+        await self.local.add(LOCAL_METHODS, self._services, self._authorization)
         await self._server.start()
         await self._health.set("", health_pb2.HealthCheckResponse.SERVING)
         return join_address(host, bound_port)
@@ -129,6 +140,7 @@ class WorkerServer:
     async def stop(self) -> None:
         """Stop listening, and cancel the calls that outlast the grace period."""
         await self._server.stop(STOP_GRACE_S)
+        await self.local.stop()
 
 
 class OpenCalls(aio.ServerInterceptor):

@@ -76,6 +76,7 @@ class AsyncClusterClient(AsyncAdminClient):
         self.task_router = connection.shared(open_router)
         self.master_connections = connection.masters
         """For the components of a daemon, which share these connections."""
+        self.worker_connections = connection.workers
 
     async def close(self) -> None:
         """Close all connections. Calls in progress fail."""

@@ -39,8 +39,8 @@ class Invocation(NamedTuple):
     arguments: str
     idempotency_key: str
     trace_context: dict[str, str]
-    may_resume: bool = False
-    """Whether the journal may have commit points, so that it must be read before the state."""
+    may_resume: bool = True
+    """Whether the journal may have entries. It is then read before the state, because it may have commit points."""
     restarts: int = 0
     """How many earlier attempts were stopped so that the next one could take a newer message."""
     user_key: str = ""

@@ -18,7 +18,8 @@ from grpc import aio
 
 from coordinator.api.v1 import state_pb2, state_pb2_grpc
 from coordinator.common.config.settings import StateSettings
-from coordinator.common.model.errors import Forbidden, InvalidRequest, Overloaded, TimedOut
+from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, NotPrimary, Overloaded, TimedOut
+from coordinator.common.rpc.state.types import Response, response_of
 from coordinator.common.rpc.workers import SHARD_METADATA, WorkerLinks
 from coordinator.common.runtime.grpc_handlers import generic_handlers_only
 from coordinator.common.tls import audit
@@ -95,6 +96,26 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         self._is_closed = True
         await asyncio.gather(*(pipeline.finish(DRAIN_TIMEOUT_S) for pipeline in self._pipelines))
         await self._links.close()
+
+    def ask(
+        self, operation: state_pb2.Operation, timeout_s: float, shard_id: int, epoch: int
+    ) -> asyncio.Future[Response]:
+        """Run one of this worker's own operations, as if it had come through a pipeline."""
+
+        async def run() -> Response:
+            if self._is_closed:
+                raise NotPrimary("the worker is shutting down; try again")
+            deadline_s = request_deadline_s(timeout_s)
+            await self.core.admission.wait_for_slice()
+            started = self._operations.start(operation, deadline_s, ShardHint(shard_id, epoch))
+            if isinstance(started, asyncio.Future):
+                started = self._operations.finish(started, operation.write, deadline_s)
+            answer = response_of(started if isinstance(started, Outcome) else await started)
+            if isinstance(answer, CoordinatorError):
+                raise answer
+            return answer
+
+        return asyncio.create_task(run())
 
     async def Write(self, request: state_pb2.WriteRequest, context: Context) -> state_pb2.WriteResponse:
         """Apply one user's mutations atomically."""

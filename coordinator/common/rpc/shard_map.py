@@ -123,6 +123,11 @@ class ShardMap(TableCache):
         self.fetches = 0
         """The number of fetches so far."""
 
+    @property
+    def cached(self) -> ShardTable | None:
+        """The last table, or None before the first fetch."""
+        return self._table
+
     async def table(self, timeout_s: float) -> ShardTable:
         """Return the cached table, fetching it on first use. Raises the same errors as `Masters.call`."""
         check_not_forked()

@@ -7,8 +7,9 @@ connections are closed because workers come and go.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple, cast
 
 import grpc
 from grpc import aio
@@ -25,6 +26,7 @@ from coordinator.api.v1 import (
 from coordinator.common.model.errors import Unreachable
 from coordinator.common.rpc.channels import FAILED_IDLE_S, channel_options, release_closed_channels
 from coordinator.common.rpc.forks import check_not_forked
+from coordinator.common.rpc.local import LocalChannel, LocalServer
 from coordinator.common.rpc.state.pipeline import Pipeline
 from coordinator.common.rpc.state.types import Message
 from coordinator.common.runtime.background import BackgroundTasks
@@ -36,6 +38,15 @@ IDLE_S = 600.0
 """Longer than any call except an open-ended stream."""
 SHARD_METADATA = "coordinator-shard"
 """The metadata key for "ID:EPOCH": the target shard and the sender's latest known epoch."""
+
+
+class LocalWorker(NamedTuple):
+    """The worker that this process is. Its most frequent calls to itself bypass gRPC."""
+
+    address: str
+    server: LocalServer
+    ask: Callable[[state_pb2.Operation, float, int, int], asyncio.Future[Any]]
+    """Like `Pipeline.ask`."""
 
 
 @dataclass(slots=True, eq=False)
@@ -53,6 +64,7 @@ class WorkerLink:
     quotas: quota_pb2_grpc.QuotaServiceAsyncStub
     schedules: schedule_pb2_grpc.ScheduleServiceAsyncStub
     used_at_s: float
+    local: LocalWorker | None = None
     streams: int = 0
     """The number of open-ended streams, which keep the connection from being closed as idle."""
 
@@ -71,7 +83,7 @@ class WorkerLink:
             case state_pb2.DescribeUserRequest():  # A separate RPC: it is rare, and open to more roles.
                 metadata = ((SHARD_METADATA, f"{shard_id}:{epoch}"),)
                 return self.state.DescribeUser(request, timeout=timeout_s, metadata=metadata)
-        return self.pipeline.ask(operation, timeout_s, shard_id, epoch)
+        return (self.local or self.pipeline).ask(operation, timeout_s, shard_id, epoch)
 
     @property
     def has_failed(self) -> bool:
@@ -97,6 +109,8 @@ class WorkerLinks:
     def __init__(self, credentials: Credentials | None, role: Role = Role.WORKER) -> None:
         self._credentials = credentials
         self._role = role
+        self.local: LocalWorker | None = None
+        """Set by a worker, before its first call to itself."""
         self._links: dict[str, WorkerLink] = {}
         self._generation = 0
         self._retired: list[WorkerLink] = []
@@ -146,17 +160,20 @@ class WorkerLinks:
         if link is None:
             channel = open_channel(address, channel_options(), self._credentials, self._role)
             stub = state_pb2_grpc.StateServiceStub(channel)
+            local = self.local if self.local and self.local.address == address else None
+            direct = cast(aio.Channel, LocalChannel(local.server, channel)) if local else channel
             link = self._links[address] = WorkerLink(
                 address,
                 channel,
                 stub,
                 Pipeline(address, stub.Pipeline),
                 launch_pb2_grpc.LaunchServiceStub(channel),
-                task_pb2_grpc.TaskServiceStub(channel),
-                dispatch_pb2_grpc.DispatchServiceStub(channel),
+                task_pb2_grpc.TaskServiceStub(direct),
+                dispatch_pb2_grpc.DispatchServiceStub(direct),
                 quota_pb2_grpc.QuotaServiceStub(channel),
                 schedule_pb2_grpc.ScheduleServiceStub(channel),
                 now_s,
+                local,
             )
             self._close_idle(now_s)
             self._schedule_sweep()

@@ -106,6 +106,10 @@ class TaskRouter:
         """Return a user's blobs, which hold the large values of the user's tasks, with this router's authority."""
         return RemoteBlobs(self._calls, user, self._credential)
 
+    def primary_of(self, user: str) -> str:
+        """Return the id of a user's primary in the cached shard map, or "" if that has none."""
+        return table.locate(user).primary if (table := self._calls.map.cached) else ""
+
     # Submitting
 
     async def submit(self, submission: TaskSubmission) -> SubmitOutcome:

@@ -663,7 +663,10 @@ class Replay:
         async with self._loading:
             if self._is_loaded:
                 return
-            entries, cursor = await self._required(self._runtime.call(ReadJournal("")))
+            entries: list[JournalEntry] = []
+            cursor = ""
+            if self._may_resume:
+                entries, cursor = await self._required(self._runtime.call(ReadJournal("")))
             while cursor:
                 page, cursor = await self._required(self._runtime.call(ReadJournal(cursor)))
                 entries += page

@@ -1,7 +1,8 @@
 """Run one partition's `DispatchMachine` against its backends.
 
 A single loop takes everything that has arrived, applies it, commits once, and only then answers callers and executors.
-Memory is ahead of storage during a commit, so any storage error ends the dispatcher, and the next one recovers from
+The exception is a success that is already in its journal: callers learn of it first, and its record can share the next
+turn's commit. Memory is ahead of storage during a commit, so any storage error ends the dispatcher, and the next one recovers from
 storage exactly as after a failover. A store that cannot be opened takes only its own queues offline. When it returns,
 the dispatcher restarts to load it.
 """
@@ -69,6 +70,8 @@ T = TypeVar("T")
 Listener = Callable[[Task | None], None]
 """Called with a task's final record, or with None after new output or when the dispatcher stops."""
 
+FINISH_DELAY_S = 0.01
+"""How long the record of a journaled success waits for another change to share its commit."""
 PROBE_S = 0.5
 PING_S = 2.0
 SWEEP_S_MAX = 60.0
@@ -139,6 +142,7 @@ class Dispatcher:
         grants: Grants,
         observe: Callable[[Turn], None] = lambda _: None,
         user_weight: Callable[[str], float] = lambda _: 1,
+        primary_of: Callable[[str], str] = lambda _: "",
     ) -> None:
         self.partition = partition
         self.clock = clock
@@ -155,6 +159,10 @@ class Dispatcher:
         self._observe = observe
         self._meter = LoadMeter(clock.monotonic())
         self._user_weight = user_weight
+        self._primary_of = primary_of
+        self.answered: dict[str, Task] = {}
+        """The successes, by id, that callers have been told of and that are not stored yet."""
+        self._finish_at_s = math.inf
         self._inbox: deque[_Event] = deque()
         self._applying: list[_Event] = []
         self._committing = Turn()
@@ -412,6 +420,7 @@ class Dispatcher:
             brokered_queues=brokered,
             offline_queues=offline,
             user_weight=self._user_weight,
+            primary_of=self._primary_of,
         )
         self.machine.generations.start = fence
         self._erasures = Erasures(self._home, self.records, self.machine)
@@ -480,7 +489,7 @@ class Dispatcher:
                     await store.ping()
                 sweep_at_s = self.clock.monotonic() + (0 if await self._sweep() else sweep_s)
             is_erasing = bool(self._erasing) or await self._erasures.purge_page()
-            delay_s = min(self.machine.wake_at_s, sweep_at_s) - self.clock.monotonic()
+            delay_s = min(self.machine.wake_at_s, sweep_at_s, self._finish_at_s) - self.clock.monotonic()
             if self._inbox or is_erasing or delay_s <= 0:
                 await asyncio.sleep(0)
                 continue
@@ -499,6 +508,7 @@ class Dispatcher:
         await self._supply([task_id for event in events for task_id in event.task_ids])
         self._applying = [self._inbox.popleft() for _ in events]
         replies = [_apply(event) for event in events]
+        self._answer_early()
         if erased := self._erasing[-PAGE_ROWS:]:
             del self._erasing[-PAGE_ROWS:]
             await self._supply(erased)
@@ -506,17 +516,37 @@ class Dispatcher:
         await self._erasures.save()
         while missing := machine.advance():
             await self._supply([entry.id for entry in missing])
+        if self._may_defer(events):
+            self._applying = []
+            return
         turn = machine.table.take_turn()
         if turn.changed or turn.removed_dead or turn.removed_expired:
             self._committing = turn
             await self.records.commit(turn, self._turn_ms)
-            self._committing = Turn()
+            self._committing, self.answered, self._finish_at_s = Turn(), {}, math.inf
         elif events:  # A deposed dispatcher must not renew leases. A commit would have been fenced.
             await self._home.confirm()
         self._perform(turn)
         for event, reply in zip(events, replies, strict=True):
             _reply(event, reply)
         self._applying = []
+
+    def _answer_early(self) -> None:
+        for task_id, task in self.machine.table.turn.journaled.items():
+            if task_id not in self.answered:
+                self.answered[task_id] = task
+                self._finish_at_s = min(self._finish_at_s, self.clock.monotonic() + FINISH_DELAY_S)
+                for listener in self._listeners.get(task_id, ()):
+                    listener(task)
+
+    def _may_defer(self, events: list[_Event]) -> bool:
+        """Return whether the turn can stay open, because nobody waits for its commit."""
+        return (
+            bool(self.answered)
+            and self.clock.monotonic() < self._finish_at_s
+            and self.machine.table.turn.changed.keys() <= self.answered.keys()
+            and not any(event.reply for event in events)
+        )
 
     def _select_events(self) -> list[_Event]:
         """Move this turn's events to the front of the inbox: all executor frames, and a bounded number of requests."""

@@ -162,6 +162,7 @@ class Dispatchers:
                 self.grants,
                 partial(self.metrics.observe, pool),
                 user_weight=lambda user: self._quotas.latest().weight(user),
+                primary_of=self.router.primary_of,
             )
             self._catalog_refreshes[partition] = self._closing.spawn(self._refresh_catalog())
         return self._running[partition]

@@ -243,6 +243,7 @@ class Attempt:
             self._services.pause_pool(self._stream, result.retry_after_s)
         result.task_id, result.attempt = self.key
         result.outputs, result.submitted_unix_ms = self._journal.head.outputs, self._journal.head.submitted_unix_ms
+        result.is_journaled = self._journal.head.state == task_pb2.TASK_STATE_SUCCEEDED
         result.consumed_signals.extend(self._journal.head.consumed_signals)
         if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED and self.pause.condition:
             result.wait.CopyFrom(self.pause.condition)
@@ -337,7 +338,7 @@ class Attempt:
             assignment.arguments,
             self._idempotency_key,
             trace_context,
-            self._journal.may_have_steps,
+            self._journal.may_have_entries,
             assignment.restarts,
             self._user_key,
             not assignment.isolate,

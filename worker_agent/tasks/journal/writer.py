@@ -133,9 +133,9 @@ class JournalWriter:
         await self._exclusively(write)
 
     @property
-    def may_have_steps(self) -> bool:
-        """False if earlier attempts are known to have left the step log empty."""
-        return not self._is_open or self._earlier.steps > 0
+    def may_have_entries(self) -> bool:
+        """False if earlier attempts are known to have left no steps and no output."""
+        return not self._is_open or self._earlier.steps + self._earlier.outputs > 0
 
     async def read(self, log: str, after: int) -> list[JournalEntry]:
         """Return a page of what earlier attempts wrote. Call `open` first."""

@@ -14,6 +14,8 @@ from coordinator.api.v1 import dispatch_pb2
 
 URGENT_PRIORITY_MAX = 3
 """P0 to P3: the critical and high queues."""
+INDIFFERENCE = 0.8
+"""Dynamic weights within this ratio count as equal. Two more tasks on an idle instance lower its weight to 0.83."""
 
 
 class Request(NamedTuple):
@@ -25,6 +27,8 @@ class Request(NamedTuple):
     """0 (P0) to 6."""
     avoid: str = ""
     """The instance of the last failed attempt."""
+    primary: str = ""
+    """The worker that serves the user's shard. There, each step and state read saves a round trip."""
 
 
 @dataclass(slots=True)
@@ -121,8 +125,12 @@ def resource_based(candidates: Sequence[Candidate], request: Request, rng: Rando
 
 
 def dynamic_weighted(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
-    """Choose at random, in proportion to the dynamic weights."""
-    return rng.choices(candidates, [each.dynamic_weight for each in candidates])[0]
+    """Choose at random, in proportion to the dynamic weights. Among equal shard workers, prefer the user's primary."""
+    chosen = rng.choices(candidates, [each.dynamic_weight for each in candidates])[0]
+    primary = next((each for each in candidates if each.id == request.primary), chosen)
+    # Stateless instances keep their share, or the shard workers would run everything.
+    is_equal = not chosen.status.is_stateless and primary.capacity == chosen.capacity
+    return primary if is_equal and primary.dynamic_weight >= INDIFFERENCE * chosen.dynamic_weight else chosen
 
 
 def power_of_two(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:

@@ -147,6 +147,19 @@ async def test_a_task_stays_listed_while_its_result_is_committed(pool: LocalPool
     assert await listed(pool, states=[SUCCEEDED, FAILED]) == []
 
 
+async def test_a_journaled_success_is_answered_before_its_record_is_stored(pool: LocalPool) -> None:
+    """Every query agrees with the answer, except the one that lets collectors delete."""
+    executor, task = pool.executor(), await pool.submit(submission())
+    assignment = await executor.take()
+    has_started = hold_next_commit(pool)
+    executor.finish(assignment, result="7", is_journaled=True)
+    assert (await pool.wait(task.id)).result == "7"
+    await has_started.wait()
+    assert await listed(pool, states=[SUCCEEDED]) == [task.id]
+    assert (await pool.get(task.id)).result == (await pool.wait(task.id)).result == "7"
+    assert await queries.task_states(await pool.dispatcher(), [task.id]) == {task.id: RUNNING}
+
+
 async def test_uncommitted_submissions_do_not_displace_listed_tasks(pool: LocalPool) -> None:
     """They are not listed yet, so they must not count against the limit."""
     task = await pool.submit(submission())

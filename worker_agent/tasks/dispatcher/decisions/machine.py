@@ -98,8 +98,12 @@ class DispatchMachine:
         brokered_queues: Collection[str] = (),
         offline_queues: Mapping[str, str] | None = None,
         user_weight: Callable[[str], float] = lambda _: 1,
+        primary_of: Callable[[str], str] = lambda _: "",
     ) -> None:
-        """Create an empty machine. `offline_queues` maps each queue whose records are unreadable to the reason."""
+        """Create an empty machine. `offline_queues` maps each queue whose records are unreadable to the reason.
+
+        `primary_of` returns the id of the worker that probably serves a user's shard, or "".
+        """
         self.pool = settings.pool(pool)
         self.table = TaskTable(brokered_queues, bool(offline_queues), settings.user_bytes_max)
         self.generations = Generations()
@@ -112,6 +116,7 @@ class DispatchMachine:
         self._balancer = PoolBalancer(rng, self.pool)
         self._rng = rng
         self._user_weight = user_weight
+        self._primary_of = primary_of
         self._pool_gate: Gate | None = None
         self._totals = {priority: task_pb2.ClassStats(priority=priority) for priority in CLASSES}
         self._finished: dict[str, Task] = {}
@@ -477,6 +482,8 @@ class DispatchMachine:
         if result.steps_aside and entry.task.state == lifecycle.WAITING:
             self.table.step_aside(entry, self._now_ms)
         self.table.update(entry, self._now_ms)
+        if succeeded and result.is_journaled and entry.task.state == lifecycle.SUCCEEDED:
+            self.table.turn.journaled[entry.id] = entry.task
         self._apply_throttle(entry, result)
 
     def _apply_throttle(self, entry: Entry, result: dispatch_pb2.AttemptResult) -> None:
@@ -642,7 +649,8 @@ class DispatchMachine:
     def _pick(self, entry: Entry, free: Mapping[str, Instance]) -> Instance | None:
         attempts = entry.task.attempts
         avoid = attempts[-1].instance_id if attempts and attempts[-1].outcome in lifecycle.RETRIED_OUTCOMES else ""
-        request = Request(key=entry.user or entry.id, priority=entry.priority - P0, avoid=avoid)
+        primary = self._primary_of(entry.user) if entry.user and len(free) > 1 else ""
+        request = Request(key=entry.user or entry.id, priority=entry.priority - P0, avoid=avoid, primary=primary)
         algorithm = self.pool.balancer or CLASSES[entry.priority].balancer
         for is_dedicated in (True, False) if entry.priority == P0 else (False,):
             candidates = {

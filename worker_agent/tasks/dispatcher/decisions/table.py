@@ -46,6 +46,8 @@ class Turn:
     """The output of one turn. Changes and removals must be durable before anything else takes effect."""
 
     changed: dict[str, Task] = field(default_factory=dict)
+    journaled: dict[str, Task] = field(default_factory=dict)
+    """The changed tasks whose success is already durable in their journals. Callers may learn of it at once."""
     removed_dead: dict[str, DeadLetter] = field(default_factory=dict)
     removed_expired: dict[str, Task] = field(default_factory=dict)
     """The records as they are stored."""

@@ -1,4 +1,4 @@
-"""Read-only calls on one dispatcher. Task states come from storage, so callers never see an uncommitted one."""
+"""Read-only calls on one dispatcher. Callers see only durable states: those in storage, and journaled successes."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import heapq
 import sys
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import suppress
+from copy import copy
 from itertools import islice
 from operator import attrgetter
 from typing import TypeVar
@@ -164,7 +165,8 @@ async def task_states(dispatcher: Dispatcher, task_ids: Sequence[str]) -> dict[s
     states = {each: lifecycle.WAITING for each in task_ids if each in entries and entries[each].record is None}
     stored = [each for each in task_ids if each not in states]
     for start in range(0, len(stored), PAGE_ROWS):
-        page = await _find(dispatcher, stored[start : start + PAGE_ROWS])
+        # Not `_find`: a collector needs the record itself to be final.
+        page = await dispatcher.read(dispatcher.records.find(stored[start : start + PAGE_ROWS]))
         states |= {task.id: task.state for task in page.values()}
         await asyncio.sleep(0)
     if dispatcher.machine.table.is_partial and (missing := set(task_ids) - states.keys()):
@@ -279,7 +281,8 @@ async def list_tasks(
 
 async def _find(dispatcher: Dispatcher, task_ids: Sequence[str]) -> dict[str, Task]:
     dispatcher.check_running()
-    return await dispatcher.read(dispatcher.records.find(task_ids))
+    answered = {each: copy(dispatcher.answered[each]) for each in task_ids if each in dispatcher.answered}
+    return await dispatcher.read(dispatcher.records.find(task_ids)) | answered
 
 
 def _covers(scope: Scope, task: Task | Entry) -> bool:

@@ -1,0 +1,33 @@
+"""An app that counts the requests which its handler process sends to the worker."""
+
+from collections import Counter
+from typing import Any
+
+from worker_agent import App, Context
+from worker_agent.tasks.executor.channel import Channel
+
+app = App()
+_requests = Counter[str]()
+_call = Channel.call
+
+
+def _counted_call(channel: Channel, request: Any, *prefix: int, **options: Any) -> Any:
+    _requests[type(request).__name__] += 1
+    return _call(channel, request, *prefix, **options)
+
+
+Channel.call = _counted_call  # type: ignore[assignment]
+
+
+async def tool(index: int) -> int:
+    return index
+
+
+@app.task(serial=True)
+async def turn(ctx: Context) -> dict[str, int]:
+    _requests.clear()
+    turns = await ctx.state.get("turns", 0)
+    for index in range(3):
+        await ctx.step("tool", tool, index)
+    await ctx.state.put("turns", turns + 1)
+    return dict(_requests)
