@@ -26,7 +26,7 @@ from coordinator.api.v1 import catalog_pb2 as coordinator_dot_api_dot_v1_dot_cat
 from coordinator.api.v1 import task_pb2 as coordinator_dot_api_dot_v1_dot_task__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!coordinator/api/v1/dispatch.proto\x12\x12\x63oordinator.api.v1\x1a coordinator/api/v1/catalog.proto\x1a\x1d\x63oordinator/api/v1/task.proto\"]\n\x15\x46indMovedTasksRequest\x12\x31\n\x05tasks\x18\x01 \x03(\x0b\x32\".coordinator.api.v1.TaskSubmission\x12\x11\n\tpartition\x18\x02 \x01(\t\"=\n\tMovedTask\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\nhas_record\x18\x02 \x01(\x08\x12\x10\n\x08has_line\x18\x03 \x01(\x08\"F\n\x16\x46indMovedTasksResponse\x12,\n\x05tasks\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.MovedTask\"6\n\x14GetTaskStatesRequest\x12\x0b\n\x03ids\x18\x01 \x03(\t\x12\x11\n\tpartition\x18\x02 \x01(\t\"\xac\x01\n\x15GetTaskStatesResponse\x12\x45\n\x06states\x18\x01 \x03(\x0b\x32\x35.coordinator.api.v1.GetTaskStatesResponse.StatesEntry\x1aL\n\x0bStatesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12,\n\x05value\x18\x02 \x01(\x0e\x32\x1d.coordinator.api.v1.TaskState:\x02\x38\x01\".\n\nAttemptRef\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\x8e\x01\n\rExecutorHello\x12\x11\n\tpartition\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\t\x12\x12\n\ntask_names\x18\x04 \x03(\t\x12,\n\x04held\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\"\xf0\x01\n\x0eInstanceStatus\x12\r\n\x05slots\x18\x01 \x01(\r\x12\x13\n\x0bis_draining\x18\x02 \x01(\x08\x12\x0e\n\x06health\x18\x03 \x01(\t\x12\x15\n\rhealth_reason\x18\x04 \x01(\t\x12\x0e\n\x06weight\x18\x05 \x01(\x01\x12\x13\n\x0b\x63pu_percent\x18\x06 \x01(\x01\x12\x16\n\x0ememory_percent\x18\x07 \x01(\x01\x12\x13\n\x0bthinking_ms\x18\x08 \x01(\x01\x12\x14\n\x0cis_dedicated\x18\t \x01(\x08\x12\x15\n\x0cis_stateless\x18\xd5\x05 \x01(\x08\x12\x14\n\x0b\x65xtra_slots\x18\xba\x04 \x01(\r\"\x86\x04\n\rAttemptResult\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x33\n\x07outcome\x18\x03 \x01(\x0e\x32\".coordinator.api.v1.AttemptOutcome\x12\x0e\n\x06result\x18\x04 \x01(\t\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x0f\n\x07outputs\x18\x08 \x01(\r\x12\x19\n\x11submitted_unix_ms\x18\t \x01(\x03\x12\x14\n\x0cunused_steps\x18\n \x03(\t\x12\x15\n\rretry_after_s\x18\x07 \x01(\x01\x12\x34\n\x08throttle\x18\x8c\x01 \x01(\x0e\x32!.coordinator.api.v1.ThrottleScope\x12\x0f\n\x06tokens\x18\xd2\x01 \x01(\x01\x12\x11\n\x08\x63ost_usd\x18\xb4\x06 \x01(\x01\x12\x17\n\x0eunpriced_calls\x18\xb5\x06 \x01(\r\x12\x14\n\x0bsteps_aside\x18\x80\x05 \x01(\x08\x12\x10\n\x07isolate\x18\xe4\x05 \x01(\x08\x12\x30\n\x04wait\x18\xd8\x04 \x01(\x0b\x32!.coordinator.api.v1.WakeCondition\x12\x19\n\x10\x63onsumed_signals\x18\xd9\x04 \x03(\t\x12\x18\n\ngeneration\x18\xbc\x05 \x01(\x04H\x00\x88\x01\x01\x12\x15\n\x0cis_journaled\x18\xa6\x08 \x01(\x08\x42\r\n\x0b_generation\"\x9c\x01\n\x0c\x41ttemptPause\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12/\n\x04wait\x18\x03 \x01(\x0b\x32!.coordinator.api.v1.WakeCondition\x12\x0f\n\x07is_idle\x18\x04 \x01(\x08\x12\x10\n\x08\x63onsumed\x18\x05 \x03(\t\x12\x16\n\x0ehas_progressed\x18\x06 \x01(\x08\"\x94\x01\n\rAttemptTiming\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x17\n\x0fstarted_unix_ms\x18\x03 \x01(\x03\x12\x0f\n\x07idle_ms\x18\x04 \x01(\x03\x12\x1a\n\x12idle_since_unix_ms\x18\x05 \x01(\x03\x12\x1b\n\x12progressed_unix_ms\x18\xa4\x08 \x01(\x03\"v\n\rAttemptNotice\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12/\n\x07signals\x18\x03 \x03(\x0b\x32\x1e.coordinator.api.v1.TaskSignal\x12\x12\n\nmust_yield\x18\x04 \x01(\x08\"=\n\nWaitReport\x12/\n\x08\x61ttempts\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.TaskWaits\"\x9e\x03\n\rExecutorFrame\x12\x30\n\x05hello\x18\x01 \x01(\x0b\x32!.coordinator.api.v1.ExecutorHello\x12\x32\n\x06status\x18\x02 \x01(\x0b\x32\".coordinator.api.v1.InstanceStatus\x12\x13\n\x0bheartbeat_s\x18\x03 \x01(\x01\x12\x33\n\x07timings\x18\xc8\x06 \x03(\x0b\x32!.coordinator.api.v1.AttemptTiming\x12/\n\x07\x65mitted\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12\x31\n\x06pauses\x18\xd8\x04 \x03(\x0b\x32 .coordinator.api.v1.AttemptPause\x12\x32\n\x07results\x18\x06 \x03(\x0b\x32!.coordinator.api.v1.AttemptResult\x12\x15\n\x0cpool_pause_s\x18\x8c\x01 \x01(\x01\x12.\n\x05waits\x18\x90\x03 \x01(\x0b\x32\x1e.coordinator.api.v1.WaitReport\"\xe9\x05\n\x0eTaskAssignment\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x11\n\targuments\x18\x05 \x01(\t\x12\x32\n\x08priority\x18\x06 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x11\n\ttimeout_s\x18\x07 \x01(\x01\x12K\n\rtrace_context\x18\t \x03(\x0b\x32\x34.coordinator.api.v1.TaskAssignment.TraceContextEntry\x12\x19\n\x11submitted_unix_ms\x18\n \x01(\x03\x12\x37\n\x0cpriority_max\x18\xfe\x03 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x11\n\x08schedule\x18\xc6\x05 \x01(\t\x12\x0f\n\x07isolate\x18\x14 \x01(\x08\x12\x13\n\x0brun_unix_ms\x18\x15 \x01(\x03\x12\x10\n\x08is_keyed\x18\x16 \x01(\x08\x12\x11\n\tcaller_id\x18\x17 \x01(\t\x12\x11\n\tparent_id\x18\x18 \x01(\t\x12\x14\n\x0c\x61ttempts_max\x18\x19 \x01(\r\x12\x36\n\x08pipeline\x18\x1a \x01(\x0b\x32$.coordinator.api.v1.PipelinePosition\x12\x18\n\x10\x64\x65\x61\x64line_unix_ms\x18\x1b \x01(\x03\x12\x0e\n\x05grant\x18\x92\x04 \x01(\x0c\x12\x11\n\x08user_key\x18\xd0\x05 \x01(\x0c\x12\x30\n\x07signals\x18\xd8\x04 \x03(\x0b\x32\x1e.coordinator.api.v1.TaskSignal\x12\x11\n\x08restarts\x18\x80\x05 \x01(\r\x12\x13\n\ngeneration\x18\xbc\x05 \x01(\x04\x12\x13\n\nis_resumed\x18\x86\x08 \x01(\x08\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"h\n\x13\x41ttemptInterruption\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12/\n\x05\x63\x61use\x18\x03 \x01(\x0b\x32 .coordinator.api.v1.Interruption\"\xee\x03\n\x0f\x44ispatcherFrame\x12\x0f\n\x07lease_s\x18\x01 \x01(\x01\x12\x13\n\x0bheartbeat_s\x18\x02 \x01(\x01\x12\x33\n\x0bresult_acks\x18\x04 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12/\n\x07revoked\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12\x37\n\x0b\x61ssignments\x18\x06 \x03(\x0b\x32\".coordinator.api.v1.TaskAssignment\x12/\n\x07\x63\x61ncels\x18\x07 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12@\n\x06grants\x18\x92\x04 \x03(\x0b\x32/.coordinator.api.v1.DispatcherFrame.GrantsEntry\x12\x33\n\x07notices\x18\xd8\x04 \x03(\x0b\x32!.coordinator.api.v1.AttemptNotice\x12?\n\rinterruptions\x18\x80\x05 \x03(\x0b\x32\'.coordinator.api.v1.AttemptInterruption\x1a-\n\x0bGrantsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01*~\n\rThrottleScope\x12\x1e\n\x1aTHROTTLE_SCOPE_UNSPECIFIED\x10\x00\x12\x17\n\x13THROTTLE_SCOPE_USER\x10\x01\x12\x17\n\x13THROTTLE_SCOPE_POOL\x10\x02\x12\x1b\n\x17THROTTLE_SCOPE_INSTANCE\x10\x03\x32\xb6\x02\n\x0f\x44ispatchService\x12T\n\x06\x41ttach\x12!.coordinator.api.v1.ExecutorFrame\x1a#.coordinator.api.v1.DispatcherFrame(\x01\x30\x01\x12\x64\n\rGetTaskStates\x12(.coordinator.api.v1.GetTaskStatesRequest\x1a).coordinator.api.v1.GetTaskStatesResponse\x12g\n\x0e\x46indMovedTasks\x12).coordinator.api.v1.FindMovedTasksRequest\x1a*.coordinator.api.v1.FindMovedTasksResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!coordinator/api/v1/dispatch.proto\x12\x12\x63oordinator.api.v1\x1a coordinator/api/v1/catalog.proto\x1a\x1d\x63oordinator/api/v1/task.proto\"]\n\x15\x46indMovedTasksRequest\x12\x31\n\x05tasks\x18\x01 \x03(\x0b\x32\".coordinator.api.v1.TaskSubmission\x12\x11\n\tpartition\x18\x02 \x01(\t\"?\n\x0eGetLineRequest\x12\x11\n\tpartition\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\"N\n\x0fGetLineResponse\x12\x10\n\x08has_task\x18\x01 \x01(\x08\x12\x12\n\nis_running\x18\x02 \x01(\x08\x12\x15\n\rawaits_result\x18\x03 \x01(\x08\"=\n\tMovedTask\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\nhas_record\x18\x02 \x01(\x08\x12\x10\n\x08has_line\x18\x03 \x01(\x08\"F\n\x16\x46indMovedTasksResponse\x12,\n\x05tasks\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.MovedTask\"6\n\x14GetTaskStatesRequest\x12\x0b\n\x03ids\x18\x01 \x03(\t\x12\x11\n\tpartition\x18\x02 \x01(\t\"\xac\x01\n\x15GetTaskStatesResponse\x12\x45\n\x06states\x18\x01 \x03(\x0b\x32\x35.coordinator.api.v1.GetTaskStatesResponse.StatesEntry\x1aL\n\x0bStatesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12,\n\x05value\x18\x02 \x01(\x0e\x32\x1d.coordinator.api.v1.TaskState:\x02\x38\x01\".\n\nAttemptRef\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\x8e\x01\n\rExecutorHello\x12\x11\n\tpartition\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\t\x12\x12\n\ntask_names\x18\x04 \x03(\t\x12,\n\x04held\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\"\xf0\x01\n\x0eInstanceStatus\x12\r\n\x05slots\x18\x01 \x01(\r\x12\x13\n\x0bis_draining\x18\x02 \x01(\x08\x12\x0e\n\x06health\x18\x03 \x01(\t\x12\x15\n\rhealth_reason\x18\x04 \x01(\t\x12\x0e\n\x06weight\x18\x05 \x01(\x01\x12\x13\n\x0b\x63pu_percent\x18\x06 \x01(\x01\x12\x16\n\x0ememory_percent\x18\x07 \x01(\x01\x12\x13\n\x0bthinking_ms\x18\x08 \x01(\x01\x12\x14\n\x0cis_dedicated\x18\t \x01(\x08\x12\x15\n\x0cis_stateless\x18\xd5\x05 \x01(\x08\x12\x14\n\x0b\x65xtra_slots\x18\xba\x04 \x01(\r\"\x86\x04\n\rAttemptResult\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x33\n\x07outcome\x18\x03 \x01(\x0e\x32\".coordinator.api.v1.AttemptOutcome\x12\x0e\n\x06result\x18\x04 \x01(\t\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x0f\n\x07outputs\x18\x08 \x01(\r\x12\x19\n\x11submitted_unix_ms\x18\t \x01(\x03\x12\x14\n\x0cunused_steps\x18\n \x03(\t\x12\x15\n\rretry_after_s\x18\x07 \x01(\x01\x12\x34\n\x08throttle\x18\x8c\x01 \x01(\x0e\x32!.coordinator.api.v1.ThrottleScope\x12\x0f\n\x06tokens\x18\xd2\x01 \x01(\x01\x12\x11\n\x08\x63ost_usd\x18\xb4\x06 \x01(\x01\x12\x17\n\x0eunpriced_calls\x18\xb5\x06 \x01(\r\x12\x14\n\x0bsteps_aside\x18\x80\x05 \x01(\x08\x12\x10\n\x07isolate\x18\xe4\x05 \x01(\x08\x12\x30\n\x04wait\x18\xd8\x04 \x01(\x0b\x32!.coordinator.api.v1.WakeCondition\x12\x19\n\x10\x63onsumed_signals\x18\xd9\x04 \x03(\t\x12\x18\n\ngeneration\x18\xbc\x05 \x01(\x04H\x00\x88\x01\x01\x12\x15\n\x0cis_journaled\x18\xa6\x08 \x01(\x08\x42\r\n\x0b_generation\"\x9c\x01\n\x0c\x41ttemptPause\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12/\n\x04wait\x18\x03 \x01(\x0b\x32!.coordinator.api.v1.WakeCondition\x12\x0f\n\x07is_idle\x18\x04 \x01(\x08\x12\x10\n\x08\x63onsumed\x18\x05 \x03(\t\x12\x16\n\x0ehas_progressed\x18\x06 \x01(\x08\"\x94\x01\n\rAttemptTiming\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x17\n\x0fstarted_unix_ms\x18\x03 \x01(\x03\x12\x0f\n\x07idle_ms\x18\x04 \x01(\x03\x12\x1a\n\x12idle_since_unix_ms\x18\x05 \x01(\x03\x12\x1b\n\x12progressed_unix_ms\x18\xa4\x08 \x01(\x03\"v\n\rAttemptNotice\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12/\n\x07signals\x18\x03 \x03(\x0b\x32\x1e.coordinator.api.v1.TaskSignal\x12\x12\n\nmust_yield\x18\x04 \x01(\x08\"=\n\nWaitReport\x12/\n\x08\x61ttempts\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.TaskWaits\"\x9e\x03\n\rExecutorFrame\x12\x30\n\x05hello\x18\x01 \x01(\x0b\x32!.coordinator.api.v1.ExecutorHello\x12\x32\n\x06status\x18\x02 \x01(\x0b\x32\".coordinator.api.v1.InstanceStatus\x12\x13\n\x0bheartbeat_s\x18\x03 \x01(\x01\x12\x33\n\x07timings\x18\xc8\x06 \x03(\x0b\x32!.coordinator.api.v1.AttemptTiming\x12/\n\x07\x65mitted\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12\x31\n\x06pauses\x18\xd8\x04 \x03(\x0b\x32 .coordinator.api.v1.AttemptPause\x12\x32\n\x07results\x18\x06 \x03(\x0b\x32!.coordinator.api.v1.AttemptResult\x12\x15\n\x0cpool_pause_s\x18\x8c\x01 \x01(\x01\x12.\n\x05waits\x18\x90\x03 \x01(\x0b\x32\x1e.coordinator.api.v1.WaitReport\"\xfd\x05\n\x0eTaskAssignment\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x11\n\targuments\x18\x05 \x01(\t\x12\x32\n\x08priority\x18\x06 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x11\n\ttimeout_s\x18\x07 \x01(\x01\x12K\n\rtrace_context\x18\t \x03(\x0b\x32\x34.coordinator.api.v1.TaskAssignment.TraceContextEntry\x12\x19\n\x11submitted_unix_ms\x18\n \x01(\x03\x12\x37\n\x0cpriority_max\x18\xfe\x03 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x11\n\x08schedule\x18\xc6\x05 \x01(\t\x12\x0f\n\x07isolate\x18\x14 \x01(\x08\x12\x13\n\x0brun_unix_ms\x18\x15 \x01(\x03\x12\x10\n\x08is_keyed\x18\x16 \x01(\x08\x12\x11\n\tcaller_id\x18\x17 \x01(\t\x12\x11\n\tparent_id\x18\x18 \x01(\t\x12\x14\n\x0c\x61ttempts_max\x18\x19 \x01(\r\x12\x36\n\x08pipeline\x18\x1a \x01(\x0b\x32$.coordinator.api.v1.PipelinePosition\x12\x18\n\x10\x64\x65\x61\x64line_unix_ms\x18\x1b \x01(\x03\x12\x0e\n\x05grant\x18\x92\x04 \x01(\x0c\x12\x11\n\x08user_key\x18\xd0\x05 \x01(\x0c\x12\x12\n\thas_moved\x18\xa7\x08 \x01(\x08\x12\x30\n\x07signals\x18\xd8\x04 \x03(\x0b\x32\x1e.coordinator.api.v1.TaskSignal\x12\x11\n\x08restarts\x18\x80\x05 \x01(\r\x12\x13\n\ngeneration\x18\xbc\x05 \x01(\x04\x12\x13\n\nis_resumed\x18\x86\x08 \x01(\x08\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"h\n\x13\x41ttemptInterruption\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12/\n\x05\x63\x61use\x18\x03 \x01(\x0b\x32 .coordinator.api.v1.Interruption\"\xee\x03\n\x0f\x44ispatcherFrame\x12\x0f\n\x07lease_s\x18\x01 \x01(\x01\x12\x13\n\x0bheartbeat_s\x18\x02 \x01(\x01\x12\x33\n\x0bresult_acks\x18\x04 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12/\n\x07revoked\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12\x37\n\x0b\x61ssignments\x18\x06 \x03(\x0b\x32\".coordinator.api.v1.TaskAssignment\x12/\n\x07\x63\x61ncels\x18\x07 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12@\n\x06grants\x18\x92\x04 \x03(\x0b\x32/.coordinator.api.v1.DispatcherFrame.GrantsEntry\x12\x33\n\x07notices\x18\xd8\x04 \x03(\x0b\x32!.coordinator.api.v1.AttemptNotice\x12?\n\rinterruptions\x18\x80\x05 \x03(\x0b\x32\'.coordinator.api.v1.AttemptInterruption\x1a-\n\x0bGrantsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01*~\n\rThrottleScope\x12\x1e\n\x1aTHROTTLE_SCOPE_UNSPECIFIED\x10\x00\x12\x17\n\x13THROTTLE_SCOPE_USER\x10\x01\x12\x17\n\x13THROTTLE_SCOPE_POOL\x10\x02\x12\x1b\n\x17THROTTLE_SCOPE_INSTANCE\x10\x03\x32\x8a\x03\n\x0f\x44ispatchService\x12T\n\x06\x41ttach\x12!.coordinator.api.v1.ExecutorFrame\x1a#.coordinator.api.v1.DispatcherFrame(\x01\x30\x01\x12\x64\n\rGetTaskStates\x12(.coordinator.api.v1.GetTaskStatesRequest\x1a).coordinator.api.v1.GetTaskStatesResponse\x12g\n\x0e\x46indMovedTasks\x12).coordinator.api.v1.FindMovedTasksRequest\x1a*.coordinator.api.v1.FindMovedTasksResponse\x12R\n\x07GetLine\x12\".coordinator.api.v1.GetLineRequest\x1a#.coordinator.api.v1.GetLineResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,48 +39,52 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_options = b'8\001'
   _globals['_DISPATCHERFRAME_GRANTSENTRY']._loaded_options = None
   _globals['_DISPATCHERFRAME_GRANTSENTRY']._serialized_options = b'8\001'
-  _globals['_THROTTLESCOPE']._serialized_start=3801
-  _globals['_THROTTLESCOPE']._serialized_end=3927
+  _globals['_THROTTLESCOPE']._serialized_start=3966
+  _globals['_THROTTLESCOPE']._serialized_end=4092
   _globals['_FINDMOVEDTASKSREQUEST']._serialized_start=122
   _globals['_FINDMOVEDTASKSREQUEST']._serialized_end=215
-  _globals['_MOVEDTASK']._serialized_start=217
-  _globals['_MOVEDTASK']._serialized_end=278
-  _globals['_FINDMOVEDTASKSRESPONSE']._serialized_start=280
-  _globals['_FINDMOVEDTASKSRESPONSE']._serialized_end=350
-  _globals['_GETTASKSTATESREQUEST']._serialized_start=352
-  _globals['_GETTASKSTATESREQUEST']._serialized_end=406
-  _globals['_GETTASKSTATESRESPONSE']._serialized_start=409
-  _globals['_GETTASKSTATESRESPONSE']._serialized_end=581
-  _globals['_GETTASKSTATESRESPONSE_STATESENTRY']._serialized_start=505
-  _globals['_GETTASKSTATESRESPONSE_STATESENTRY']._serialized_end=581
-  _globals['_ATTEMPTREF']._serialized_start=583
-  _globals['_ATTEMPTREF']._serialized_end=629
-  _globals['_EXECUTORHELLO']._serialized_start=632
-  _globals['_EXECUTORHELLO']._serialized_end=774
-  _globals['_INSTANCESTATUS']._serialized_start=777
-  _globals['_INSTANCESTATUS']._serialized_end=1017
-  _globals['_ATTEMPTRESULT']._serialized_start=1020
-  _globals['_ATTEMPTRESULT']._serialized_end=1538
-  _globals['_ATTEMPTPAUSE']._serialized_start=1541
-  _globals['_ATTEMPTPAUSE']._serialized_end=1697
-  _globals['_ATTEMPTTIMING']._serialized_start=1700
-  _globals['_ATTEMPTTIMING']._serialized_end=1848
-  _globals['_ATTEMPTNOTICE']._serialized_start=1850
-  _globals['_ATTEMPTNOTICE']._serialized_end=1968
-  _globals['_WAITREPORT']._serialized_start=1970
-  _globals['_WAITREPORT']._serialized_end=2031
-  _globals['_EXECUTORFRAME']._serialized_start=2034
-  _globals['_EXECUTORFRAME']._serialized_end=2448
-  _globals['_TASKASSIGNMENT']._serialized_start=2451
-  _globals['_TASKASSIGNMENT']._serialized_end=3196
-  _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_start=3145
-  _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_end=3196
-  _globals['_ATTEMPTINTERRUPTION']._serialized_start=3198
-  _globals['_ATTEMPTINTERRUPTION']._serialized_end=3302
-  _globals['_DISPATCHERFRAME']._serialized_start=3305
-  _globals['_DISPATCHERFRAME']._serialized_end=3799
-  _globals['_DISPATCHERFRAME_GRANTSENTRY']._serialized_start=3754
-  _globals['_DISPATCHERFRAME_GRANTSENTRY']._serialized_end=3799
-  _globals['_DISPATCHSERVICE']._serialized_start=3930
-  _globals['_DISPATCHSERVICE']._serialized_end=4240
+  _globals['_GETLINEREQUEST']._serialized_start=217
+  _globals['_GETLINEREQUEST']._serialized_end=280
+  _globals['_GETLINERESPONSE']._serialized_start=282
+  _globals['_GETLINERESPONSE']._serialized_end=360
+  _globals['_MOVEDTASK']._serialized_start=362
+  _globals['_MOVEDTASK']._serialized_end=423
+  _globals['_FINDMOVEDTASKSRESPONSE']._serialized_start=425
+  _globals['_FINDMOVEDTASKSRESPONSE']._serialized_end=495
+  _globals['_GETTASKSTATESREQUEST']._serialized_start=497
+  _globals['_GETTASKSTATESREQUEST']._serialized_end=551
+  _globals['_GETTASKSTATESRESPONSE']._serialized_start=554
+  _globals['_GETTASKSTATESRESPONSE']._serialized_end=726
+  _globals['_GETTASKSTATESRESPONSE_STATESENTRY']._serialized_start=650
+  _globals['_GETTASKSTATESRESPONSE_STATESENTRY']._serialized_end=726
+  _globals['_ATTEMPTREF']._serialized_start=728
+  _globals['_ATTEMPTREF']._serialized_end=774
+  _globals['_EXECUTORHELLO']._serialized_start=777
+  _globals['_EXECUTORHELLO']._serialized_end=919
+  _globals['_INSTANCESTATUS']._serialized_start=922
+  _globals['_INSTANCESTATUS']._serialized_end=1162
+  _globals['_ATTEMPTRESULT']._serialized_start=1165
+  _globals['_ATTEMPTRESULT']._serialized_end=1683
+  _globals['_ATTEMPTPAUSE']._serialized_start=1686
+  _globals['_ATTEMPTPAUSE']._serialized_end=1842
+  _globals['_ATTEMPTTIMING']._serialized_start=1845
+  _globals['_ATTEMPTTIMING']._serialized_end=1993
+  _globals['_ATTEMPTNOTICE']._serialized_start=1995
+  _globals['_ATTEMPTNOTICE']._serialized_end=2113
+  _globals['_WAITREPORT']._serialized_start=2115
+  _globals['_WAITREPORT']._serialized_end=2176
+  _globals['_EXECUTORFRAME']._serialized_start=2179
+  _globals['_EXECUTORFRAME']._serialized_end=2593
+  _globals['_TASKASSIGNMENT']._serialized_start=2596
+  _globals['_TASKASSIGNMENT']._serialized_end=3361
+  _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_start=3310
+  _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_end=3361
+  _globals['_ATTEMPTINTERRUPTION']._serialized_start=3363
+  _globals['_ATTEMPTINTERRUPTION']._serialized_end=3467
+  _globals['_DISPATCHERFRAME']._serialized_start=3470
+  _globals['_DISPATCHERFRAME']._serialized_end=3964
+  _globals['_DISPATCHERFRAME_GRANTSENTRY']._serialized_start=3919
+  _globals['_DISPATCHERFRAME_GRANTSENTRY']._serialized_end=3964
+  _globals['_DISPATCHSERVICE']._serialized_start=4095
+  _globals['_DISPATCHSERVICE']._serialized_end=4489
 # @@protoc_insertion_point(module_scope)

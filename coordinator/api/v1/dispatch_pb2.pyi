@@ -87,6 +87,66 @@ class FindMovedTasksRequest(_message.Message):
 Global___FindMovedTasksRequest: _TypeAlias = FindMovedTasksRequest  # noqa: Y015
 
 @_typing.final
+class GetLineRequest(_message.Message):
+    """Asks one partition about a user's serial tasks of one name."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITION_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    partition: _builtins.str
+    """"POOL.INDEX"."""
+    user: _builtins.str
+    """The user."""
+    name: _builtins.str
+    """The name."""
+    def __init__(
+        self,
+        *,
+        partition: _builtins.str = ...,
+        user: _builtins.str = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "partition", b"partition", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetLineRequest: _TypeAlias = GetLineRequest  # noqa: Y015
+
+@_typing.final
+class GetLineResponse(_message.Message):
+    """What a user's line has of one name."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HAS_TASK_FIELD_NUMBER: _builtins.int
+    IS_RUNNING_FIELD_NUMBER: _builtins.int
+    AWAITS_RESULT_FIELD_NUMBER: _builtins.int
+    has_task: _builtins.bool
+    """Such a task is in line."""
+    is_running: _builtins.bool
+    """Such a task is at the head, and may be running."""
+    awaits_result: _builtins.bool
+    """The task at the head waits for the result of another."""
+    def __init__(
+        self,
+        *,
+        has_task: _builtins.bool = ...,
+        is_running: _builtins.bool = ...,
+        awaits_result: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_result", b"awaits_result", "has_task", b"has_task", "is_running", b"is_running"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetLineResponse: _TypeAlias = GetLineResponse  # noqa: Y015
+
+@_typing.final
 class MovedTask(_message.Message):
     """What a former pool has of one submission."""
 
@@ -707,6 +767,7 @@ class TaskAssignment(_message.Message):
     DEADLINE_UNIX_MS_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
     USER_KEY_FIELD_NUMBER: _builtins.int
+    HAS_MOVED_FIELD_NUMBER: _builtins.int
     SIGNALS_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
@@ -749,6 +810,8 @@ class TaskAssignment(_message.Message):
     """A signed Grant (keys.proto). It is never stored."""
     user_key: _builtins.bytes
     """Encrypts the user's private entries on the cache servers. It is never stored."""
+    has_moved: _builtins.bool
+    """The task is serial and its name has moved between pools. Call AskForTurn before running it. It is never stored."""
     restarts: _builtins.int
     """See Task."""
     generation: _builtins.int
@@ -791,6 +854,7 @@ class TaskAssignment(_message.Message):
         deadline_unix_ms: _builtins.int = ...,
         grant: _builtins.bytes = ...,
         user_key: _builtins.bytes = ...,
+        has_moved: _builtins.bool = ...,
         signals: _abc.Iterable[_task_pb2.TaskSignal] | None = ...,
         restarts: _builtins.int = ...,
         generation: _builtins.int = ...,
@@ -798,7 +862,7 @@ class TaskAssignment(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "is_keyed", b"is_keyed", "is_resumed", b"is_resumed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "signals", b"signals", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "has_moved", b"has_moved", "is_keyed", b"is_keyed", "is_resumed", b"is_resumed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "signals", b"signals", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

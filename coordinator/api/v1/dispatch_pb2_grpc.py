@@ -50,6 +50,11 @@ class DispatchServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksResponse.FromString,
                 _registered_method=True)
+        self.GetLine = channel.unary_unary(
+                '/coordinator.api.v1.DispatchService/GetLine',
+                request_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetLineRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetLineResponse.FromString,
+                _registered_method=True)
 
 
 class DispatchServiceServicer:
@@ -78,6 +83,13 @@ class DispatchServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetLine(self, request, context):
+        """Tells one pool of a moved serial task whether a user's line in another pool holds that task back.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_DispatchServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -95,6 +107,11 @@ def add_DispatchServiceServicer_to_server(servicer, server):
                     servicer.FindMovedTasks,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksResponse.SerializeToString,
+            ),
+            'GetLine': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetLine,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetLineRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetLineResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -179,6 +196,33 @@ class DispatchService:
             '/coordinator.api.v1.DispatchService/FindMovedTasks',
             coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetLine(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.DispatchService/GetLine',
+            coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetLineRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetLineResponse.FromString,
             options,
             channel_credentials,
             insecure,

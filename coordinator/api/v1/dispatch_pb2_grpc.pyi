@@ -50,6 +50,8 @@ class DispatchServiceStub:
     """Tells a name's current pool what a former pool has of some submissions. The former pool first learns of the move, so
     that it accepts none of them afterwards, and fails with Overloaded if it cannot.
     """
+    GetLine: _grpc.UnaryUnaryMultiCallable[_dispatch_pb2.GetLineRequest, _dispatch_pb2.GetLineResponse]
+    """Tells one pool of a moved serial task whether a user's line in another pool holds that task back."""
 
 @_typing.type_check_only
 class DispatchServiceAsyncStub(DispatchServiceStub):
@@ -64,6 +66,8 @@ class DispatchServiceAsyncStub(DispatchServiceStub):
     """Tells a name's current pool what a former pool has of some submissions. The former pool first learns of the move, so
     that it accepts none of them afterwards, and fails with Overloaded if it cannot.
     """
+    GetLine: _aio.UnaryUnaryMultiCallable[_dispatch_pb2.GetLineRequest, _dispatch_pb2.GetLineResponse]  # type: ignore[assignment]
+    """Tells one pool of a moved serial task whether a user's line in another pool holds that task back."""
 
 class DispatchServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by every worker, for workers only."""
@@ -93,5 +97,13 @@ class DispatchServiceServicer(metaclass=_abc_1.ABCMeta):
         """Tells a name's current pool what a former pool has of some submissions. The former pool first learns of the move, so
         that it accepts none of them afterwards, and fails with Overloaded if it cannot.
         """
+
+    @_abc_1.abstractmethod
+    def GetLine(
+        self,
+        request: _dispatch_pb2.GetLineRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dispatch_pb2.GetLineResponse, _abc.Awaitable[_dispatch_pb2.GetLineResponse]]:
+        """Tells one pool of a moved serial task whether a user's line in another pool holds that task back."""
 
 def add_DispatchServiceServicer_to_server(servicer: DispatchServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -100,6 +100,11 @@ class TaskServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingResponse.FromString,
                 _registered_method=True)
+        self.AskForTurn = channel.unary_unary(
+                '/coordinator.api.v1.TaskService/AskForTurn',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.AskForTurnRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.AskForTurnResponse.FromString,
+                _registered_method=True)
 
 
 class TaskServiceServicer:
@@ -196,6 +201,13 @@ class TaskServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AskForTurn(self, request, context):
+        """Tells the attempt whose grant is the credential whether its user's line in another pool holds it back.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_TaskServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -258,6 +270,11 @@ def add_TaskServiceServicer_to_server(servicer, server):
                     servicer.TakePending,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingResponse.SerializeToString,
+            ),
+            'AskForTurn': grpc.unary_unary_rpc_method_handler(
+                    servicer.AskForTurn,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.AskForTurnRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.AskForTurnResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -590,6 +607,33 @@ class TaskService:
             '/coordinator.api.v1.TaskService/TakePending',
             coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AskForTurn(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.TaskService/AskForTurn',
+            coordinator_dot_api_dot_v1_dot_task__pb2.AskForTurnRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.AskForTurnResponse.FromString,
             options,
             channel_credentials,
             insecure,

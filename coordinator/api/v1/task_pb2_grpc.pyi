@@ -65,6 +65,8 @@ class TaskServiceStub:
     """Returns what tasks wait for. Executors use it to find cycles."""
     TakePending: _grpc.UnaryUnaryMultiCallable[_task_pb2.TakePendingRequest, _task_pb2.TakePendingResponse]
     """Reserves queued messages for the running attempt whose grant is the credential. Idempotent."""
+    AskForTurn: _grpc.UnaryUnaryMultiCallable[_task_pb2.AskForTurnRequest, _task_pb2.AskForTurnResponse]
+    """Tells the attempt whose grant is the credential whether its user's line in another pool holds it back."""
 
 @_typing.type_check_only
 class TaskServiceAsyncStub(TaskServiceStub):
@@ -103,6 +105,8 @@ class TaskServiceAsyncStub(TaskServiceStub):
     """Returns what tasks wait for. Executors use it to find cycles."""
     TakePending: _aio.UnaryUnaryMultiCallable[_task_pb2.TakePendingRequest, _task_pb2.TakePendingResponse]  # type: ignore[assignment]
     """Reserves queued messages for the running attempt whose grant is the credential. Idempotent."""
+    AskForTurn: _aio.UnaryUnaryMultiCallable[_task_pb2.AskForTurnRequest, _task_pb2.AskForTurnResponse]  # type: ignore[assignment]
+    """Tells the attempt whose grant is the credential whether its user's line in another pool holds it back."""
 
 class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by shard workers. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
@@ -210,5 +214,13 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_task_pb2.TakePendingResponse, _abc.Awaitable[_task_pb2.TakePendingResponse]]:
         """Reserves queued messages for the running attempt whose grant is the credential. Idempotent."""
+
+    @_abc_1.abstractmethod
+    def AskForTurn(
+        self,
+        request: _task_pb2.AskForTurnRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_task_pb2.AskForTurnResponse, _abc.Awaitable[_task_pb2.AskForTurnResponse]]:
+        """Tells the attempt whose grant is the credential whether its user's line in another pool holds it back."""
 
 def add_TaskServiceServicer_to_server(servicer: TaskServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

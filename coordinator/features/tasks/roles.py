@@ -24,6 +24,8 @@ ROLES = {
     _TASKS + "GetPoolStats": READERS,
     _TASKS + "GetTaskWaits": READERS | _WORKERS,
     _TASKS + "TakePending": _WORKERS,
+    _TASKS + "AskForTurn": _WORKERS,
+    "/coordinator.api.v1.DispatchService/GetLine": frozenset({Role.WORKER}),
     "/coordinator.api.v1.DispatchService/Attach": _WORKERS,
     "/coordinator.api.v1.DispatchService/FindMovedTasks": frozenset({Role.WORKER}),
     "/coordinator.api.v1.DispatchService/GetTaskStates": frozenset({Role.WORKER}),

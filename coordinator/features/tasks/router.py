@@ -445,6 +445,18 @@ class TaskRouter:
         )
         return response.tasks
 
+    async def get_line(self, request: dispatch_pb2.GetLineRequest) -> dispatch_pb2.GetLineResponse:
+        """Ask a partition about a user's serial tasks. For workers only."""
+        return await self._calls.call_primary(
+            _partition_hash(request.partition),
+            lambda link, attempt_s: link.dispatch.GetLine(request, timeout=attempt_s),
+            STATS_TIMEOUT_S,
+        )
+
+    async def ask_for_turn(self, task_id: str) -> str:
+        """Return why the attempt whose grant this router has must wait for another pool, or "" if it may run."""
+        return str((await self._call(model.task_partition(task_id), "AskForTurn", task_pb2.AskForTurnRequest())).reason)
+
     async def states(self, task_ids: Iterable[str]) -> dict[str, task_pb2.TaskState.ValueType]:
         """Return each task's own state, which is unspecified if it has no record. For workers only.
 

@@ -143,6 +143,7 @@ class Dispatcher:
         observe: Callable[[Turn], None] = lambda _: None,
         user_weight: Callable[[str], float] = lambda _: 1,
         primary_of: Callable[[str], str] = lambda _: "",
+        has_moved: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self.partition = partition
         self.clock = clock
@@ -160,6 +161,7 @@ class Dispatcher:
         self._meter = LoadMeter(clock.monotonic())
         self._user_weight = user_weight
         self._primary_of = primary_of
+        self._has_moved = has_moved
         self.answered: dict[str, Task] = {}
         """The successes, by id, that callers have been told of and that are not stored yet."""
         self._finish_at_s = math.inf
@@ -606,6 +608,8 @@ class Dispatcher:
         for assignment in frame.assignments:
             assignment.grant = self._grants.issue(assignment.task_id, assignment, instance_id)
             assignment.user_key = self._grants.user_key(assignment)
+            if self._has_moved(assignment.name) and (entry := self.machine.table.entries.get(assignment.task_id)):
+                assignment.has_moved = entry.is_serial and not entry.stage
         if now_s >= stream.renew_at_s and (instance := self.machine.instances.get(instance_id)):
             stream.renew_at_s = now_s + self._config.tasks.lease_s
             for task_id, entry in instance.running.items():

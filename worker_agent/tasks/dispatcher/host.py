@@ -163,6 +163,7 @@ class Dispatchers:
                 partial(self.metrics.observe, pool),
                 user_weight=lambda user: self._quotas.latest().weight(user),
                 primary_of=self.router.primary_of,
+                has_moved=lambda name: name in self.router.catalog.current.former_pools,
             )
             self._catalog_refreshes[partition] = self._closing.spawn(self._refresh_catalog())
         return self._running[partition]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
@@ -133,6 +134,7 @@ class Attempt:
         assignment.ClearField("grant")  # The journal stores the assignment.
         self._user_key = assignment.user_key.hex()
         assignment.ClearField("user_key")
+        self._has_moved, assignment.has_moved = assignment.has_moved, False
         self._assignment = assignment
         self._stream = stream
         self._services = services
@@ -272,6 +274,9 @@ class Attempt:
         assignment, supervisor = self._assignment, self._services.supervisor
         self._is_interruptible = True
         try:
+            if self._has_moved and (reason := await self._router.ask_for_turn(assignment.task_id)):
+                delay_s = RELEASE_DELAY_S * random.uniform(0.5, 1.5)  # Two pools can give way to each other.
+                return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED, error=reason, retry_after_s=delay_s)
             await self.quotas.allocate()
             if assignment.is_resumed:
                 await self._journal.resume()

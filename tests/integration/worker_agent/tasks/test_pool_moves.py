@@ -25,7 +25,9 @@ async def note(ctx: Context, key: int) -> None:
     await ctx.state.append("keys", key)
 
 @app.task(pool="{pool}", serial=True)
-async def chat(blocks: bool) -> None:
+async def chat(ctx: Context, blocks: bool, sleeps: bool = False) -> None:
+    if sleeps:
+        await ctx.wait_for("wake")
     if blocks:
         await asyncio.Event().wait()
 """
@@ -37,6 +39,7 @@ def test_each_key_runs_once_and_no_turn_overtakes(tmp_path: Path) -> None:
         clients, is_over, ids = [cluster.client(), cluster.client()], threading.Event(), list[str]()
         client = clients[0]
         turn = client.tasks.submit("chat", {"blocks": True}, user="bob", attempts_max=10)
+        sleeper = client.tasks.submit("chat", {"blocks": False, "sleeps": True}, user="cat", attempts_max=10)
 
         def submit(key: int, through: ClusterClient) -> str:
             call = partial(through.tasks.submit, "note", {"key": key}, user="ann", idempotency_key=str(key))
@@ -67,3 +70,15 @@ def test_each_key_runs_once_and_no_turn_overtakes(tmp_path: Path) -> None:
         turn.cancel()
         turn.wait(WAIT_S)
         client.tasks.submit("chat", {"blocks": False}, user="bob").result(WAIT_S)
+
+        # A task that wakes in the old pool waits for the turn that the new pool runs.
+        submit_turn = partial(client.tasks.submit, "chat", {"blocks": True}, user="cat")
+        turn = wait_until(submit_turn, "the sleeper has left its line")
+        wait_until(lambda: turn.get().started_unix_ms, "the new pool runs a turn")
+        sleeper.signal("wake", True)
+        wait_until(
+            lambda: any("in pool second must finish" in each.error for each in sleeper.get().attempts),
+            "the woken task has given way",
+        )
+        turn.cancel()
+        sleeper.result(WAIT_S)

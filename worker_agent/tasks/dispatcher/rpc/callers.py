@@ -40,6 +40,7 @@ GRANT_METHODS = frozenset(
         "ResolveDeadLetters",
         "GetTaskWaits",
         "TakePending",
+        "AskForTurn",
     }
 )
 VERIFIED_TOGETHER = 50

@@ -5,20 +5,24 @@ if the caller's catalog is stale. Two pools never both accept one submission, be
 
 - A pool accepts it only after asking all former pools, and only if it has seen no move since it asked.
 - A former pool answers only once it has seen the move, and has stored everything that it accepted before.
+
+Two pools never run a user's serial tasks of one name together, because each first claims its task and then asks the
+others. The current pool gives way to any task in a former pool's line. A former pool gives way only to a running one.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from coordinator.api.v1.catalog_pb2 import Catalog
-from coordinator.api.v1.dispatch_pb2 import MovedTask
+from coordinator.api.v1.dispatch_pb2 import GetLineRequest, GetLineResponse, MovedTask
 from coordinator.api.v1.task_pb2 import SubmitOutcome, TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, Overloaded, QueueFull
 from coordinator.common.runtime.grpc_errors import encode_error
 from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter
+from worker_agent.tasks.dispatcher.decisions.queues import Phase
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.rpc import queries
 from worker_agent.tasks.journal.layout import Address
@@ -77,12 +81,7 @@ async def find_moved(
 ) -> list[MovedTask]:
     """Answer for a former pool. Raises Overloaded if it cannot confirm the move, and the dispatcher's errors."""
     pool, names = model.split_partition(dispatcher.partition)[0], {task.name for task in tasks}
-
-    def has_moved(catalog: Catalog) -> bool:
-        return all(pool in model.former_pools(catalog, name) for name in names)
-
-    if not has_moved(await router.catalog.get(has_moved)):
-        raise Overloaded(f"pool {pool} cannot confirm the move")
+    await _confirm(lambda catalog: all(pool in model.former_pools(catalog, name) for name in names), pool, router)
     table, generations = dispatcher.machine.table, dispatcher.machine.generations
     ids = [model.new_task_id(task, dispatcher.partition, secret, generations.of(task.user)) for task in tasks]
     await dispatcher.await_earlier_requests(ids)
@@ -92,6 +91,40 @@ async def find_moved(
         MovedTask(id=task_id, has_record=task_id in states, has_line=task.name in in_line[task.user])
         for task, task_id in zip(tasks, ids, strict=True)
     ]
+
+
+async def hold_reason(task_id: str, dispatcher: Dispatcher, router: TaskRouter) -> str:
+    """Return why a claimed serial task must wait for another pool, or "". Raises if one of them cannot tell."""
+    task = await queries.get_task(dispatcher, task_id)
+    partitions = model.possible_partitions(TaskSubmission(name=task.name, user=task.user), router.catalog.current)
+    for partition in set(partitions) - {dispatcher.partition}:
+        line = await router.get_line(GetLineRequest(partition=partition, user=task.user, name=task.name))
+        if line.awaits_result and task.parent_id:  # The line may be waiting for this very task.
+            continue
+        if line.is_running or (line.has_task and dispatcher.partition == partitions[0]):
+            return f"the user's {task.name} task in pool {model.split_partition(partition)[0]} must finish first"
+    return ""
+
+
+async def describe_line(request: GetLineRequest, dispatcher: Dispatcher, router: TaskRouter) -> GetLineResponse:
+    """Answer for another pool. From now on this pool's tasks ask too, because it has seen the move."""
+    pool, machine = model.split_partition(dispatcher.partition)[0], dispatcher.machine
+    await _confirm(lambda catalog: bool(model.former_pools(catalog, request.name)), pool, router)
+    await dispatcher.await_earlier_requests([])  # Only the current dispatcher gets through this.
+    if machine.table.is_partial:
+        raise Overloaded(f"a queue of pool {pool} is unavailable")
+    for head in (machine.table.entries[each] for each in machine.table.turn_ids(request.user)):
+        return GetLineResponse(
+            has_task=request.name in machine.table.names_in_line(request.user),
+            is_running=head.name == request.name and head.phase in (Phase.RUNNING, Phase.SEALING, Phase.SUSPENDED),
+            awaits_result=machine.waits(head) is not None,
+        )
+    return GetLineResponse()
+
+
+async def _confirm(has_moved: Callable[[Catalog], bool], pool: str, router: TaskRouter) -> None:
+    if not has_moved(await router.catalog.get(has_moved)):
+        raise Overloaded(f"pool {pool} cannot confirm the move")
 
 
 async def _ask_former_pools(

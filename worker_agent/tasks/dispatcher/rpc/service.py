@@ -93,6 +93,15 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         found = await moves.find_moved(request.tasks, dispatcher, self._router, self._dispatchers.task_id_key())
         return dispatch_pb2.FindMovedTasksResponse(tasks=found)
 
+    async def GetLine(self, request: dispatch_pb2.GetLineRequest, context: Context) -> dispatch_pb2.GetLineResponse:
+        return await moves.describe_line(request, await self._dispatchers.get(request.partition), self._router)
+
+    async def AskForTurn(self, request: task_pb2.AskForTurnRequest, context: Context) -> task_pb2.AskForTurnResponse:
+        if (caller := await self._caller(request, context, "AskForTurn")).kind != "grant":
+            raise Forbidden("only a running task may ask for its turn")
+        dispatcher = await self._dispatchers.get(request.partition)
+        return task_pb2.AskForTurnResponse(reason=await moves.hold_reason(caller.task_id, dispatcher, self._router))
+
     async def CancelTask(self, request: task_pb2.CancelTaskRequest, context: Context) -> task_pb2.CancelTaskResponse:
         caller = await self._caller(request, context, "CancelTask")
         if not request.partition:
