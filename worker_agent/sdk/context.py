@@ -302,6 +302,7 @@ class Context(_TaskInfo):
                 TaskBlobs(self._runtime, user, False, asked_ms), text, PAYLOAD_INLINE_BYTES_MAX
             ),
             trace_context=trace_context,
+            shares_deadline=_is_awaited.get() and not detached,
         )
         if submission.delay_s > 0 and not _is_awaited.get():
             task_id = await self._outbox.delay(submission)
@@ -368,7 +369,11 @@ class Context(_TaskInfo):
         return await self._replay.step(identity, wait, ResultType(), has_effect=False)
 
     async def call(self, /, name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> Any:
-        """Submit a child task and wait for its result. Takes the options of `submit`."""
+        """Submit a child task and wait for its result. Takes the options of `submit`.
+
+        Unless it is `detached`, the child expires at this task's deadline at the latest. If the work ahead of it would
+        take longer than its deadline allows, this raises WouldMissDeadline.
+        """
         token = _is_awaited.set(True)
         try:
             task_id = await self.submit(name, arguments, **options)

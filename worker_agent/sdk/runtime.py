@@ -69,6 +69,8 @@ class Submission:
     """For another user: when the handler first asked for it, so that a replay cannot undo that user's erasure."""
     id: str = ""
     """Set once the handler knows it, so that it holds even if the task moves to another pool."""
+    shares_deadline: bool = False
+    """The parent waits for it, so it is of no use after the parent's deadline."""
 
 
 @dataclass

@@ -223,7 +223,9 @@ class TaskSubmission(_message.Message):
     delay_s: _builtins.float
     """Do not start before this much time has passed."""
     deadline_s: _builtins.float
-    """Expire unless finished this long after submission. If 0, expire after waiting for the class's time to live."""
+    """Expire unless finished this long after submission. If 0, expire after waiting for the class's time to live.
+    The submission fails with WouldMissDeadline if the work ahead of it would take too long.
+    """
     timeout_s: _builtins.float
     """Overrides the time limit of one attempt."""
     idempotency_key: _builtins.str

@@ -15,6 +15,7 @@
     │   ├── TaskNotFound          no such task id, or its record has expired
     │   ├── TaskFinished          the task has finished, so it takes no signal
     │   ├── QueueFull             a task queue or pipeline buffer is full
+    │   │   ├── WouldMissDeadline the queue is too long for the task's deadline
     │   │   └── TooManySignals    a task's buffer of signals is full
     │   ├── QuotaExceeded         a quota is used up for now; says when to retry
     │   ├── BackendUnavailable    a queue's broker is down
@@ -168,6 +169,10 @@ class QueueFull(DefiniteError):
     """A task queue or pipeline buffer is full. The client does not retry."""
 
     GRPC_STATUS = "RESOURCE_EXHAUSTED"
+
+
+class WouldMissDeadline(QueueFull):
+    """The work ahead of a task would probably keep it from finishing within its `deadline_s`. It was not queued."""
 
 
 class TooManySignals(QueueFull):

@@ -40,6 +40,7 @@ _BY_NAME: dict[str, type[CoordinatorError]] = {
         errors.TooManySchedules,
         errors.TaskFinished,
         errors.QueueFull,
+        errors.WouldMissDeadline,
         errors.TooManySignals,
         errors.QuotaTooSmall,
         errors.WaitCycle,

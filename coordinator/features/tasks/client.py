@@ -44,7 +44,10 @@ class TaskOptions(TypedDict, total=False):
     delay_s: float
     """Do not start before this much time has passed."""
     deadline_s: float
-    """Expire unless finished this long after submission."""
+    """Expire unless finished this long after submission. Set it to how long you will wait for the result.
+
+    If the work ahead of the task would take too long, the submission fails with WouldMissDeadline.
+    """
     timeout_s: float
     """The time limit of one attempt."""
     attempts_max: int
@@ -224,7 +227,7 @@ class AsyncTasksClient(Namespace):
         """Submit a task or pipeline and return once it is durable. Arguments may hold JSON values, bytes and models.
 
         Raises:
-            DefiniteError: It was refused: UnknownTask, InvalidArguments, PayloadTooLarge, QueueFull and others.
+            DefiniteError: It was refused: UnknownTask, InvalidArguments, QueueFull, WouldMissDeadline and others.
             IndefiniteError: It may have been accepted. Submitting again is safe with an idempotency key.
         """
         return self._accepted(await self._router.submit(await self._stored(_submission(name, arguments, **options))))

@@ -36,7 +36,8 @@ from coordinator.features.tasks import catalog_cache, history, model
 
 T = TypeVar("T")
 Submitted = SubmitOutcome | CoordinatorError
-Unsent = tuple[TaskSubmission, asyncio.Future[Submitted]]
+Unsent = tuple[TaskSubmission, asyncio.Future[Submitted], float]
+"""A submission, its outcome, and when its deadline passes on the event loop's clock."""
 Lane = tuple[str, str | None]
 """A partition, and a user or None for the lane that all users share."""
 Waiter = asyncio.Future[Task | CoordinatorError]
@@ -157,7 +158,7 @@ class TaskRouter:
             submission.credential.CopyFrom(self._credential())
         if trace_context and not submission.trace_context:
             submission.trace_context.update(trace_context)
-        self._append((partition, None), (submission, future))
+        self._append((partition, None), (submission, future, future.get_loop().time() + submission.deadline_s))
         return future
 
     def _append(self, lane: Lane, item: Unsent) -> None:
@@ -178,13 +179,14 @@ class TaskRouter:
                 try:
                     # After a failure, do not spend another timeout on each remaining batch.
                     if batch and not failure:
-                        outcomes = await self._send_batch(partition, [each for each, _ in batch], may_defer=is_shared)
+                        submissions, ends_s = [item[0] for item in batch], [item[2] for item in batch]
+                        outcomes = await self._send_batch(partition, submissions, ends_s, may_defer=is_shared)
                 except CoordinatorError as error:
                     failure = error
-                for index, (submission, future) in enumerate(batch):
+                for index, (submission, future, _) in enumerate(batch):
                     outcome = failure or outcomes[index]
                     if isinstance(outcome, SubmitOutcome) and outcome.is_deferred:
-                        self._append((partition, submission.user), (submission, future))
+                        self._append((partition, submission.user), batch[index])
                     else:
                         _resolve(future, outcome)
         del self._submissions[lane]
@@ -196,7 +198,7 @@ class TaskRouter:
         return is_moved
 
     async def _send_batch(
-        self, partition: str, submissions: list[TaskSubmission], *, may_defer: bool = False
+        self, partition: str, submissions: list[TaskSubmission], ends_s: Sequence[float] = (), *, may_defer: bool = False
     ) -> list[Submitted]:
         request = task_pb2.SubmitTasksRequest(
             tasks=submissions, partition=partition, instance_id=self.catalog.instance_id, may_defer=may_defer
@@ -205,6 +207,9 @@ class TaskRouter:
 
         async def attempt(link: WorkerLink, timeout_s: float) -> task_pb2.SubmitTasksResponse:
             nonlocal may_be_applied
+            for submission, end_s in zip(request.tasks, ends_s, strict=False):
+                if submission.deadline_s > 0 and not submission.delay_s:  # Time spent here, as in a failover, counts.
+                    submission.deadline_s = max(0.001, round(end_s - asyncio.get_running_loop().time(), 2))
             try:
                 with translate_rpc_errors(link.address):
                     return await link.tasks.SubmitTasks(request, timeout=timeout_s)

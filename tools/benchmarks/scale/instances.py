@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from coordinator.client.client import AsyncClusterClient
+from coordinator.client.client import TIMEOUT_S, AsyncClusterClient
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster
 from tools.benchmarks.scale.scenario import POLL_S
@@ -57,6 +57,6 @@ class Instances:
         await asyncio.to_thread(self.cluster.kill, worker_id)
 
     async def request(self, client: AsyncClusterClient, number: int) -> None:
-        """Run one task."""
-        task = await client.tasks.submit("turn", user=f"user-{number % self._users}")
+        """Run one task, which is of no use once its caller has stopped waiting."""
+        task = await client.tasks.submit("turn", user=f"user-{number % self._users}", deadline_s=TIMEOUT_S)
         await task.result()

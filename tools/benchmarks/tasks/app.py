@@ -22,6 +22,12 @@ async def background() -> None:
     await asyncio.sleep(0.1)
 
 
+@app.task()
+async def nap(duration_s: float) -> None:
+    """Wait as for a model call."""
+    await asyncio.sleep(duration_s)
+
+
 async def serve(number: int, service_s: float, slow_worker_pid: int) -> int:
     """Wait as for a model call, and longer on the slow instance."""
     start_s = time.monotonic()

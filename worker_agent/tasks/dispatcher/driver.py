@@ -14,7 +14,7 @@ import math
 import random
 import sys
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Container, Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, field
@@ -209,15 +209,21 @@ class Dispatcher:
 
     # Requests
 
-    async def submit(self, submissions: Sequence[TaskSubmission], catalog: catalog_pb2.Catalog) -> list[SubmitOutcome]:
-        """Durably queue tasks whose arguments have been checked. Return the outcome of each."""
+    async def submit(
+        self, submissions: Sequence[TaskSubmission], catalog: catalog_pb2.Catalog, promised: Container[str] = ()
+    ) -> list[SubmitOutcome]:
+        """Durably queue tasks whose arguments have been checked. Return the outcome of each.
+
+        `promised` has the ids of those that were accepted earlier. See `DispatchMachine.submit`.
+        """
         if len(self._inbox) >= INBOX_EVENTS_MAX:
             raise Overloaded(f"dispatcher {self.partition} has {len(self._inbox)} requests waiting; try again later")
 
         def submit_one(submission: TaskSubmission) -> SubmitOutcome:
             try:
                 task = admit(submission, self.partition, catalog, self._config.tasks, self._turn_ms)
-                is_new = self.machine.submit(task, interrupts(submission, catalog))
+                is_promised = submission.is_committed or task.id in promised
+                is_new = self.machine.submit(task, interrupts(submission, catalog), is_promised=is_promised)
                 return SubmitOutcome(id=task.id, is_duplicate=not is_new)
             except CoordinatorError as error:
                 return SubmitOutcome(error=encode_error(error))

@@ -544,6 +544,9 @@ class Attempt:
         self._check_lease()
         child = outbox.child_submission(submission, self._assignment, self._idempotency_key)
         child.is_check = is_check
+        if submission.shares_deadline and (deadline_ms := self._assignment.deadline_unix_ms):
+            left_s = max((deadline_ms - self._journals.clock.wall_ms()) / 1000, child.delay_s + 0.001)
+            child.deadline_s = min(child.deadline_s or left_s, left_s)
         return (await self._router.submit(child)).id
 
     async def _wait_for_child(self, task_id: str) -> tuple[str, str]:

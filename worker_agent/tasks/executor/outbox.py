@@ -23,7 +23,8 @@ FORWARD_TIMEOUT_S = 2.0
 
 def child_submission(submission: Submission, parent: TaskAssignment, parent_key: str) -> TaskSubmission:
     """Complete a handler's submission with its parent's id, idempotency key and generation."""
-    child = TaskSubmission(**vars(submission), parent_id=parent.task_id, caller_id=parent.task_id)
+    fields = {name: value for name, value in vars(submission).items() if name != "shares_deadline"}
+    child = TaskSubmission(**fields, parent_id=parent.task_id, caller_id=parent.task_id)
     if child.user == parent.user:
         child.generation = parent.generation
     child.idempotency_key = f"{parent_key}/{submission.idempotency_key}"

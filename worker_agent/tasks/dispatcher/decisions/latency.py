@@ -38,6 +38,11 @@ def elapsed_ms(entry: Entry, now_ms: int) -> int:
     return max(0, now_ms - origin_ms - _idle_ms(entry.task, entry.timing, now_ms))
 
 
+def busy_ms(entry: Entry, now_ms: int) -> int:
+    """Return for how long a running attempt has used its slot."""
+    return max(0, now_ms - entry.task.attempts[-1].started_unix_ms - _idle_ms(entry.task, entry.timing, now_ms))
+
+
 def on_end(entry: Entry, result: AttemptResult, now_ms: int) -> None:
     """Take the time that an attempt has asked for off its task's clock."""
     task = entry.task

@@ -19,6 +19,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass, field
+from itertools import islice
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
@@ -32,11 +33,12 @@ from coordinator.common.model.errors import (
     QueueFull,
     QuotaExceeded,
     TaskNotFound,
+    WouldMissDeadline,
 )
 from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
 from coordinator.features.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Priority
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.tasks.dispatcher.decisions import latency, lifecycle, messages, waits
+from worker_agent.tasks.dispatcher.decisions import deadlines, latency, lifecycle, messages, waits
 from worker_agent.tasks.dispatcher.decisions.generations import Generations
 from worker_agent.tasks.dispatcher.decisions.queues import WAITING_PHASES, Entry, Lane, Phase
 from worker_agent.tasks.dispatcher.decisions.table import TaskTable
@@ -83,6 +85,10 @@ class Instance:
         """Whether it can take another task."""
         is_open = self.is_connected and not self.status.is_draining
         return is_open and len(self.running) + len(self.unknown) < self.status.slots
+
+
+def _free_slots(instances: Iterable[Instance]) -> int:
+    return sum(max(0, each.status.slots - len(each.running)) for each in instances)
 
 
 class DispatchMachine:
@@ -152,8 +158,11 @@ class DispatchMachine:
 
     # Requests
 
-    def submit(self, task: Task, interrupts: bool = False) -> bool:
-        """Queue a task, or return False if it already exists. Raises QueueFull, QuotaExceeded or BackendUnavailable."""
+    def submit(self, task: Task, interrupts: bool = False, *, is_promised: bool = False) -> bool:
+        """Queue a task, or return False if it already exists. Raises QueueFull, QuotaExceeded or BackendUnavailable.
+
+        A task that `is_promised` was accepted earlier, so it needs a final state even if it will miss its deadline.
+        """
         self.generations.assign(task)
         table, entry = self.table, Entry(task)
         if (old := table.turn.changed.get(entry.id) or self._finished.get(entry.id)) and self.generations.is_erased(
@@ -166,6 +175,8 @@ class DispatchMachine:
             raise BackendUnavailable(f"queue {entry.queue} is unavailable: {self.problems[entry.queue]}")
         table.holdings.check_task(task)
         self._check_room(entry)
+        if task.has_deadline and not (is_promised or interrupts or task.pipeline.stage or entry.due_ms > self._now_ms):
+            self._check_deadline(entry)
         table.add(entry, self._now_ms)
         self._submitters = [self._submitters[self._submitters[1][0] != entry.user], (entry.user, self._now_s)]
         if interrupts:
@@ -173,6 +184,31 @@ class DispatchMachine:
         self._totals[entry.priority].submitted_total += 1
         self._observe("request_rate", entry, 1)
         return True
+
+    def _check_deadline(self, entry: Entry) -> None:
+        forecast, now_s, left_s = self.table.forecast, self._now_s, (entry.expires_ms - self._now_ms) / 1000
+        usable = self._usable_for(entry)
+        names = frozenset.intersection(*{each.task_names for each in usable}) if usable else frozenset()
+        slots = sum(each.status.slots - each.status.extra_slots for each in usable)
+        weight = self._user_weight(entry.user)
+        wait_s = slot_wait_s = forecast.queue_wait_s(entry, names, slots, _free_slots(usable), weight, now_s)
+        if entry.is_serial:  # The first in line may be about to finish.
+            line = islice(self.table.line(entry), 1, deadlines.LINE_COUNTED_MAX)
+            wait_s += forecast.line_wait_s(line, entry.user, now_s)
+        if wait_s and (1 + deadlines.MARGIN) * wait_s + (run_s := forecast.needed_s(entry, now_s)) > left_s:
+            if 2 * slot_wait_s > wait_s:  # The autoscaler and alerts must see what is turned away for lack of slots.
+                self._observe("request_rate", entry, 1)
+                self._observe("sla_percent", entry, 0)
+            raise WouldMissDeadline(
+                f"task {entry.name} would probably miss its deadline of {left_s:.3g} s: it would wait about "
+                f"{wait_s:.3g} s in pool {self.pool.name} and run for {run_s:.3g} s; "
+                "try again later, allow more time or add instances"
+            )
+
+    def _usable_for(self, entry: Entry) -> list[Instance]:
+        offering = (each for each in self.instances.values() if entry.name in each.task_names)
+        allowed = (each for each in offering if entry.priority == P0 or not each.status.is_dedicated)
+        return [each for each in allowed if not self._excluded_reason(each, self._now_s)]
 
     def _check_room(self, entry: Entry) -> None:
         table, position = self.table, entry.task.pipeline
@@ -467,7 +503,16 @@ class DispatchMachine:
                 self._observe("response_time", entry, latency.elapsed_ms(entry, self._now_ms))
             else:
                 totals.failed_total += 1
-            if instance.is_connected:
+            # The caller chose the deadline and the queue used it up, so it says nothing about the instance.
+            is_late = (
+                result.outcome == task_pb2.ATTEMPT_OUTCOME_TIMED_OUT
+                and entry.task.has_deadline
+                and entry.expires_ms < entry.task.attempts[-1].started_unix_ms + 1000 * entry.task.timeout_s
+            )
+            if succeeded or is_late:
+                run_s = latency.busy_ms(entry, self._now_ms) / 1000
+                self.table.forecast.record(entry, run_s, self._now_s, was_stopped=is_late)
+            if instance.is_connected and not is_late:
                 self._balancer.record(instance.id, duration_ms, succeeded, self._now_s, entry.user)
         latency.on_end(entry, result, self._now_ms)
         lifecycle.end_attempt(entry.task, result, self._now_ms, self._settings, self._rng)
@@ -546,7 +591,7 @@ class DispatchMachine:
             if not instance.running and not instance.is_connected:
                 del self.instances[instance.id]
 
-    def _expire(self, entry: Entry) -> None:
+    def _expire(self, entry: Entry, error: str = "") -> None:
         if self.table.postpone_expiry(entry, self._now_ms):
             return
         self._observe("error_rate", entry, 100)
@@ -554,7 +599,15 @@ class DispatchMachine:
             self._observe("sla_percent", entry, 0)
         limit = "deadline" if entry.task.has_deadline else "time to live"
         reason = self.waiting_reason(entry, self._now_s, self._now_ms)
-        self._end_waiting(entry, lifecycle.EXPIRED, f"the {limit} passed while it was waiting: {reason}")
+        self._end_waiting(entry, lifecycle.EXPIRED, error or f"the {limit} passed while it was waiting: {reason}")
+
+    def _is_too_late(self, entry: Entry, lane: Lane) -> bool:
+        """Return whether a task that has never run should leave its slot, or its place in line, to another."""
+        task = entry.task
+        if not task.has_deadline or task.attempts or not self.table.forecast.is_too_late(entry, self._now_s, self._now_ms):
+            return False
+        has_line = entry.is_serial and self.table.line_length(entry) > 1
+        return has_line or lane.size > _free_slots(self._usable_for(entry)) > 0
 
     def _fill_slots(self) -> list[Entry]:
         ready = self.table.ready
@@ -577,6 +630,10 @@ class DispatchMachine:
             elif entry.expires_ms <= self._now_ms:
                 self._claims += 1
                 self._expire(entry)
+            elif self._is_too_late(entry, lane):
+                self._claims += 1
+                left_s = (entry.expires_ms - self._now_ms) / 1000
+                self._expire(entry, f"it was not started, because only {left_s:.3g} s were left until its deadline")
             elif instance := self._pick(entry, free):
                 ready.record_claim(lane, self._now_ms, self._user_weight)
                 self._claim(entry, instance)
@@ -636,7 +693,7 @@ class DispatchMachine:
             return False
         usable = [each for each in self.instances.values() if not self._excluded_reason(each, now_s)]
         slots = sum(each.status.slots - each.status.extra_slots for each in usable)
-        free = sum(max(0, each.status.slots - len(each.running)) for each in usable)
+        free = _free_slots(usable)
         return 0 < free <= (kept := slots // (ROOM_FACTOR + 1)) and running >= slots - kept
 
     def _pick(self, entry: Entry, free: Mapping[str, Instance]) -> Instance | None:

@@ -22,6 +22,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptPause, Dispatc
 from coordinator.api.v1.task_pb2 import Task, TaskWaits
 from coordinator.features.tasks.model import CLASSES, FINAL_STATES, Priority
 from worker_agent.tasks.dispatcher.decisions import lifecycle
+from worker_agent.tasks.dispatcher.decisions.deadlines import Forecast
 from worker_agent.tasks.dispatcher.decisions.holdings import Holding, Holdings
 from worker_agent.tasks.dispatcher.decisions.queues import HELD_PHASES, WAITING_PHASES, Entry, Phase, ReadyQueues
 from worker_agent.tasks.dispatcher.decisions.throttles import FlowGates, ThrottledTasks
@@ -31,6 +32,7 @@ CACHED_RECORD_BYTES_MAX = 8 << 10
 """A waiting task keeps its record in memory only within both limits: 16 MiB in all."""
 TIMERS_PER_TURN = 200
 _UNCOUNTED = (None, Phase.SUSPENDED)
+_RUNNABLE = (Phase.PUBLISHED, Phase.READY)
 
 
 class DeadLetter(NamedTuple):
@@ -83,6 +85,7 @@ class TaskTable:
         self.dead: dict[str, DeadLetter] = {}
         self.holdings = Holdings(user_bytes_max)
         self.ready = ReadyQueues()
+        self.forecast = Forecast()
         self.gates = FlowGates(self.entries)
         self.throttled = ThrottledTasks()
         self.class_counts: Counter[tuple[Priority, Phase | None]] = Counter()
@@ -226,6 +229,7 @@ class TaskTable:
     def hold_for_taker(self, entry: Entry) -> None:
         """Store and index a task that has been taken. It keeps its place in line."""
         self._set_phase(entry, Phase.TAKEN)
+        self.forecast.merging.add(entry.name)
         self._taken.setdefault(entry.task.taker_id, {})[entry] = None
         self.turn.changed[entry.id] = entry.task
         self.turn.emitted.add(entry.id)
@@ -413,6 +417,8 @@ class TaskTable:
             held[entry.user] += (phase in HELD_PHASES) - (entry.phase in HELD_PHASES)
             if not held[entry.user]:
                 del held[entry.user]
+        elif runnable := (phase in _RUNNABLE) - (entry.phase in _RUNNABLE):
+            self.forecast.count(entry, runnable)
         change = (phase not in _UNCOUNTED) - (entry.phase not in _UNCOUNTED)
         self.queue_sizes[entry.queue] += change
         self._count_user(entry.queue, entry.user, change)

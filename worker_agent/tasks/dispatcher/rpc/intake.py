@@ -44,6 +44,7 @@ class Intake:
             lambda catalog: all(model.is_known_in(pool, name, catalog) for name in names)
         )
         unplaced = {index for index, task in enumerate(tasks) if not task.id}
+        promised = {task.id for task in tasks if task.id and not task.is_redirected}
         callers = await self._callers.identify_each(peer, [each.credential for each in tasks], "SubmitTasks")
         policy, secret = await self._quotas.policy_cache.get(), self._dispatchers.grants.keys().task_id_key
         outcomes: dict[int, SubmitOutcome] = {}
@@ -100,7 +101,8 @@ class Intake:
                 except CoordinatorError as error:
                     outcomes[index] = SubmitOutcome(error=encode_error(error))
         if indexes := remaining():
-            outcomes |= zip(indexes, await dispatcher.submit([tasks[each] for each in indexes], catalog), strict=True)
+            submitted = await dispatcher.submit([tasks[each] for each in indexes], catalog, promised)
+            outcomes |= zip(indexes, submitted, strict=True)
         return [outcomes[index] for index in range(len(tasks))]
 
     async def _charge(self, task: TaskSubmission, gateway: str) -> CoordinatorError | None:

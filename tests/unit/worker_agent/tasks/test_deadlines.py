@@ -1,0 +1,165 @@
+"""Deadlines under overload, in virtual time."""
+
+import random
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+
+import pytest
+
+from coordinator.api.v1.task_pb2 import TASK_STATE_EXPIRED
+from coordinator.common.model.errors import WouldMissDeadline
+from tests.support.drivers.dispatch_machine import MachineDriver
+from tests.support.drivers.dispatcher import CATALOG, PARTITION, result_frame, submission
+from worker_agent.tasks.dispatcher.decisions.admission import admit
+from worker_agent.tasks.dispatcher.decisions.deadlines import MEMORY_S
+
+SLOTS, RUN_S, DEADLINE_S, TICK_S = 4, 0.4, 2.0, 0.02
+CAPACITY_PER_S = SLOTS / RUN_S
+
+
+class Pool(MachineDriver):
+    """One instance whose tasks take about RUN_S, and are stopped at their deadline."""
+
+    def __init__(self, slots: int = SLOTS) -> None:
+        super().__init__()
+        self.attach(slots=slots)
+        self.rng = random.Random(1)
+        self.ends_ms: dict[str, float] = {}
+        self.arrivals = 0.0
+
+    def load(self, seconds: float, per_s: float, user: Callable[[], str], name: str = "work") -> Counter[str]:
+        """Submit at a steady rate, and count what happens meanwhile."""
+        counts = Counter[str]()
+        for _ in range(round(seconds / TICK_S)):
+            self.wait(TICK_S)
+            now_ms = self.clock.wall_ms()
+            for each in list(self.assigned):
+                end_ms = self.ends_ms.setdefault(each.task_id, now_ms + 1000 * RUN_S * self.rng.uniform(0.7, 1.2))
+                if now_ms >= min(end_ms, each.deadline_unix_ms or end_ms):
+                    outcome = "SUCCEEDED" if end_ms <= (each.deadline_unix_ms or end_ms) else "TIMED_OUT"
+                    self.assigned.remove(each)
+                    self.send("w1", result_frame(each, outcome))
+                    counts[outcome] += 1
+            self.arrivals += per_s * TICK_S
+            while self.arrivals >= 1:
+                self.arrivals -= 1
+                try:
+                    self.submit(name, user=user(), deadline_s=DEADLINE_S)
+                except WouldMissDeadline:
+                    counts["refused"] += 1
+        return counts
+
+    def teach(self, user: str, run_s: float, name: str = "work") -> None:
+        """Run one task for so long."""
+        self.submit(name, user=user)
+        self.wait(run_s)
+        self.finish()
+
+
+@pytest.mark.parametrize(("name", "users"), [("work", 1), ("work", 2), ("work", 5000), ("chat", 8), ("chat", 5000)])
+def test_an_overloaded_pool_stays_useful_and_recovers_under_load(name: str, users: int) -> None:
+    """At five times its capacity a pool keeps finishing tasks in time. Soon after, it refuses nothing."""
+    pool = Pool()
+
+    def user() -> str:
+        return f"user{pool.rng.randrange(users)}"
+
+    pool.load(3, 5 * CAPACITY_PER_S, user, name)
+    overloaded = pool.load(10, 5 * CAPACITY_PER_S, user, name)
+    assert overloaded["SUCCEEDED"] >= 0.9 * 10 * CAPACITY_PER_S
+    assert overloaded["refused"] >= 0.7 * 40 * CAPACITY_PER_S
+    pool.load(DEADLINE_S, CAPACITY_PER_S / 2, user, name)
+    assert set(pool.load(5, CAPACITY_PER_S / 2, user, name)) == {"SUCCEEDED"}
+
+
+def test_a_backlog_from_an_outage_does_not_outlast_it() -> None:
+    """Tasks that were accepted without any instance leave the slots to those that can still finish."""
+    pool = Pool(slots=0)
+    assert not pool.load(5, 0.9 * CAPACITY_PER_S, lambda: "ann")
+    pool.attach(slots=SLOTS)
+    pool.load(2 * DEADLINE_S, 0.9 * CAPACITY_PER_S, lambda: "ann")
+    assert set(pool.load(5, 0.9 * CAPACITY_PER_S, lambda: "ann")) == {"SUCCEEDED"}
+
+
+def test_a_refusal_stores_nothing_and_spares_duplicates_and_promised_tasks() -> None:
+    """Only a new task is refused."""
+    pool = Pool(slots=1)
+    pool.teach("ann", 1)
+    first = [pool.submit(user="ann", deadline_s=3, idempotency_key=key) for key in "abc"]
+    with pytest.raises(WouldMissDeadline, match=r"deadline of 3 s: it would wait about 2 s in pool default and run for 1"):
+        for _ in range(2):
+            pool.submit(user="ann", deadline_s=3)
+    assert len(pool.machine.table.entries) == len(first)
+    assert pool.submit(user="ann", deadline_s=3, idempotency_key="c") == first[-1]
+    restored = admit(submission(user="ann", deadline_s=0.001), PARTITION, CATALOG, pool.settings, pool.clock.wall_ms())
+    assert pool.turn(lambda: pool.machine.submit(restored, is_promised=True))
+    pool.wait(0.1)
+    assert pool.stored[restored.id].state == TASK_STATE_EXPIRED
+
+
+def test_a_wrong_run_time_does_not_refuse_work_for_long() -> None:
+    """A free slot takes any task. In a pool that stays busy, the run time is forgotten."""
+    pool = Pool(slots=1)
+    pool.teach("ann", 10)
+    pool.submit(user="ann", deadline_s=1)
+    assert len(pool.assigned) == 1
+    pool.finish("REJECTED")
+    for _ in range(2):
+        pool.submit(user="ann")
+    with pytest.raises(WouldMissDeadline):
+        pool.submit(user="ann", deadline_s=1)
+    for _ in range(round(MEMORY_S)):
+        pool.start()  # Renews the lease.
+        pool.wait(1)
+    pool.submit(user="ann", deadline_s=1)
+
+
+@pytest.mark.parametrize("priority", ["P1", "P2"])
+@pytest.mark.parametrize("is_known", [False, True])
+def test_one_users_slow_backlog_does_not_get_another_refused(priority: str, is_known: bool) -> None:
+    """Neither the length of the backlog nor its run times count against others."""
+    pool = Pool(slots=1)
+    pool.teach("hog", 10)
+    if is_known:
+        pool.teach("ann", 0.1)
+    for _ in range(100):
+        pool.submit(priority=priority, user="hog")
+    with pytest.raises(WouldMissDeadline):
+        pool.submit(user="hog", deadline_s=60)
+    for _ in range(5):
+        pool.submit(user="ann", deadline_s=1)
+
+
+def test_a_long_line_refuses_only_its_own_user() -> None:
+    """Free slots do not help a serial task."""
+    pool = Pool()
+    pool.teach("ann", 1, "chat")
+    with suppress(WouldMissDeadline):
+        for _ in range(10):
+            pool.submit("chat", user="ann", deadline_s=4)
+    assert len(pool.machine.table.entries) == 4
+    pool.submit("chat", user="bob", deadline_s=0.5)
+
+
+def test_a_late_task_runs_only_if_no_other_wants_the_slot() -> None:
+    """A prediction never leaves a slot free."""
+    pool = Pool(slots=1)
+    pool.teach("ann", 1)
+    pool.submit(user="ann")
+    skipped, last = (pool.submit(user="ann", deadline_s=5) for _ in range(2))
+    pool.wait(4.5)
+    pool.finish()
+    assert pool.stored[skipped].error == "it was not started, because only 0.5 s were left until its deadline"
+    assert [each.task_id for each in pool.assigned] == [last]
+
+
+def test_missed_deadlines_do_not_count_against_an_instance() -> None:
+    """Otherwise callers could have instances ejected by allowing too little time."""
+    pool = Pool(slots=1)
+    pool.attach("w2", slots=1, names=("second",))
+    for number in range(50):
+        pool.submit(user=f"user{number}", deadline_s=0.01)
+        pool.wait(0.01)
+        pool.finish("TIMED_OUT")
+    assert pool.machine.routable_slots(pool.clock.monotonic()) == 2
