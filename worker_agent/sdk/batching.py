@@ -11,6 +11,7 @@ from typing import Any
 from worker_agent.sdk.errors import PermanentError, Throttled, current_throttles
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.logs import AttemptLog, current_logs
+from worker_agent.sdk.metering.attribution import current_owner
 from worker_agent.sdk.temporary import PrivateFiles
 
 
@@ -49,6 +50,7 @@ class Batcher:
             self._open = self._open if is_alone else batch
             context = copy_context()
             context.run(current_logs.set, ())  # The call does not belong to the task that happens to come first.
+            context.run(current_owner.set, None)
             batch.call = asyncio.create_task(self._call(batch), context=context)
         batch.items.append(item := _Item(arguments, current_logs.get(), on_start))
         if is_alone or len(batch.items) == self._size:

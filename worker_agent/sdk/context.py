@@ -110,6 +110,12 @@ class Context(_TaskInfo):
         self._outbox = Outbox(invocation.user, runtime, replay)
         self._children: dict[str, Submission] = {}
         self._inbox = inbox
+        self._loop = asyncio.get_running_loop()
+
+    @property
+    def blocking(self) -> BlockingContext:
+        """This context without `await`, for code that runs in a thread."""
+        return BlockingContext(self)
 
     @cached_property
     def blobs(self) -> Blobs:
@@ -426,7 +432,7 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
 
     def __init__(self, context: Context) -> None:
         _TaskInfo.__init__(self, context._invocation)
-        BlockingView.__init__(self, context, asyncio.get_running_loop())
+        BlockingView.__init__(self, context, context._loop)
         self.state = BlockingState(context.state, self._loop)
         self.quota = BlockingQuota(context.quota, self._loop)
 

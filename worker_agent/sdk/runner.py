@@ -24,6 +24,7 @@ from worker_agent.sdk.cache.tiered import TieredCache
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.errors import Suspended, Throttled
 from worker_agent.sdk.invoke import invoke
+from worker_agent.sdk.metering.attribution import owned_by
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay.calls import Replay
@@ -121,7 +122,7 @@ class Runner:
         self._inboxes[invocation.task_id, invocation.attempt] = inbox
         context = replay.waits.ctx = Context(invocation, runtime, replay, self._resources, inbox, meter)
         span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
-        with span, replay.attempt(), closing(replay), self._decoder.holding(invocation):
+        with span, owned_by(context), replay.attempt(), closing(replay), self._decoder.holding(invocation):
             if invocation.may_resume and invocation.attempt > 1:
                 await replay.load()  # Before the handler logs what it has logged before.
             text = await load_value(blobs := TaskBlobs(runtime), invocation.arguments)
