@@ -22,16 +22,14 @@ __all__ = [
 
 if TYPE_CHECKING:
     from worker_agent.sdk.app import App
-    from worker_agent.sdk.context import BlockingContext, Context
+    from worker_agent.sdk.context import BlockingContext, Context, current_context
     from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled, UrlRefused, WaitCycle
-    from worker_agent.sdk.metering.attribution import current_context
     from worker_agent.sdk.replay.inbox import PendingMessage
 else:
-    _MODULES = ("errors", "metering.attribution", "context", "app")
 
     def __getattr__(name):
         # Every Python cron run imports this package, so the SDK is loaded only on first use.
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        modules = (import_module(f"worker_agent.sdk.{module}") for module in _MODULES)
+        modules = (import_module(f"worker_agent.sdk.{module}") for module in ("errors", "context", "app"))
         return next(getattr(module, name) for module in modules if hasattr(module, name))

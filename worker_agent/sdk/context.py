@@ -33,6 +33,7 @@ from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.client import Llm
 from worker_agent.sdk.llm.endpoint import Endpoint
+from worker_agent.sdk.metering.attribution import current_owner
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.outbox import Outbox
 from worker_agent.sdk.payloads import ResultType, decoder, encode
@@ -398,6 +399,27 @@ class Context(_TaskInfo):
 
     async def _run_loader(self, name: str, loader: Callable[[], Any]) -> Any:
         return await self._replay.run_loader(name, partial(invoke, loader))
+
+
+def current_context() -> Context:
+    """Return the `ctx` of the running task, for code that is not passed one, such as a framework's tool.
+
+    It is always the async form. In a thread, use `current_context().blocking`.
+
+    Raises:
+        InvalidRequest: The caller is not part of a running task.
+    """
+    if (owner := current_owner.get()) is None:
+        raise InvalidRequest(
+            "current_context() was called outside a task; call it from a handler that is not a batch handler, and "
+            "start threads with asyncio.to_thread or contextvars.copy_context().run"
+        )
+    if not isinstance(context := owner.context, Context):
+        raise InvalidRequest(
+            "current_context() was called by background work whose task has ended; await that work in the handler, "
+            "or start it with ctx.submit"
+        )
+    return context
 
 
 def _check_name(name: str) -> None:

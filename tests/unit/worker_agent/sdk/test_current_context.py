@@ -37,7 +37,7 @@ async def test_code_outside_an_attempt_has_no_context() -> None:
     async def leave() -> None:
         background.append(asyncio.create_task(later()))
 
-    @app.task(batch_size=2)
+    @app.batch(size=2)
     async def batch(text: list[str]) -> list[str]:
         with pytest.raises(InvalidRequest, match="outside a task"):
             current_context()
