@@ -1,0 +1,11 @@
+"""The app with the tasks of every framework, as the workers load it."""
+
+import importlib
+import pkgutil
+
+from tests.support.apps import frameworks
+
+for module in pkgutil.iter_modules(frameworks.__path__, f"{frameworks.__name__}."):
+    importlib.import_module(module.name)
+
+app = frameworks.app
