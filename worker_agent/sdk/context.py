@@ -33,6 +33,7 @@ from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.client import Llm
 from worker_agent.sdk.llm.endpoint import Endpoint
+from worker_agent.sdk.metering.attribution import current_owner
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.outbox import Outbox
 from worker_agent.sdk.payloads import ResultType, decoder, encode
@@ -110,6 +111,12 @@ class Context(_TaskInfo):
         self._outbox = Outbox(invocation.user, runtime, replay)
         self._children: dict[str, Submission] = {}
         self._inbox = inbox
+        self._loop = asyncio.get_running_loop()
+
+    @property
+    def blocking(self) -> BlockingContext:
+        """This context without `await`, for code that runs in a thread."""
+        return BlockingContext(self)
 
     @cached_property
     def blobs(self) -> Blobs:
@@ -399,6 +406,27 @@ class Context(_TaskInfo):
         return await self._replay.run_loader(name, partial(invoke, loader))
 
 
+def current_context() -> Context:
+    """Return the `ctx` of the running task, for code that is not passed one, such as a framework's tool.
+
+    It is always the async form. In a thread, use `current_context().blocking`.
+
+    Raises:
+        InvalidRequest: The caller is not part of a running task.
+    """
+    if (owner := current_owner.get()) is None:
+        raise InvalidRequest(
+            "current_context() was called outside a task; call it from a handler that is not a batch handler, and "
+            "start threads with asyncio.to_thread or contextvars.copy_context().run"
+        )
+    if not isinstance(context := owner.context, Context):
+        raise InvalidRequest(
+            "current_context() was called by background work whose task has ended; await that work in the handler, "
+            "or start it with ctx.submit"
+        )
+    return context
+
+
 def _check_name(name: str) -> None:
     check_key(name, "step name")
     if not name.isprintable():
@@ -431,7 +459,7 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
 
     def __init__(self, context: Context) -> None:
         _TaskInfo.__init__(self, context._invocation)
-        BlockingView.__init__(self, context, asyncio.get_running_loop())
+        BlockingView.__init__(self, context, context._loop)
         self.state = BlockingState(context.state, self._loop)
         self.quota = BlockingQuota(context.quota, self._loop)
 
