@@ -30,7 +30,6 @@ from coordinator.common.model.errors import (
     Overloaded,
     PayloadTooLarge,
     QueueFull,
-    WouldMissDeadline,
     QuotaExceeded,
     QuotaTooSmall,
     RefusalReason,
@@ -51,6 +50,7 @@ from coordinator.common.model.errors import (
     UserErased,
     VersionConflict,
     WorkerUnreachable,
+    WouldMissDeadline,
 )
 from coordinator.common.model.logs import LogPage
 from coordinator.common.rpc.masters import LINEARIZABLE, STALE, Consistency
@@ -110,7 +110,6 @@ __all__ = [
     "PayloadTooLarge",
     "Put",
     "QueueFull",
-    "WouldMissDeadline",
     "QuotaExceeded",
     "QuotaTooSmall",
     "Read",
@@ -140,6 +139,7 @@ __all__ = [
     "UserErased",
     "VersionConflict",
     "WorkerUnreachable",
+    "WouldMissDeadline",
     "Write",
     "Written",
     "connect",

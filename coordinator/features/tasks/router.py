@@ -198,7 +198,12 @@ class TaskRouter:
         return is_moved
 
     async def _send_batch(
-        self, partition: str, submissions: list[TaskSubmission], ends_s: Sequence[float] = (), *, may_defer: bool = False
+        self,
+        partition: str,
+        submissions: list[TaskSubmission],
+        ends_s: Sequence[float] = (),
+        *,
+        may_defer: bool = False,
     ) -> list[Submitted]:
         request = task_pb2.SubmitTasksRequest(
             tasks=submissions, partition=partition, instance_id=self.catalog.instance_id, may_defer=may_defer

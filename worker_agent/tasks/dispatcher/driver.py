@@ -14,7 +14,7 @@ import math
 import random
 import sys
 from collections import deque
-from collections.abc import Container, Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, field

@@ -57,7 +57,11 @@ class SubmitQuery(WaitQuery):
     user: str = Field("", description="The user whose state the handler sees. A user's token implies it.")
     priority: str = Field("", description="Overrides the task's class: P0 to P6.")
     delay_s: float = Field(0, ge=0, description="Do not start before this much time has passed.")
-    deadline_s: float = Field(0, ge=0, description="Expire unless finished this long after submission. Status 429 if the queue is too long for that.")
+    deadline_s: float = Field(
+        0,
+        ge=0,
+        description="Expire unless finished this long after submission. Status 429 if the queue is too long for that.",
+    )
     timeout_s: float = Field(0, ge=0, description="Overrides the time limit of one attempt.")
     attempts_max: int = Field(0, ge=0, le=1_000, description="Overrides the total number of runs.")
     on_busy: Literal["queue", "interrupt"] | None = Field(

@@ -33,7 +33,9 @@ NOTICE_AFTER_S = 3.0
 """How long to wait before saying why a task has not finished."""
 
 _wait_timeout_option = duration_option(
-    "--wait-timeout", "wait_timeout_s", help="Stop waiting after this long. The task continues, unless it has a deadline."
+    "--wait-timeout",
+    "wait_timeout_s",
+    help="Stop waiting after this long. The task is not cancelled.",
 )
 _follow_option = click.option(
     "-f", "--follow", is_flag=True, help="Print emitted values as they arrive, then the result."
@@ -51,7 +53,11 @@ def tasks() -> None:
 @click.option("--user", default="", help="The user whose state the handler sees.")
 @click.option("--priority", default="", metavar="P0..P6", help="The priority class. Defaults to the handler's.")
 @duration_option("--delay", "delay_s", help="Do not start before this much time has passed.")
-@duration_option("--deadline", "deadline_s", help="Expire unless finished this long after submission. Refused if the queue is too long for that.")
+@duration_option(
+    "--deadline",
+    "deadline_s",
+    help="Expire unless finished this long after submission. Refused if the queue is too long.",
+)
 @duration_option("--timeout", "timeout_s", help="The time limit of one attempt.")
 @click.option("--attempts", "attempts_max", type=click.IntRange(1, 1000), help="The total number of runs.")
 @click.option("--idempotency-key", default="", help="Submissions with the same name, user and key are one task.")

@@ -87,9 +87,8 @@ def test_a_refusal_stores_nothing_and_spares_duplicates_and_promised_tasks() -> 
     pool = Pool(slots=1)
     pool.teach("ann", 1)
     first = [pool.submit(user="ann", deadline_s=3, idempotency_key=key) for key in "abc"]
-    with pytest.raises(WouldMissDeadline, match=r"deadline of 3 s: it would wait about 2 s in pool default and run for 1"):
-        for _ in range(2):
-            pool.submit(user="ann", deadline_s=3)
+    with pytest.raises(WouldMissDeadline, match="of 3 s: it would wait about 2 s in pool default and run for 1 s"):
+        pool.submit(user="ann", deadline_s=3)
     assert len(pool.machine.table.entries) == len(first)
     assert pool.submit(user="ann", deadline_s=3, idempotency_key="c") == first[-1]
     restored = admit(submission(user="ann", deadline_s=0.001), PARTITION, CATALOG, pool.settings, pool.clock.wall_ms())

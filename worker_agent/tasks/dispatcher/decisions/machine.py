@@ -604,7 +604,11 @@ class DispatchMachine:
     def _is_too_late(self, entry: Entry, lane: Lane) -> bool:
         """Return whether a task that has never run should leave its slot, or its place in line, to another."""
         task = entry.task
-        if not task.has_deadline or task.attempts or not self.table.forecast.is_too_late(entry, self._now_s, self._now_ms):
+        if (
+            not task.has_deadline
+            or task.attempts
+            or not self.table.forecast.is_too_late(entry, self._now_s, self._now_ms)
+        ):
             return False
         has_line = entry.is_serial and self.table.line_length(entry) > 1
         return has_line or lane.size > _free_slots(self._usable_for(entry)) > 0
