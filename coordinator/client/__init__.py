@@ -50,6 +50,7 @@ from coordinator.common.model.errors import (
     UserErased,
     VersionConflict,
     WorkerUnreachable,
+    WouldMissDeadline,
 )
 from coordinator.common.model.logs import LogPage
 from coordinator.common.rpc.masters import LINEARIZABLE, STALE, Consistency
@@ -138,6 +139,7 @@ __all__ = [
     "UserErased",
     "VersionConflict",
     "WorkerUnreachable",
+    "WouldMissDeadline",
     "Write",
     "Written",
     "connect",
