@@ -97,7 +97,7 @@ class Runner:
         is_serial, task = self._app.handlers[invocation.name].definition.serial, asyncio.current_task()
         replay = Replay(runtime, invocation.may_resume, self._resources.settings.blob_bytes_max, is_serial)
         if invocation.is_shared:
-            replay.codec = Codec(invocation.user, partial(replay.move, invocation.attempt))
+            replay.codec = Codec(invocation.user, partial(replay.move, invocation.attempt), replay.waits.has_branches)
         meter = Meter(runtime, replay, self._resources)
         if invocation.name in self._plain_handlers:
             self._meters[task] = meter

@@ -2,7 +2,8 @@
 
 1. Work on few items runs at once, on the event loop.
 2. Other work starts again in its user's thread, in a form that releases the GIL (see pacing.py). The attempt's later
-   work waits for it, so calls of `ctx` take effect in the order in which they were made.
+   work waits for it, so calls of `ctx` take effect in the order in which they were made. Meanwhile other
+   branches run. The value's outer containers are copied for that reason, and a change to any other part is an error.
 3. A stored value with very many items would also fill the memory and slow down the garbage collector. The attempt
    moves to a process of its own before it is decoded, unless that would repeat an effect.
 """
@@ -21,7 +22,9 @@ from itertools import islice
 from typing import Any, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.pacing import OverBudget, Pace, current_pace
+from worker_agent.sdk.replay.contents import contents, is_unchanged
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -38,10 +41,16 @@ _threads: WeakValueDictionary[str, ThreadPoolExecutor] = WeakValueDictionary()
 class Codec:
     """Runs the JSON work of one attempt. The functions must have no effects, because they may start again."""
 
-    def __init__(self, user: str = "", move: Callable[[], Awaitable[None]] | None = None) -> None:
+    def __init__(
+        self,
+        user: str = "",
+        move: Callable[[], Awaitable[None]] | None = None,
+        has_branches: Callable[[], bool] = lambda: False,
+    ) -> None:
         """`move` raises NeedsOwnProcess if that is safe. It is None if the process is not shared."""
         self._user = user
         self._move = move
+        self._has_branches = has_branches
         self._loop_pace = Pace(LOOP_ITEMS_MAX)
         self._is_renewing = False
         self._queued = 0
@@ -68,8 +77,14 @@ class Codec:
                 return self._on_loop(work)
             except OverBudget:
                 pass
-        args, kwargs = _detach(list(work.args), work.keywords)
+        args, kwargs = inputs = _detach(list(work.args), work.keywords)
+        before = contents(inputs) if self._has_branches() else None
         work = partial(work.func, *args, **kwargs)
+        checked = work if before is None else partial(_check_after, work, inputs, before)
+        return await self._in_order(checked, items_max, was_first)
+
+    async def _in_order(self, work: Callable[[], T], items_max: float, was_first: bool) -> T:
+        assert self._move is not None
         self._queued += 1
         try:
             async with self._queue:
@@ -107,6 +122,16 @@ class Codec:
     @cached_property
     def _thread(self) -> ThreadPoolExecutor:
         return _threads.setdefault(self._user, ThreadPoolExecutor(1, "codec"))
+
+
+def _check_after(work: Callable[[], T], inputs: object, before: list[list[object]]) -> T:
+    result = work()
+    if not is_unchanged(inputs, before):
+        raise InvalidRequest(
+            "another branch of the handler changed a value while `ctx` was encoding it; "
+            "pass a copy, or await the call before you change the value"
+        )
+    return result
 
 
 def _detach(*values: object) -> list[Any]:

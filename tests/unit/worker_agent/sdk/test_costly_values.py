@@ -182,6 +182,28 @@ async def test_calls_keep_their_order_and_their_values(cluster: Cluster) -> None
     assert tester.output == [MANY, 1]
 
 
+class Note(BaseModel):
+    items: list[int]
+
+
+@pytest.mark.parametrize("shape", ["deep", "model"])
+async def test_a_change_to_a_part_that_was_not_copied_is_an_error(cluster: Cluster, shape: str) -> None:
+    async def turn(ctx: Context) -> None:
+        note = Note(items=list(MANY))
+        value = note if shape == "model" else [*([each] for each in MANY), note.items]
+
+        async def change() -> None:
+            note.items[-1] = -1
+
+        await asyncio.gather(ctx.state.put("unchanged", value), asyncio.sleep(0))
+        with pytest.raises(InvalidRequest, match="another branch of the handler changed a value"):
+            await asyncio.gather(ctx.state.put("changed", value), change())
+
+    tester = make_tester(turn)
+    await tester.run("turn", user="bob")
+    assert list(tester.state["bob"]) == ["unchanged"]
+
+
 @pytest.mark.parametrize("source", ["state", "child", "journal"])
 async def test_reading_very_many_items_moves_the_attempt_and_repeats_nothing(cluster: Cluster, source: str) -> None:
     effects = []
