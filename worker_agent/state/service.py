@@ -18,7 +18,14 @@ from grpc import aio
 
 from coordinator.api.v1 import state_pb2, state_pb2_grpc
 from coordinator.common.config.settings import StateSettings
-from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, NotPrimary, Overloaded, TimedOut
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    Forbidden,
+    InvalidRequest,
+    NotPrimary,
+    Overloaded,
+    TimedOut,
+)
 from coordinator.common.rpc.state.types import Response, response_of
 from coordinator.common.rpc.workers import SHARD_METADATA, WorkerLinks
 from coordinator.common.runtime.grpc_handlers import generic_handlers_only

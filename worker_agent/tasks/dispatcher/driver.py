@@ -2,7 +2,9 @@
 
 A single loop takes everything that has arrived, applies it, commits once, and only then answers callers and executors.
 The exception is a success that is already in its journal: callers learn of it first, and its record can share the next
-turn's commit. Memory is ahead of storage during a commit, so any storage error ends the dispatcher, and the next one recovers from
+turn's commit.
+
+Memory is ahead of storage during a commit, so any storage error ends the dispatcher, and the next one recovers from
 storage exactly as after a failover. A store that cannot be opened takes only its own queues offline. When it returns,
 the dispatcher restarts to load it.
 """
