@@ -26,8 +26,10 @@ from coordinator.features.blobs.transfer import load_value
 from coordinator.features.tasks.pacing import dumps, loads, spend
 from coordinator.features.tasks.payloads import to_plain
 from worker_agent.sdk.blocking import BlockingView, blocking
+from worker_agent.sdk.errors import RetryAfter, StaleRead
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay.calls import Replay
+from worker_agent.sdk.replay.identity import digest
 from worker_agent.sdk.runtime import Changes, LogChange, ReadKeys, ReadLog, ReadState, Runtime
 from worker_agent.sdk.values import TaskBlobs
 
@@ -117,6 +119,46 @@ class State:
             yield LogPage(page.values[: end - page.start], page.start)
             start = page.end
 
+    async def entries(self, key: str) -> list[Any]:
+        """Return a whole log. Unlike `tail` and `page`, this adds no copy of it to the journal of a task that waits.
+
+        Raises:
+            StaleRead: Another task trimmed or deleted these entries during a later wait, so a replay lacks them.
+        """
+        self._check(key)
+        await self._codec.catch_up()
+        async with self._locks[key]:
+            change = self._replay.changes.logs.get(key, LogChange())
+            if key in self._replay.changes.writes or not (answer := await self._ask(ReadLog(key, 0, 0, 0))):
+                return (await self._read_with(change, key, 0, POSITION_MAX))[0].values
+            first, end, _, _ = json.loads(answer)
+            start = change.first_after(first, end)
+            texts = [*await self._read_again(key, start, end), *change.values[max(0, start - end) :]]
+        return await self._decode_entries(key, texts)
+
+    async def _read_again(self, key: str, start: int, end: int) -> list[str]:
+        """Fetch committed entries in every attempt, and record only their digest."""
+        texts: list[str] = []
+        while (position := start + len(texts)) < end:
+            answer = await self._runtime.call(ReadLog(key, position, None, end - position))
+            *_, found_at, more = json.loads(answer) if answer else (position, [])
+            if found_at != position or not more:
+                break
+            texts += more
+        found = await self._codec.run(digest, texts)
+
+        async def fetch() -> str:
+            if start + len(texts) < end:
+                raise RetryAfter(0.1, f"another writer trimmed log {key!r} while this task read it")
+            return found
+
+        if await self._replay.read(SYSTEM_PREFIX + json.dumps(["digest", key, start, end]), fetch) != found:
+            raise StaleRead(
+                f"log {key!r} was trimmed or deleted while the task was waiting, so the task cannot continue from "
+                "the entries that it had read; submit it again"
+            )
+        return texts
+
     async def length(self, key: str) -> int:
         """Return the number of entries in a log."""
         return (await self._read_log(key, None, 0))[1]
@@ -173,8 +215,11 @@ class State:
                 raise CorruptData(f"log {key!r} lacks the entry at position {following}")
             texts += more
         texts += change.values[max(0, position - end) :][: count - len(texts)]
+        return LogPage(await self._decode_entries(key, texts), position), own_end - first
+
+    async def _decode_entries(self, key: str, texts: list[str]) -> list[Any]:
         try:
-            return LogPage(await self._codec.read(lambda: list(map(loads, texts))), position), own_end - first
+            return await self._codec.read(lambda: list(map(loads, texts)))
         except ValueError as error:
             raise InvalidRequest(f"log {key!r} has an entry that is not JSON ({error}); trim or delete it") from None
 
@@ -318,6 +363,7 @@ class BlockingState(BlockingView[State]):
     append = blocking(State.append)
     tail = blocking(State.tail)
     page = blocking(State.page)
+    entries = blocking(State.entries)
     length = blocking(State.length)
     trim = blocking(State.trim)
 

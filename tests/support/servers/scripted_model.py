@@ -65,6 +65,7 @@ class ScriptedModel:
         self._visits: Counter[str] = Counter()
         self._holds: set[str] = set()
         self._held: set[str] = set()
+        self._disconnected: set[str] = set()
 
     def visits(self, name: str) -> dict[str, int]:
         """Return how often each place under `name`/ was visited, without that prefix."""
@@ -82,6 +83,11 @@ class ScriptedModel:
     def release(self, place: str) -> None:
         """Let the held visitor continue."""
         self._held.discard(place)
+
+    def disconnect(self, place: str) -> None:
+        """Break off the streamed reply that is held at a place."""
+        self._disconnected.add(place)
+        self.release(place)
 
     async def _pause(self, place: str) -> None:
         if place in self._holds:
@@ -109,6 +115,10 @@ class ScriptedModel:
         for index, event in enumerate(events):
             if index == len(events) // 2:
                 await self._pause(place)
+                if place in self._disconnected and request.transport:
+                    self._disconnected.remove(place)
+                    request.transport.close()
+                    return response
             await response.write(f"data: {json.dumps(event)}\n\n".encode())
         await response.write(b"data: [DONE]\n\n")
         return response

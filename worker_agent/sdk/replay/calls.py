@@ -356,6 +356,13 @@ class Replay:
         self._add_output([self._output.emit(self._position(), self._scope.step, value)])
         await self._append([])
 
+    def retract_step(self) -> None:
+        """Retract what the running step has emitted so far."""
+        indexes = set(self._scope.output)
+        self._output.retract_emitted(indexes)
+        for scope in self._scope.chain():
+            scope.output = [each for each in scope.output if each not in indexes]
+
     async def child_key(self, identity: Identity, name: str, user: str, is_detached: bool) -> str:
         """Record a child task before it is submitted, and return a key for it that is the same in every attempt."""
         key = digest(self._scope.peek_path(identity.digest))

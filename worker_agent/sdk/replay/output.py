@@ -81,6 +81,11 @@ class Output:
         """Retract what a step emitted before it was interrupted."""
         self._retract(self._by_step.pop(step, ()))
 
+    def retract_emitted(self, indexes: set[int]) -> None:
+        """Retract values that this attempt has emitted or claimed."""
+        self._unclaimed |= indexes
+        self._retract(indexes)
+
     def retract_unclaimed(self) -> None:
         """Retract all output of earlier attempts that this one has not reproduced."""
         if self._unclaimed:

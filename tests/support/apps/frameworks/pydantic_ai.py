@@ -1,0 +1,48 @@
+"""A Pydantic AI agent whose tools visit the scripted model. The OpenAI Agents SDK has a twin with the same tasks."""
+
+from __future__ import annotations
+
+import time
+from functools import cache
+from typing import Any
+
+from pydantic_ai import Agent, RunContext
+
+from tests.support.apps.frameworks import app
+from tests.support.apps.frameworks.tools import Cart, work_at
+from worker_agent import Context
+from worker_agent.sdk.integrations.pydantic_ai import Durability, History, emit_text
+
+
+@cache
+def make_agent(stream: bool) -> Agent[Cart, str]:
+    durability = Durability[Cart](event_stream_handler=emit_text if stream else None)
+    agent = Agent("openai:gpt-4o", name="shop", deps_type=Cart, capabilities=[durability])
+    agent.instructions(lambda: f"The time is {time.time()}.")
+    agent.tool_plain(name="work")(work_at)
+    agent.tool_plain(name="pay", requires_approval=True)(work_at)
+
+    @agent.tool
+    async def add_in_step(run: RunContext[Cart], item: str) -> str:
+        run.deps.items.append(item)
+        return "added"
+
+    @agent.tool(durable=False, sequential=True)
+    async def add(run: RunContext[Cart], item: str) -> str:
+        run.deps.items.append(item)
+        return "added"
+
+    return agent
+
+
+@app.task(name="pydantic_ai.chat", serial=True)
+async def chat(ctx: Context, message: str, stream: bool = True) -> dict[str, Any]:
+    history, cart = History(ctx), Cart()
+    result = await make_agent(stream).run(message, message_history=await history.load(), deps=cart)
+    await history.append(result.new_messages())
+    return {"text": result.output, "cart": cart.items}
+
+
+@app.task(name="pydantic_ai.forget", serial=True)
+async def forget(ctx: Context) -> None:
+    await History(ctx).clear()

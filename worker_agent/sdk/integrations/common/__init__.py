@@ -1,0 +1,1 @@
+"""What the adapters for Pydantic AI and the OpenAI Agents SDK share. Nothing here imports a framework."""
