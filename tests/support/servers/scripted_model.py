@@ -32,6 +32,9 @@ INPUT_TOKENS = 30
 OUTPUT_TOKENS = 12
 TOKENS = INPUT_TOKENS + OUTPUT_TOKENS
 
+_CLOSE = {"Connection": "close"}
+"""Frameworks keep one HTTP client for the process, whose idle connections would outlive a test's event loop."""
+
 Json = dict[str, Any]
 Reply = str | list[Json]
 
@@ -110,8 +113,9 @@ class ScriptedModel:
         whole, events = (_response if request.path == "/v1/responses" else _completion)(body["model"], reply)
         if not body.get("stream"):
             await self._pause(place)
-            return web.json_response(whole)
-        await (response := web.StreamResponse(headers={"Content-Type": "text/event-stream"})).prepare(request)
+            return web.json_response(whole, headers=_CLOSE)
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream", **_CLOSE})
+        await response.prepare(request)
         for index, event in enumerate(events):
             if index == len(events) // 2:
                 await self._pause(place)

@@ -12,11 +12,12 @@ import gc
 import threading
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from types import CellType, MethodType
+from types import AsyncGeneratorType, CellType, MethodType
 from typing import Any, NamedTuple
 
 _PASSIVE_MODULES = frozenset({"asyncio.locks", "asyncio.queues", "asyncio.taskgroups"})
 """A task that is suspended in one of these waits for another task of its handler."""
+_GENERATOR_CALLS = frozenset({"async_generator_asend", "async_generator_athrow", "anext_awaitable"})
 
 
 class Snapshot(NamedTuple):
@@ -56,17 +57,26 @@ def take_snapshot(
         unvisited += members
         if target is None or target.done() or has_timer:
             is_blocked = False
-        elif branch not in waiting and not (stack and _is_passive(stack[-1].cr_frame)):
+        elif branch not in waiting and not (stack and _is_passive(_frame(stack[-1]))):
             unvisited.append(target)
     return Snapshot(awaited, is_blocked)
 
 
 def _stack(task: asyncio.Task[Any]) -> Iterator[Any]:
-    """Yield the coroutines of a task, the innermost last."""
-    coroutine: Any = task.get_coro()
-    while getattr(coroutine, "cr_frame", None):
-        yield coroutine
-        coroutine = coroutine.cr_await
+    """Yield the coroutines and async generators of a task, the innermost last."""
+    awaited: Any = task.get_coro()
+    while True:
+        if type(awaited).__name__ in _GENERATOR_CALLS:
+            awaited = next(iter(gc.get_referents(awaited)), None)  # No attribute leads to the generator.
+        elif _frame(awaited):
+            yield awaited
+            awaited = awaited.ag_await if isinstance(awaited, AsyncGeneratorType) else awaited.cr_await
+        else:
+            return
+
+
+def _frame(coroutine: Any) -> Any:
+    return coroutine.ag_frame if isinstance(coroutine, AsyncGeneratorType) else getattr(coroutine, "cr_frame", None)
 
 
 def _holds(task: asyncio.Task[Any], ctx: object) -> bool:
@@ -87,7 +97,7 @@ def _inspect(stack: list[Any]) -> tuple[list[object], bool]:
     members: list[object] = []
     has_timer = False
     for coroutine in stack:
-        if (frame := coroutine.cr_frame).f_globals.get("__name__") == "asyncio.tasks":
+        if (frame := _frame(coroutine)).f_globals.get("__name__") == "asyncio.tasks":
             variables = frame.f_locals
             members += filter(asyncio.isfuture, (*variables.get("fs", ()), variables.get("fut")))
             members += variables.get("todo", ())  # Those of `as_completed`.

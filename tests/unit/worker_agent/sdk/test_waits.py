@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any
@@ -338,3 +338,19 @@ async def test_a_bad_wait_changes_nothing(call: Callable[[Context], Awaitable[No
     with pytest.raises(InvalidRequest):
         await tester.run("work", user="ann")
     assert not tester.state["ann"]
+
+
+async def test_a_wait_behind_an_async_generator_is_a_commit_point() -> None:
+    async def naps(ctx: Context) -> AsyncIterator[None]:
+        await asyncio.wait([asyncio.create_task(ctx.sleep(DAY_S))])
+        yield
+
+    async def work(ctx: Context) -> None:
+        await add(ctx)
+        async for _ in naps(ctx):
+            pass
+
+    tester = make_tester(work)
+    task_id = await tester.start("work", user="ann")
+    assert tester.state["ann"] == {"count": 1}
+    await tester.result(task_id)

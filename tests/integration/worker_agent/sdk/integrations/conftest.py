@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+import agents
 import psutil
 import pytest
 
@@ -19,6 +20,12 @@ def model() -> Iterator[ScriptedModel]:
         for name, value in {**server.environment, "OPENAI_AGENTS_DISABLE_TRACING": "1"}.items():
             patch.setenv(name, value)
         yield server
+
+
+@pytest.fixture(autouse=True)
+def offline(model: ScriptedModel) -> None:
+    """Point every test at the scripted model, and keep the OpenAI Agents SDK from uploading traces."""
+    agents.set_trace_processors([])
 
 
 @pytest.fixture(scope="package")

@@ -22,7 +22,6 @@ from worker_agent.sdk.testing import AppTester
 
 @pytest.fixture(params=[pydantic_ai, openai_agents], ids=["pydantic_ai", "openai_agents"])
 def framework(request: pytest.FixtureRequest) -> str:
-    pydantic_ai.make_agent.cache_clear()  # Its HTTP client belongs to one event loop.
     return str(request.param.__name__.rpartition(".")[2])
 
 

@@ -1,0 +1,236 @@
+"""The parts of the OpenAI Agents SDK that have no twin in Pydantic AI, in AppTester, which replays every turn."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from datetime import date
+from typing import Any
+
+import agents
+import pytest
+from agents import Agent, GuardrailFunctionOutput, RunConfig, Runner, function_tool
+from agents.mcp import MCPServerStdio
+from agents.tracing import get_trace_provider
+from openai import AsyncOpenAI
+from pydantic import BaseModel
+
+from tests.support.apps import mcp_server
+from tests.support.apps.frameworks.openai_agents import agent, pay, work
+from tests.support.cluster import unique_name
+from tests.support.servers.scripted_model import TOKENS, ScriptedModel, call, script
+from tests.support.waiting import WAIT_S, eventually
+from worker_agent import App, BlockingContext, Context, PermanentError
+from worker_agent.sdk.integrations.openai_agents import StateSession, run
+from worker_agent.sdk.testing import AppTester
+
+
+@pytest.fixture
+def job() -> str:
+    return unique_name("job")
+
+
+async def approve_later(ctx: Context, _request: object) -> bool:
+    await ctx.sleep(3600)
+    return True
+
+
+def make_tester(handler: Callable[..., Any]) -> AppTester:
+    app = App()
+    app.task(name="turn")(handler)
+    return AppTester(app)
+
+
+async def run_turn(handler: Callable[[Context], Awaitable[Any]]) -> Any:
+    async with make_tester(handler) as tester:
+        return await tester.run("turn", user="ann")
+
+
+@pytest.mark.parametrize("stream", [True, False])
+async def test_a_handoff_keeps_the_agents_and_their_steps(model: ScriptedModel, job: str, stream: bool) -> None:
+    async with AsyncOpenAI() as client:
+        billing = Agent(name="billing", model=agents.OpenAIChatCompletionsModel("gpt-4o", client), tools=[pay])
+        triage = Agent(name="triage", model="gpt-4o", handoffs=[billing])
+        message = script(job, [call("transfer_to_billing")], [call("pay", place=f"{job}/pay")], "paid")
+
+        async def turn(ctx: Context) -> list[Any]:
+            result = await run(ctx, triage, message, approve=approve_later, stream=stream, session=StateSession(ctx))
+            return [result.final_output, result.last_agent is billing, result.context_wrapper.usage.total_tokens]
+
+        assert await run_turn(turn) == ["paid", True, 3 * TOKENS]
+    assert model.visits(job) == dict.fromkeys(["model/0", "model/1", "model/2", "pay"], 1)
+
+
+@pytest.mark.parametrize("on_stream", [None, lambda _: None])
+async def test_an_agent_used_as_a_tool_has_steps_and_approvals(model: ScriptedModel, job: str, on_stream: Any) -> None:
+    boss = Agent(name="boss", model="gpt-4o", tools=[agent.as_tool("shop", "", on_stream=on_stream)])
+    errand = script(f"{job}/sub", [call("work", place=f"{job}/work")], [call("pay", place=f"{job}/pay")], "inner")
+    message = script(job, [call("shop", input=errand)] * 2, "outer")
+
+    async def turn(ctx: Context) -> Any:
+        return (await run(ctx, boss, message, approve=approve_later, stream=True)).final_output
+
+    async with make_tester(turn) as tester:
+        assert (await tester.run("turn"), tester.output) == ("outer", ["outer"])
+    twice = dict.fromkeys(["sub/model/0", "sub/model/1", "sub/model/2", "work", "pay"], 2)
+    assert model.visits(job) == {"model/0": 1, "model/1": 1, **twice}
+
+
+async def test_a_guardrails_model_call_is_a_step_and_its_tripwire_retracts_the_reply(
+    model: ScriptedModel, job: str
+) -> None:
+    async def judge(*_: object) -> GuardrailFunctionOutput:
+        await eventually("the reply has begun", lambda: tester.output or "judge/model/0" in model.visits(job))
+        verdict = await Runner.run(Agent(name="judge", model="gpt-4o"), script(f"{job}/judge", "bad"))
+        return GuardrailFunctionOutput(None, tripwire_triggered=verdict.final_output == "bad")
+
+    guarded = agent.clone(input_guardrails=[agents.InputGuardrail(judge)])
+
+    async def turn(ctx: Context) -> str:
+        try:
+            await run(ctx, guarded, script(job, "a b c d e f"), stream=True)
+        except agents.InputGuardrailTripwireTriggered:
+            await ctx.sleep(3600)
+            return "refused"
+        return "answered"
+
+    model.hold(f"{job}/model/0")
+    async with make_tester(turn) as tester:
+        assert (await tester.run("turn"), tester.output) == ("refused", [])
+    assert model.visits(job) == {"model/0": 1, "judge/model/0": 1}
+
+
+@pytest.mark.full
+async def test_mcp_tools_are_steps(model: ScriptedModel, job: str) -> None:
+    command: Any = {"command": sys.executable, "args": [mcp_server.__file__, model.environment["OPENAI_BASE_URL"]]}
+    async with MCPServerStdio(command, client_session_timeout_seconds=WAIT_S, require_approval="always") as server:
+        message = script(job, [call("remote_work", place=f"{job}/mcp")], [call("pay", place=f"{job}/pay")], "done")
+
+        async def turn(ctx: Context) -> Any:
+            return (await run(ctx, agent.clone(mcp_servers=[server]), message, approve=approve_later)).final_output
+
+        assert await run_turn(turn) == "done"
+    assert model.visits(job) == dict.fromkeys(["model/0", "model/1", "model/2", "mcp", "pay"], 1)
+    assert f"worked at {job}/mcp" in json.dumps(model.requests[-1])
+
+
+class Forecast(BaseModel):
+    day: date
+
+
+async def test_the_model_sees_the_same_tool_outputs_as_without_steps(model: ScriptedModel, job: str) -> None:
+    outputs = [
+        {"b": 1, "a": [None, 1.5]},
+        {1: (2, 3)},
+        date(2030, 1, 1),
+        agents.ToolOutputImage(image_url="https://example.com/a.png"),
+        [agents.ToolOutputText(text="a"), agents.ToolOutputText(text="b")],
+    ]
+
+    def give(index: int):  # type: ignore[no-untyped-def]
+        return outputs[index]
+
+    def forecast() -> Forecast:
+        return Forecast(day=date(2030, 1, 2))
+
+    giver = Agent(name="giver", model="gpt-4o", tools=[function_tool(give), function_tool(forecast)])
+    message = script(job, [call("forecast"), *(call("give", index=each) for each in range(len(outputs) + 1))], "ok")
+
+    async def turn(ctx: Context) -> bool:
+        items = (await run(ctx, giver, message)).new_items
+        return any(getattr(each, "output", None) == forecast() for each in items)
+
+    assert await run_turn(turn)
+    await Runner.run(giver, message)
+    durable, plain = ([each["output"] for each in model.requests[n]["input"] if "output" in each] for n in (-3, -1))
+    assert durable == plain
+
+
+class Traces(agents.TracingProcessor):
+    def __init__(self) -> None:
+        self.spans: Counter[str] = Counter()
+
+    def on_span_end(self, span: agents.Span[Any]) -> None:
+        self.spans[span.span_data.type] += 1
+
+    def _ignore(self, *_: Any, **__: Any) -> None:
+        pass
+
+    on_trace_start = on_trace_end = on_span_start = shutdown = force_flush = _ignore
+
+
+@pytest.fixture
+def traces() -> Iterator[Traces]:
+    agents.set_trace_processors([processor := Traces()])
+    get_trace_provider().set_disabled(False)
+    yield processor
+    get_trace_provider().set_disabled(True)
+
+
+@pytest.mark.parametrize("stream", [True, False])
+async def test_a_replay_adds_nothing_to_the_trace(traces: Traces, job: str, stream: bool) -> None:
+    message = script(job, [call("work", place=job)], [call("pay", place=job)], "done")
+    state = (await Runner.run(agent, message)).to_state()
+    state.approve(state.get_interruptions()[0])
+    await Runner.run(agent, state)
+    plain, traces.spans = traces.spans, Counter()
+
+    async def turn(ctx: Context) -> None:
+        await run(ctx, agent, message, approve=approve_later, stream=stream)
+
+    await run_turn(turn)
+    assert traces.spans == plain
+    assert plain["response"] == 3
+
+
+async def test_a_tools_timeout_is_recorded(model: ScriptedModel, job: str) -> None:
+    calls = []
+
+    @function_tool(timeout=0.01)
+    async def stall() -> None:
+        calls.append(1)
+        await asyncio.Event().wait()
+
+    async def turn(ctx: Context) -> None:
+        message = script(job, [call("stall"), call("work", place=job)], "done")
+        await run(ctx, agent.clone(tools=[stall, work]), message, run_config=RunConfig(workflow_name="test"))
+
+    await run_turn(turn)
+    assert calls == [1]
+    assert "timed out" in json.dumps(model.requests[-1])
+
+
+async def test_the_session_works_by_itself() -> None:
+    one, two, three = items = [agents.ItemHelpers.input_to_new_input_list(each)[0] for each in "123"]
+
+    async def turn(ctx: Context) -> None:
+        session = StateSession(ctx, "other")
+        assert await session.pop_item() is None
+        await session.add_items(items)
+        await ctx.sleep(3600)
+        assert (await session.get_items(2), await session.get_items(0)) == ([two, three], [])
+        assert await session.pop_item() == three
+        assert await session.get_items() == [one, two]
+        await session.clear_session()
+        assert await session.get_items() == []
+
+    await run_turn(turn)
+
+
+async def test_what_a_replay_would_repeat_is_refused() -> None:
+    async def with_shell(ctx: Context) -> None:
+        await run(ctx, agent.clone(tools=[agents.ShellTool(executor=lambda _: "")]), "hi")
+
+    async def with_another_session(ctx: Context) -> None:
+        await run(ctx, agent, "hi", session=agents.OpenAIConversationsSession())  # type: ignore[arg-type]
+
+    def blocking(ctx: BlockingContext) -> None:
+        asyncio.run(run(ctx, agent, "hi"))  # type: ignore[arg-type]
+
+    cases: dict[str, Any] = {"ShellTool": with_shell, "use StateSession": with_another_session, "async def": blocking}
+    for message, handler in cases.items():
+        with pytest.raises(PermanentError, match=message):
+            await run_turn(handler)
