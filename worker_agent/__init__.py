@@ -17,13 +17,14 @@ __all__ = [
     "Throttled",
     "UrlRefused",
     "WaitCycle",
+    "WorkspaceTooLarge",
     "current_context",
 ]
 
 if TYPE_CHECKING:
     from worker_agent.sdk.app import App
     from worker_agent.sdk.context import BlockingContext, Context, current_context
-    from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled, UrlRefused, WaitCycle
+    from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled, UrlRefused, WaitCycle, WorkspaceTooLarge
     from worker_agent.sdk.replay.inbox import PendingMessage
 else:
 

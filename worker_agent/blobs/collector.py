@@ -4,6 +4,9 @@ A blob that has been idle for `blobs.grace_s` and has no holder is first marked.
 to it (state/references.py), and a task can only hold it by opening it, which removes the mark. It is deleted if it
 still has its mark and no holder another `grace_s` later. So a holder that appears at any moment either is seen or is
 refused. When in doubt, as when a dispatcher does not answer, the blob stays.
+
+A blob that links to others holds them until it is marked, and keeps them from being deleted until it is deleted itself.
+Links are read after the mark that a deletion rests on, and a new link removes that mark.
 """
 
 from __future__ import annotations
@@ -81,21 +84,37 @@ class BlobCollector:
     async def _collect_owner(self, owner: str) -> None:
         rows = self._rows
         idle_ms = rows.clock.wall_ms() - round(1000 * rows.settings.grace_s)
+        links: dict[str, bool] | None = None
         async for page in rows.pages(owner, HEAD):
             for item in page:
                 head, blob_id = BlobHead.FromString(item.value), item.key.removeprefix(HEAD)
                 is_held = not head.is_deleted and await self._prune_holders(owner, blob_id, idle_ms)
-                is_due = not is_held and head.changed_unix_ms <= idle_ms
-                if head.is_deleted or (head.is_marked and is_due):
+                is_due, is_linked = not is_held and head.changed_unix_ms <= idle_ms, False
+                if is_due and not head.is_deleted:
+                    links = await self._links(owner) if links is None else links
+                    is_held, is_linked = links.get(blob_id, False), blob_id in links
+                    is_due = not is_held
+                if head.is_deleted or (head.is_marked and is_due and not is_linked):
                     while await rows.delete_some(owner, blob_id, item.version):
                         pass
-                elif is_due or (head.is_marked and is_held):
+                elif is_held if head.is_marked else is_due:
                     await rows.set_marked(owner, blob_id, item.version, is_due)
                 await asyncio.sleep(0)
         async for page in rows.pages(owner, TRASH):
             for item in page:
                 if int(item.value) <= rows.clock.wall_ms():
                     await rows.delete_object(owner, item)
+
+    async def _links(self, owner: str) -> dict[str, bool]:
+        """Return the ids of the blobs that others link to, and whether one of those others is not marked."""
+        links: dict[str, bool] = {}
+        async for page in self._rows.pages(owner, HEAD):
+            for head in (BlobHead.FromString(item.value) for item in page):
+                for link in filter(None, map(parse_reference, head.links)):
+                    links[link.id] = links.get(link.id, False) or not head.is_marked
+                if head.links:
+                    await asyncio.sleep(0)
+        return links
 
     async def _prune_holders(self, owner: str, blob_id: str, idle_ms: int) -> bool:
         """Delete the holders that have let go of a blob, and return whether any remains."""

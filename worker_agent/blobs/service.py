@@ -19,7 +19,14 @@ from coordinator.common.runtime.grpc_handlers import Context
 from coordinator.common.tls.certificates import Identity
 from coordinator.common.tls.interceptor import caller_of
 from coordinator.features.blobs.layout import HEAD, USAGE, owner_of
-from coordinator.features.blobs.reference import NAME_PREFIX, PART_BYTES, Reference, name_key, parse_reference
+from coordinator.features.blobs.reference import (
+    LINKS_MAX,
+    NAME_PREFIX,
+    PART_BYTES,
+    Reference,
+    name_key,
+    parse_reference,
+)
 from worker_agent.blobs.store import BlobRows
 from worker_agent.state.writes import check_user
 
@@ -31,6 +38,7 @@ CALLS_MAX = 256
 """Calls in progress in each direction. Their parts take 64 MiB."""
 CALL_COST_BYTES = PART_BYTES // 4
 """What a call with little or no data counts against the rate."""
+LINK_COST_BYTES = 1 << 10
 BUSY_WRITE_SHARE, BUSY_READ_SHARE = 1 / 4, 1 / 2
 """The part of the rate that is left while the worker serves other writes. A write also occupies the replicas."""
 
@@ -115,7 +123,11 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
     async def FinishBlob(self, request: blob_pb2.FinishBlobRequest, context: Context) -> blob_pb2.FinishBlobResponse:
         await self._authorize(request, context, is_write=True)
         owner = _owner(request)
-        await self._writes.run(owner, lambda: self._rows.finish(owner, Reference(request.id, request.size_bytes)))
+        links = [found for each in request.links[:LINKS_MAX] if (found := parse_reference(each))]
+        if len(links) < len(request.links):
+            raise InvalidRequest(f"blob {request.id} has invalid links; pass at most {LINKS_MAX} references")
+        finish = partial(self._rows.finish, owner, Reference(request.id, request.size_bytes), links)
+        await self._writes.run(owner, finish, len(links) * LINK_COST_BYTES)
         return blob_pb2.FinishBlobResponse()
 
     async def ReadBlobPart(

@@ -5,6 +5,7 @@
 2. An object in the bucket is always named by a chunk row or a trash row. The trash row is written before the object,
    so an upload that is cut off leaks nothing.
 3. Opening a blob rewrites its head, and the collector marks or deletes only the head that it has examined.
+4. A blob can begin to link only to blobs that are not marked.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ BLOB_COST_BYTES = 16 << 10
 PART_COST_BYTES = 4 << 10
 """Charged besides the data. They limit the rows of a user whose blobs are empty or compress to nothing."""
 PART_ROW_BYTES = 256
+LINK_ROW_BYTES = 64
 BUSY_S = 0.25
 PAGE_ROWS = 200
 PARTS_DELETED_TOGETHER = 4
@@ -145,8 +147,10 @@ class BlobRows:
             await self.bucket.put(object_name, data)
             await self._edit(owner, blob_id, change)
 
-    async def finish(self, owner: str, reference: Reference) -> None:
+    async def finish(self, owner: str, reference: Reference, links: Sequence[Reference] = ()) -> None:
         """Complete a blob. Raises InvalidRequest unless it has exactly the parts that its size needs."""
+        for link in await self._marked_links(owner, links):
+            await self.open(owner, link.id, None, link.size_bytes)
 
         async def change(edit: _Edit) -> None:
             head = edit.head
@@ -154,10 +158,30 @@ class BlobRows:
                 raise _missing(reference.id)
             if not head.parts == head.parts_end == reference.parts or _size(head) not in (None, reference.size_bytes):
                 raise InvalidRequest(f"{reference} needs {reference.parts} parts but has {head.parts}; upload it again")
+            if links and _size(head) is None:
+                if await self._marked_links(owner, links):
+                    raise Overloaded(f"a link of blob {reference.id} was marked for collection meanwhile; try again")
+                head.links.extend(map(str, links))
+                self._charge(edit.usage, len(links) * LINK_ROW_BYTES)
+                edit.usage.row_bytes += len(links) * LINK_ROW_BYTES
             head.size_bytes = reference.size_bytes
             self._touch(edit, reference.id)
 
         await self._edit(owner, reference.id, change)
+
+    async def _marked_links(self, owner: str, links: Sequence[Reference]) -> list[Reference]:
+        """Return the blobs that must be opened before another can link to them. Raises Refused if none can."""
+        marked = []
+        for start in range(0, len(links), PAGE_ROWS):
+            page = list(dict.fromkeys(links[start : start + PAGE_ROWS]))
+            found = await self.read(owner, [HEAD + link.id for link in page])
+            for link in page:
+                head = BlobHead.FromString(found.get(HEAD + link.id, Item()).value)
+                if _size(head) != link.size_bytes or head.is_deleted or head.links:
+                    raise _missing(link.id)
+                marked += [link] * head.is_marked
+            await asyncio.sleep(0)
+        return marked
 
     async def read_part(self, owner: str, blob_id: str, index: int) -> bytes:
         """Return a compressed part. Raises Refused unless the blob is complete, or CorruptData."""
@@ -202,8 +226,10 @@ class BlobRows:
             parts = (await self.scan(owner, f"{PART}{blob_id}/", limit=PARTS_DELETED_TOGETHER)).items
             holders = (await self.scan(owner, f"{HOLDER}{blob_id}/")).items
             edit.rows.update({item.key: None for item in (*parts, *holders)})
-            edit.usage.used_bytes -= len(parts) * PART_COST_BYTES
-            edit.usage.row_bytes -= min(edit.usage.row_bytes, len(parts) * PART_ROW_BYTES)
+            links_bytes = len(edit.head.links) * LINK_ROW_BYTES
+            edit.head.ClearField("links")
+            edit.usage.used_bytes -= len(parts) * PART_COST_BYTES + links_bytes
+            edit.usage.row_bytes -= min(edit.usage.row_bytes, len(parts) * PART_ROW_BYTES + links_bytes)
             uses = Counter(CHUNK + part.value.decode() for part in parts)
             for key, item in (await self.read(owner, list(uses))).items() if uses else ():
                 _release_chunk(edit, key, BlobChunk.FromString(item.value), uses[key])

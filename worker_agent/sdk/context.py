@@ -7,10 +7,11 @@ import logging
 import math
 import sys
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import cached_property, partial
+from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar, Unpack, overload
 from uuid import UUID, uuid4
 
@@ -57,6 +58,7 @@ from worker_agent.sdk.runtime import (
 )
 from worker_agent.sdk.state import BlockingState, State
 from worker_agent.sdk.values import TaskBlobs
+from worker_agent.sdk.workspace.api import BlockingWorkspace, Workspace
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -123,6 +125,26 @@ class Context(_TaskInfo):
         """The user's named files."""
         return Blobs(self.user, self._runtime, self._replay)
 
+    def workspace(self) -> AbstractAsyncContextManager[Path]:
+        """Open the user's directory, which lasts from task to task.
+
+            async with ctx.workspace() as path:
+                (path / "notes.md").write_text("...")
+
+        The block's changes commit with `ctx.state`, unless it raises. A replay restores what its steps have changed.
+        A wait inside it stays in memory and commits nothing. See workspace/README.md.
+
+        Raises:
+            WorkspaceTooLarge: It exceeds `workspace.bytes_max` or `workspace.files_max`. The last version is kept.
+            InvalidRequest: The task has no user, a step opens it, or it has a hard link to a file outside.
+            StaleRead: A finished step and a concurrent task have changed the same file.
+        """
+        return self._workspace.open()
+
+    @cached_property
+    def _workspace(self) -> Workspace:
+        return Workspace(self.user, self._runtime, self._replay, self._resources)
+
     @cached_property
     def llm(self) -> Llm:
         """The language model."""
@@ -156,7 +178,7 @@ class Context(_TaskInfo):
             return value
 
         async with self._inbox.step() as run:
-            return await self._replay.step(identity, call, ResultType.of(function))
+            return await self._replay.step(identity, call, ResultType.of(function), may_change_files=True)
 
     async def take_pending(self, name: str = "") -> list[PendingMessage]:
         """Take the user's queued tasks of this name into this turn, oldest first. Their callers get its outcome.
@@ -482,6 +504,10 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
     def llm(self) -> BlockingLlm:
         """The language model."""
         return BlockingLlm(self._target.llm, self._loop)
+
+    def workspace(self) -> AbstractContextManager[Path]:
+        """See `Context.workspace`."""
+        return BlockingWorkspace(self._target._workspace, self._loop).open()
 
     step: Callable[..., Any] = blocking(Context.step)
     now = blocking(Context.now)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from contextvars import ContextVar
 
+from coordinator.common.model.errors import PayloadTooLarge
 from coordinator.common.model.errors import WaitCycle as WaitCycle
 
 current_throttles: ContextVar[tuple[list[Throttled], ...]] = ContextVar("throttles", default=())
@@ -33,6 +34,10 @@ class StateChanged(Suspended):
 
 class UrlRefused(PermanentError):
     """`ctx.browser` may not open a URL, because it leads to a private address, a local file or a blocked host."""
+
+
+class WorkspaceTooLarge(PayloadTooLarge):
+    """The workspace exceeds a limit. Its last version is kept."""
 
 
 class RetryAfter(Exception):

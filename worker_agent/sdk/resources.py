@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, Self, TypeVar, cast
 
-from coordinator.common.config.sdk import BrowserSettings, CacheSettings, LlmSettings
+from coordinator.common.config.sdk import BrowserSettings, CacheSettings, LlmSettings, WorkspaceSettings
 from coordinator.common.config.settings import ClusterConfig
 
 
@@ -26,9 +26,12 @@ class SdkSettings:
     llm: LlmSettings
     cache: CacheSettings
     browser: BrowserSettings
+    workspace: WorkspaceSettings
     blob_bytes_max: int
     cache_key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)
     """Encrypts the disk tier of the cache. Processes share entries only if they have the same key."""
+    private_directory: str = ""
+    """A directory that programs cannot read and that goes with the process; empty if they are not confined."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, directory: Path) -> Self:
@@ -41,6 +44,7 @@ class SdkSettings:
             llm=config.llm,
             cache=config.cache,
             browser=config.browser,
+            workspace=config.workspace,
             blob_bytes_max=config.blobs.user_bytes_max,
         )
 

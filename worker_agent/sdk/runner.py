@@ -34,6 +34,7 @@ from worker_agent.sdk.resources import Resources, SdkSettings
 from worker_agent.sdk.runtime import Changes, Invocation, Runtime
 from worker_agent.sdk.temporary import PrivateFiles
 from worker_agent.sdk.values import TaskBlobs, store_changes
+from worker_agent.sdk.workspace.copies import Copies
 
 
 def describe_error(error: BaseException) -> str:
@@ -84,6 +85,7 @@ class Runner:
             cache.forget(key_prefix(self._resources.settings, user))
         if browsers := self._resources.find(BrowserPool):
             await browsers.forget(user_owner(user))
+        await self._resources.get(Copies).forget(user)
 
     async def run(
         self, invocation: Invocation, runtime: Runtime, on_start: Callable[[], object] = lambda: None

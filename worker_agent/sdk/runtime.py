@@ -364,11 +364,12 @@ class WriteBlobPart(Request[None]):
 
 @dataclass(frozen=True)
 class FinishBlob(Request[None]):
-    """Complete an upload."""
+    """Complete an upload. See FinishBlobRequest in blob.proto."""
 
     user: str | None
     blob_id: str
     size_bytes: int
+    links: list[str]
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,6 @@ import contextvars
 import json
 import math
 import secrets
-import shutil
 import tempfile
 import weakref
 from collections import defaultdict
@@ -30,7 +29,8 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.model.keys import SCHEDULE_PREFIX
 from coordinator.common.model.scope import Scope
-from coordinator.features.blobs.reference import NAME_PREFIX
+from coordinator.common.runtime.files import remove_tree
+from coordinator.features.blobs.reference import NAME_PREFIX, WORKSPACE_KEY, is_file_key
 from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks import model
 from coordinator.features.tasks.children import Child
@@ -150,7 +150,7 @@ class AppTester:
         self._app = app
         self._replays = replay
         directory = Path(tempfile.mkdtemp(prefix="app-tester-"))
-        weakref.finalize(self, shutil.rmtree, directory, ignore_errors=True)
+        weakref.finalize(self, remove_tree, directory)
         self._settings = SdkSettings.from_config(config or ClusterConfig(), directory)
         self._runner = Runner(app, self._settings)
         self._tasks: defaultdict[str, _Task] = defaultdict(_Task)
@@ -406,11 +406,13 @@ class AppTester:
     def _apply(self, user: str, changes: Changes) -> None:
         self._schedules.check(user, changes.schedules)
         names = {key: text for key, text in changes.writes.items() if key.startswith(NAME_PREFIX)}
-        writes = {key: text and self._blobs.load(text) for key, text in changes.writes.items() if key not in names}
+        writes = {key: text and self._blobs.load(text) for key, text in changes.writes.items() if not is_file_key(key)}
         if writes or changes.logs:
             memory_state.commit(self.state[user], replace(changes, writes=writes))
         for key, text in names.items():
             self._blobs.write_name(user, key, text)
+        if WORKSPACE_KEY in changes.writes:
+            self._blobs.workspaces[user] = changes.writes[WORKSPACE_KEY]
         self._schedules.commit(user, changes.schedules)
         for task_id, child in changes.children.items():
             self._add_child(task_id, child)
@@ -505,8 +507,13 @@ class _MemoryRuntime:
 
     def conflicts(self, changes: Changes) -> bool:
         """Return whether a key that it read and writes has changed."""
-        keys, state = changes.writes.keys() & self.first_reads.keys(), self.tester.state
-        return any(memory_state.read_value(state[self.invocation.user], key) != self.first_reads[key] for key in keys)
+        keys = changes.writes.keys() & self.first_reads.keys()
+        return any(self._committed(key) != self.first_reads[key] for key in keys)
+
+    def _committed(self, key: str) -> str | None:
+        if key == WORKSPACE_KEY:
+            return self.tester._blobs.workspaces.get(self.invocation.user)
+        return memory_state.read_value(self.tester.state[self.invocation.user], key)
 
     def stop(self, cause: Exception) -> None:
         """Cancel the handler, and make `run` raise `cause`."""
@@ -553,7 +560,7 @@ class _MemoryRuntime:
                 if key.startswith(NAME_PREFIX):
                     return request.respond(self.reads.setdefault(key, await tester._blobs.read_name(user, key)))
                 if key not in self.reads:
-                    self.reads[key] = memory_state.read_value(tester.state[user], key)
+                    self.reads[key] = self._committed(key)
                 self.first_reads.setdefault(key, self.reads[key])
                 return request.respond(self.reads[key])
             case ReadLog():

@@ -30,6 +30,8 @@ class TaskBlobs(NamedTuple):
     """Whether the task keeps its uploads only while it can run, because a row will keep them afterwards."""
     generation: int | None = None
     """See `Submission`."""
+    links: tuple[Reference, ...] = ()
+    """The blobs that an upload keeps for as long as it lasts itself."""
 
     async def open(self, digest: str) -> tuple[str, bool]:
         """See `BlobStore`."""
@@ -41,7 +43,7 @@ class TaskBlobs(NamedTuple):
 
     async def finish(self, reference: Reference) -> None:
         """See `BlobStore`."""
-        await self.runtime.call(FinishBlob(self.user, *reference))
+        await self.runtime.call(FinishBlob(self.user, *reference, list(map(str, self.links))))
 
     async def read_part(self, blob_id: str, index: int) -> bytes:
         """See `BlobStore`."""

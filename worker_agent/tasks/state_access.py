@@ -19,7 +19,7 @@ from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, TASK_STATE_TAKEN, 
 from coordinator.common.model.errors import Forbidden, InvalidSchedule, TaskNotFound
 from coordinator.common.model.keys import GENERATION_KEY, SYSTEM_PREFIX, TIMER_PREFIX
 from coordinator.features.auth.keys.grants import Grants, pool_of_grant, submission_digest
-from coordinator.features.blobs.reference import NAME_PREFIX
+from coordinator.features.blobs.reference import is_file_key
 from coordinator.features.schedules.model import ARGUMENTS_BYTES_MAX, check_name
 from coordinator.features.tasks.model import BATCH_TASKS_MAX, task_partition
 from worker_agent.tasks.executor.cache_versions import VERSION_BYTES, is_version_row
@@ -63,7 +63,7 @@ def _may_read(grant: Grant, user: str, key: str) -> bool:
 
 
 def _may_reach(grant: Grant, user: str, key: str) -> bool:
-    if key.startswith(NAME_PREFIX):
+    if is_file_key(key):
         return user == grant.user
     if not key.startswith(SYSTEM_PREFIX):
         return user == grant.user or is_version_row(user, key)
@@ -82,7 +82,7 @@ def _may_write(grant: Grant, user: str, mutation: Mutation) -> bool:
         return _may_set_timer(grant, user, mutation)
     if not _may_reach(grant, user, key):
         return user == grant.user != "" and _takes_message(grant, mutation)
-    if not key.startswith(SYSTEM_PREFIX) or key.startswith(NAME_PREFIX):
+    if not key.startswith(SYSTEM_PREFIX) or is_file_key(key):
         return user == grant.user or len(mutation.put) == VERSION_BYTES
     try:
         return not mutation.HasField("put") or key.startswith(ROWS) or _is_valid_row(grant, key, mutation.put)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from coordinator.api.v1.blob_pb2 import BlobHead
 from coordinator.api.v1.state_pb2 import Item, LogRange
 from coordinator.api.v1.user_pb2 import ExportUserResponse
 from coordinator.common.model.errors import CorruptData
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SYSTEM_PREFIX
 from coordinator.common.model.logs import LOG_MARKER, PAGE_ENTRIES_MAX
-from coordinator.features.blobs.reference import NAME_PREFIX
+from coordinator.features.blobs.layout import HEAD
+from coordinator.features.blobs.reference import NAME_PREFIX, WORKSPACE_KEY, parse_reference
 from worker_agent.state import logs
 from worker_agent.state.bulk import BATCH_BYTES, BATCH_ITEMS
 from worker_agent.state.generation import being_erased, read_generation
@@ -21,6 +23,10 @@ def export_user(user: str, snapshot: Reader) -> Iterator[ExportUserResponse]:
     if (generation := read_generation(snapshot, user)) and generation.is_erasing:
         raise being_erased(user)
     batch, size_bytes, count = ExportUserResponse(), 0, 0
+    for root in snapshot.get(user, [WORKSPACE_KEY]):
+        if reference := parse_reference(root.value):
+            head = BlobHead.FromString(b"".join(each.value for each in snapshot.get(user, [HEAD + reference.id])))
+            batch.workspace.extend([str(reference), *head.links])
     for prefix in ("", NAME_PREFIX, SCHEDULE_PREFIX):
         for item in _items(snapshot, user, prefix):
             if prefix == SCHEDULE_PREFIX:

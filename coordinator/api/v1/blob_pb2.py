@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from coordinator.api.v1 import task_pb2 as coordinator_dot_api_dot_v1_dot_task__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63oordinator/api/v1/blob.proto\x12\x12\x63oordinator.api.v1\x1a\x1d\x63oordinator/api/v1/task.proto\"\xe4\x01\n\x0fOpenBlobRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x36\n\ncredential\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.TaskCredential\x12.\n\x06holder\x18\x04 \x01(\x0b\x32\x1e.coordinator.api.v1.BlobHolder\x12\x17\n\nsize_bytes\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12\x18\n\ngeneration\x18\xbc\x05 \x01(\x04H\x01\x88\x01\x01\x42\r\n\x0b_size_bytesB\r\n\x0b_generation\"\'\n\x10OpenBlobResponse\x12\x13\n\x0bis_complete\x18\x01 \x01(\x08\"\x85\x01\n\x14WriteBlobPartRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x36\n\ncredential\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.TaskCredential\x12\r\n\x05index\x18\x04 \x01(\r\x12\x0c\n\x04\x64\x61ta\x18\x05 \x01(\x0c\"\x17\n\x15WriteBlobPartResponse\"y\n\x11\x46inishBlobRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x36\n\ncredential\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.TaskCredential\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\"\x14\n\x12\x46inishBlobResponse\"v\n\x13ReadBlobPartRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x36\n\ncredential\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.TaskCredential\x12\r\n\x05index\x18\x04 \x01(\r\"$\n\x14ReadBlobPartResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\"\x8c\x01\n\x0fNameBlobRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x36\n\ncredential\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.TaskCredential\x12\x11\n\treference\x18\x04 \x01(\t\x12\x12\n\nrequest_id\x18\x05 \x01(\t\"\x12\n\x10NameBlobResponse\"\x8a\x01\n\x10ListBlobsRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0e\n\x06prefix\x18\x02 \x01(\t\x12\x36\n\ncredential\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.TaskCredential\x12\x11\n\tfrom_name\x18\x04 \x01(\t\x12\r\n\x05limit\x18\x05 \x01(\r\",\n\tNamedBlob\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\treference\x18\x02 \x01(\t\"T\n\x11ListBlobsResponse\x12,\n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.NamedBlob\x12\x11\n\tnext_name\x18\x02 \x01(\t\"7\n\x16ListStoredBlobsRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0f\n\x07\x66rom_id\x18\x02 \x01(\t\"e\n\x17ListStoredBlobsResponse\x12\x12\n\nreferences\x18\x01 \x03(\t\x12\x0f\n\x07next_id\x18\x02 \x01(\t\x12\x12\n\nused_bytes\x18\x03 \x01(\x04\x12\x11\n\tbytes_max\x18\x04 \x01(\x04\"k\n\nBlobHolder\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12\x11\n\ttask_user\x18\x03 \x01(\t\x12\x14\n\x0cis_temporary\x18\x04 \x01(\x08\x12\x16\n\x0eopened_unix_ms\x18\x05 \x01(\x03\"\x94\x01\n\x08\x42lobHead\x12\r\n\x05parts\x18\x01 \x01(\r\x12\x11\n\tparts_end\x18\x02 \x01(\r\x12\x17\n\nsize_bytes\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x17\n\x0f\x63hanged_unix_ms\x18\x04 \x01(\x03\x12\x11\n\tis_marked\x18\x05 \x01(\x08\x12\x12\n\nis_deleted\x18\x06 \x01(\x08\x42\r\n\x0b_size_bytes\"Q\n\tBlobChunk\x12\x12\n\nreferences\x18\x01 \x01(\x04\x12\x12\n\nsize_bytes\x18\x02 \x01(\r\x12\x0e\n\x06object\x18\x03 \x01(\t\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\"2\n\tBlobUsage\x12\x12\n\nused_bytes\x18\x01 \x01(\x04\x12\x11\n\trow_bytes\x18\x02 \x01(\x04\x32\xa7\x05\n\x0b\x42lobService\x12U\n\x08OpenBlob\x12#.coordinator.api.v1.OpenBlobRequest\x1a$.coordinator.api.v1.OpenBlobResponse\x12\x64\n\rWriteBlobPart\x12(.coordinator.api.v1.WriteBlobPartRequest\x1a).coordinator.api.v1.WriteBlobPartResponse\x12[\n\nFinishBlob\x12%.coordinator.api.v1.FinishBlobRequest\x1a&.coordinator.api.v1.FinishBlobResponse\x12\x61\n\x0cReadBlobPart\x12\'.coordinator.api.v1.ReadBlobPartRequest\x1a(.coordinator.api.v1.ReadBlobPartResponse\x12U\n\x08NameBlob\x12#.coordinator.api.v1.NameBlobRequest\x1a$.coordinator.api.v1.NameBlobResponse\x12X\n\tListBlobs\x12$.coordinator.api.v1.ListBlobsRequest\x1a%.coordinator.api.v1.ListBlobsResponse\x12j\n\x0fListStoredBlobs\x12*.coordinator.api.v1.ListStoredBlobsRequest\x1a+.coordinator.api.v1.ListStoredBlobsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63oordinator/api/v1/blob.proto\x12\x12\x63oordinator.api.v1\x1a\x1d\x63oordinator/api/v1/task.proto\"\xe4\x01\n\x0fOpenBlobRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x36\n\ncredential\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.TaskCredential\x12.\n\x06holder\x18\x04 \x01(\x0b\x32\x1e.coordinator.api.v1.BlobHolder\x12\x17\n\nsize_bytes\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12\x18\n\ngeneration\x18\xbc\x05 \x01(\x04H\x01\x88\x01\x01\x42\r\n\x0b_size_bytesB\r\n\x0b_generation\"\'\n\x10OpenBlobResponse\x12\x13\n\x0bis_complete\x18\x01 \x01(\x08\"\x85\x01\n\x14WriteBlobPartRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x36\n\ncredential\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.TaskCredential\x12\r\n\x05index\x18\x04 \x01(\r\x12\x0c\n\x04\x64\x61ta\x18\x05 \x01(\x0c\"\x17\n\x15WriteBlobPartResponse\"\x89\x01\n\x11\x46inishBlobRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x36\n\ncredential\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.TaskCredential\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\x12\x0e\n\x05links\x18\xea\x08 \x03(\t\"\x14\n\x12\x46inishBlobResponse\"v\n\x13ReadBlobPartRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x36\n\ncredential\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.TaskCredential\x12\r\n\x05index\x18\x04 \x01(\r\"$\n\x14ReadBlobPartResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\"\x8c\x01\n\x0fNameBlobRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x36\n\ncredential\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.TaskCredential\x12\x11\n\treference\x18\x04 \x01(\t\x12\x12\n\nrequest_id\x18\x05 \x01(\t\"\x12\n\x10NameBlobResponse\"\x8a\x01\n\x10ListBlobsRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0e\n\x06prefix\x18\x02 \x01(\t\x12\x36\n\ncredential\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.TaskCredential\x12\x11\n\tfrom_name\x18\x04 \x01(\t\x12\r\n\x05limit\x18\x05 \x01(\r\",\n\tNamedBlob\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\treference\x18\x02 \x01(\t\"T\n\x11ListBlobsResponse\x12,\n\x05\x62lobs\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.NamedBlob\x12\x11\n\tnext_name\x18\x02 \x01(\t\"7\n\x16ListStoredBlobsRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0f\n\x07\x66rom_id\x18\x02 \x01(\t\"e\n\x17ListStoredBlobsResponse\x12\x12\n\nreferences\x18\x01 \x03(\t\x12\x0f\n\x07next_id\x18\x02 \x01(\t\x12\x12\n\nused_bytes\x18\x03 \x01(\x04\x12\x11\n\tbytes_max\x18\x04 \x01(\x04\"k\n\nBlobHolder\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12\x11\n\ttask_user\x18\x03 \x01(\t\x12\x14\n\x0cis_temporary\x18\x04 \x01(\x08\x12\x16\n\x0eopened_unix_ms\x18\x05 \x01(\x03\"\xa4\x01\n\x08\x42lobHead\x12\r\n\x05parts\x18\x01 \x01(\r\x12\x11\n\tparts_end\x18\x02 \x01(\r\x12\x17\n\nsize_bytes\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x17\n\x0f\x63hanged_unix_ms\x18\x04 \x01(\x03\x12\x11\n\tis_marked\x18\x05 \x01(\x08\x12\x12\n\nis_deleted\x18\x06 \x01(\x08\x12\x0e\n\x05links\x18\xea\x08 \x03(\tB\r\n\x0b_size_bytes\"Q\n\tBlobChunk\x12\x12\n\nreferences\x18\x01 \x01(\x04\x12\x12\n\nsize_bytes\x18\x02 \x01(\r\x12\x0e\n\x06object\x18\x03 \x01(\t\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\"2\n\tBlobUsage\x12\x12\n\nused_bytes\x18\x01 \x01(\x04\x12\x11\n\trow_bytes\x18\x02 \x01(\x04\x32\xa7\x05\n\x0b\x42lobService\x12U\n\x08OpenBlob\x12#.coordinator.api.v1.OpenBlobRequest\x1a$.coordinator.api.v1.OpenBlobResponse\x12\x64\n\rWriteBlobPart\x12(.coordinator.api.v1.WriteBlobPartRequest\x1a).coordinator.api.v1.WriteBlobPartResponse\x12[\n\nFinishBlob\x12%.coordinator.api.v1.FinishBlobRequest\x1a&.coordinator.api.v1.FinishBlobResponse\x12\x61\n\x0cReadBlobPart\x12\'.coordinator.api.v1.ReadBlobPartRequest\x1a(.coordinator.api.v1.ReadBlobPartResponse\x12U\n\x08NameBlob\x12#.coordinator.api.v1.NameBlobRequest\x1a$.coordinator.api.v1.NameBlobResponse\x12X\n\tListBlobs\x12$.coordinator.api.v1.ListBlobsRequest\x1a%.coordinator.api.v1.ListBlobsResponse\x12j\n\x0fListStoredBlobs\x12*.coordinator.api.v1.ListStoredBlobsRequest\x1a+.coordinator.api.v1.ListStoredBlobsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,36 +40,36 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_WRITEBLOBPARTREQUEST']._serialized_end=490
   _globals['_WRITEBLOBPARTRESPONSE']._serialized_start=492
   _globals['_WRITEBLOBPARTRESPONSE']._serialized_end=515
-  _globals['_FINISHBLOBREQUEST']._serialized_start=517
-  _globals['_FINISHBLOBREQUEST']._serialized_end=638
-  _globals['_FINISHBLOBRESPONSE']._serialized_start=640
-  _globals['_FINISHBLOBRESPONSE']._serialized_end=660
-  _globals['_READBLOBPARTREQUEST']._serialized_start=662
-  _globals['_READBLOBPARTREQUEST']._serialized_end=780
-  _globals['_READBLOBPARTRESPONSE']._serialized_start=782
-  _globals['_READBLOBPARTRESPONSE']._serialized_end=818
-  _globals['_NAMEBLOBREQUEST']._serialized_start=821
-  _globals['_NAMEBLOBREQUEST']._serialized_end=961
-  _globals['_NAMEBLOBRESPONSE']._serialized_start=963
-  _globals['_NAMEBLOBRESPONSE']._serialized_end=981
-  _globals['_LISTBLOBSREQUEST']._serialized_start=984
-  _globals['_LISTBLOBSREQUEST']._serialized_end=1122
-  _globals['_NAMEDBLOB']._serialized_start=1124
-  _globals['_NAMEDBLOB']._serialized_end=1168
-  _globals['_LISTBLOBSRESPONSE']._serialized_start=1170
-  _globals['_LISTBLOBSRESPONSE']._serialized_end=1254
-  _globals['_LISTSTOREDBLOBSREQUEST']._serialized_start=1256
-  _globals['_LISTSTOREDBLOBSREQUEST']._serialized_end=1311
-  _globals['_LISTSTOREDBLOBSRESPONSE']._serialized_start=1313
-  _globals['_LISTSTOREDBLOBSRESPONSE']._serialized_end=1414
-  _globals['_BLOBHOLDER']._serialized_start=1416
-  _globals['_BLOBHOLDER']._serialized_end=1523
-  _globals['_BLOBHEAD']._serialized_start=1526
-  _globals['_BLOBHEAD']._serialized_end=1674
-  _globals['_BLOBCHUNK']._serialized_start=1676
-  _globals['_BLOBCHUNK']._serialized_end=1757
-  _globals['_BLOBUSAGE']._serialized_start=1759
-  _globals['_BLOBUSAGE']._serialized_end=1809
-  _globals['_BLOBSERVICE']._serialized_start=1812
-  _globals['_BLOBSERVICE']._serialized_end=2491
+  _globals['_FINISHBLOBREQUEST']._serialized_start=518
+  _globals['_FINISHBLOBREQUEST']._serialized_end=655
+  _globals['_FINISHBLOBRESPONSE']._serialized_start=657
+  _globals['_FINISHBLOBRESPONSE']._serialized_end=677
+  _globals['_READBLOBPARTREQUEST']._serialized_start=679
+  _globals['_READBLOBPARTREQUEST']._serialized_end=797
+  _globals['_READBLOBPARTRESPONSE']._serialized_start=799
+  _globals['_READBLOBPARTRESPONSE']._serialized_end=835
+  _globals['_NAMEBLOBREQUEST']._serialized_start=838
+  _globals['_NAMEBLOBREQUEST']._serialized_end=978
+  _globals['_NAMEBLOBRESPONSE']._serialized_start=980
+  _globals['_NAMEBLOBRESPONSE']._serialized_end=998
+  _globals['_LISTBLOBSREQUEST']._serialized_start=1001
+  _globals['_LISTBLOBSREQUEST']._serialized_end=1139
+  _globals['_NAMEDBLOB']._serialized_start=1141
+  _globals['_NAMEDBLOB']._serialized_end=1185
+  _globals['_LISTBLOBSRESPONSE']._serialized_start=1187
+  _globals['_LISTBLOBSRESPONSE']._serialized_end=1271
+  _globals['_LISTSTOREDBLOBSREQUEST']._serialized_start=1273
+  _globals['_LISTSTOREDBLOBSREQUEST']._serialized_end=1328
+  _globals['_LISTSTOREDBLOBSRESPONSE']._serialized_start=1330
+  _globals['_LISTSTOREDBLOBSRESPONSE']._serialized_end=1431
+  _globals['_BLOBHOLDER']._serialized_start=1433
+  _globals['_BLOBHOLDER']._serialized_end=1540
+  _globals['_BLOBHEAD']._serialized_start=1543
+  _globals['_BLOBHEAD']._serialized_end=1707
+  _globals['_BLOBCHUNK']._serialized_start=1709
+  _globals['_BLOBCHUNK']._serialized_end=1790
+  _globals['_BLOBUSAGE']._serialized_start=1792
+  _globals['_BLOBUSAGE']._serialized_end=1842
+  _globals['_BLOBSERVICE']._serialized_start=1845
+  _globals['_BLOBSERVICE']._serialized_end=2524
 # @@protoc_insertion_point(module_scope)

@@ -161,6 +161,7 @@ class FinishBlobRequest(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     CREDENTIAL_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    LINKS_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """See OpenBlobRequest."""
     id: _builtins.str
@@ -171,6 +172,10 @@ class FinishBlobRequest(_message.Message):
     def credential(self) -> _task_pb2.TaskCredential:
         """See BlobService."""
 
+    @_builtins.property
+    def links(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The references of up to 4,096 complete blobs of the same user, which have no links. They last as long as this one."""
+
     def __init__(
         self,
         *,
@@ -178,10 +183,11 @@ class FinishBlobRequest(_message.Message):
         id: _builtins.str = ...,
         credential: _task_pb2.TaskCredential | None = ...,
         size_bytes: _builtins.int = ...,
+        links: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "id", b"id", "size_bytes", b"size_bytes", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "id", b"id", "links", b"links", "size_bytes", b"size_bytes", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -528,6 +534,7 @@ class BlobHead(_message.Message):
     CHANGED_UNIX_MS_FIELD_NUMBER: _builtins.int
     IS_MARKED_FIELD_NUMBER: _builtins.int
     IS_DELETED_FIELD_NUMBER: _builtins.int
+    LINKS_FIELD_NUMBER: _builtins.int
     parts: _builtins.int
     """Parts stored."""
     parts_end: _builtins.int
@@ -540,6 +547,10 @@ class BlobHead(_message.Message):
     """The collector found no holder. It can be read and opened, but no key can begin to refer to it."""
     is_deleted: _builtins.bool
     """Its parts are being deleted."""
+    @_builtins.property
+    def links(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """See FinishBlobRequest."""
+
     def __init__(
         self,
         *,
@@ -549,10 +560,11 @@ class BlobHead(_message.Message):
         changed_unix_ms: _builtins.int = ...,
         is_marked: _builtins.bool = ...,
         is_deleted: _builtins.bool = ...,
+        links: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "changed_unix_ms", b"changed_unix_ms", "is_deleted", b"is_deleted", "is_marked", b"is_marked", "parts", b"parts", "parts_end", b"parts_end", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes", "changed_unix_ms", b"changed_unix_ms", "is_deleted", b"is_deleted", "is_marked", b"is_marked", "links", b"links", "parts", b"parts", "parts_end", b"parts_end", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__size_bytes: _TypeAlias = _typing.Literal["size_bytes"]  # noqa: Y015
     _WhichOneofArgType__size_bytes: _TypeAlias = _typing.Literal["_size_bytes", b"_size_bytes"]  # noqa: Y015

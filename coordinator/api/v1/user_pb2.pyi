@@ -246,6 +246,7 @@ class ExportUserResponse(_message.Message):
     LOG_KEY_FIELD_NUMBER: _builtins.int
     LOG_FIELD_NUMBER: _builtins.int
     SCHEDULES_FIELD_NUMBER: _builtins.int
+    WORKSPACE_FIELD_NUMBER: _builtins.int
     log_key: _builtins.str
     """The key of `log`."""
     @_builtins.property
@@ -260,6 +261,10 @@ class ExportUserResponse(_message.Message):
     def schedules(self) -> _containers.MessageMap[_builtins.str, _schedule_pb2.ScheduleDefinition]:
         """Definitions by name."""
 
+    @_builtins.property
+    def workspace(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The reference of the workspace, followed by those that it links to."""
+
     def __init__(
         self,
         *,
@@ -267,10 +272,11 @@ class ExportUserResponse(_message.Message):
         log_key: _builtins.str = ...,
         log: _state_pb2.LogPage | None = ...,
         schedules: _abc.Mapping[_builtins.str, _schedule_pb2.ScheduleDefinition] | None = ...,
+        workspace: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["log", b"log"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "log", b"log", "log_key", b"log_key", "schedules", b"schedules"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "log", b"log", "log_key", b"log_key", "schedules", b"schedules", "workspace", b"workspace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -22,7 +22,7 @@ from coordinator.common.config.environment import (
 from coordinator.common.config.reader import Reader
 from coordinator.common.config.rules import check_daemons
 from coordinator.common.config.schema import Table, format_table, list_options, to_table
-from coordinator.common.config.sdk import BrowserSettings, CacheSettings, LlmSettings
+from coordinator.common.config.sdk import BrowserSettings, CacheSettings, LlmSettings, WorkspaceSettings
 from coordinator.common.config.settings import (
     ClusterConfig,
     ConsulSettings,
@@ -149,6 +149,7 @@ def shared_digest(config: ClusterConfig) -> str:
         llm=LlmSettings(),
         cache=CacheSettings(),
         browser=BrowserSettings(),
+        workspace=WorkspaceSettings(),
         logging=LoggingSettings(),
         provisioner=ClusterConfig().provisioner,
         provisioners=(),

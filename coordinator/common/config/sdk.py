@@ -86,6 +86,18 @@ class BrowserSettings:
 
 
 @dataclass(frozen=True, slots=True)
+class WorkspaceSettings:
+    """The directory that ctx.workspace() keeps for each user."""
+
+    bytes_max: Annotated[int, Range(1, 1 << 32)] = 536_870_912
+    """Total size of one user's files, before compression. Keep it below a third of blobs.user_bytes_max."""
+    files_max: Annotated[int, Range(1, 1_000_000)] = 50_000
+    """Files, directories and links of one user."""
+    cache_bytes_max: Annotated[int, Range(0, 1 << 44)] = 2_147_483_648
+    """Size of the local copies that each handler process keeps between tasks. Each file counts 16 KiB more."""
+
+
+@dataclass(frozen=True, slots=True)
 class PriceSettings:
     """The price of one model, in US dollars per million tokens. It overrides the table of the genai-prices package."""
 

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 
 from coordinator.common.config.addresses import check_address
 from coordinator.common.config.diagnostics import Report
-from coordinator.common.config.sdk import BrowserSettings, CacheSettings, LlmSettings
+from coordinator.common.config.sdk import BrowserSettings, CacheSettings, LlmSettings, WorkspaceSettings
 from coordinator.common.config.toml import KeyPath
 from coordinator.common.model.options import (
     DAY_S,
@@ -378,6 +378,7 @@ class ClusterConfig:
     scaling: ScalingSettings = field(default_factory=ScalingSettings)
     cache: CacheSettings = field(default_factory=CacheSettings)
     browser: BrowserSettings = field(default_factory=BrowserSettings)
+    workspace: WorkspaceSettings = field(default_factory=WorkspaceSettings)
     health: HealthSettings = field(default_factory=HealthSettings)
     monitoring: MonitoringSettings = field(default_factory=MonitoringSettings)
     logging: LoggingSettings = field(default_factory=LoggingSettings)

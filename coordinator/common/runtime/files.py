@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import secrets
 import shutil
 import sys
 from pathlib import Path
@@ -14,6 +15,7 @@ if sys.platform == "win32":
 
 SYNC_BYTES = 1 << 20
 """Large files are synced in pieces of this size, so that a log's fsync never queues behind many dirty pages."""
+_DEEP_PATH_CHARS = 500
 PRIVATE_FILE_MODE = 0o600
 PRIVATE_DIRECTORY_MODE = 0o700
 """Data files hold job environments, run output and user state, so only their owner may read them."""
@@ -99,7 +101,14 @@ def remove_tree(path: str | Path) -> None:
             if not os.path.islink(directory):
                 os.chmod(directory, 0o700)
                 for entry in list(os.scandir(directory)):
-                    pending.append(entry.path) if entry.is_dir(follow_symlinks=False) else os.unlink(entry)
+                    if not entry.is_dir(follow_symlinks=False):
+                        os.unlink(entry)
+                    elif len(entry.path) - len(pending[0]) < _DEEP_PATH_CHARS:
+                        pending.append(entry.path)
+                    else:  # The system refuses paths that are much longer.
+                        os.chmod(entry, 0o700)
+                        os.rename(entry, shorter := os.path.join(pending[0], secrets.token_hex(8)))
+                        pending.append(shorter)
     for directory in reversed(pending):
         with contextlib.suppress(OSError):
             os.rmdir(directory)

@@ -22,6 +22,10 @@ VALUE_BYTES_MAX = 44 << 20
 NAME_PREFIX = f"{SYSTEM_PREFIX}blobs/"
 """A named blob is a hidden state key whose value is a reference."""
 NAME_BYTES_MAX = 400
+WORKSPACE_KEY = f"{SYSTEM_PREFIX}files/root"
+"""The hidden state key that refers to the user's workspace."""
+LINKS_MAX = 4096
+"""The blobs that one blob can keep."""
 REFERENCE_CHARS_MAX = 64
 
 _REFERENCE = r"<blob ([0-9a-f]{32}), (0|[1-9][0-9]{0,15}) bytes>"
@@ -69,6 +73,11 @@ def check_value_size(size_bytes: int, what: str, bytes_max: int = VALUE_BYTES_MA
         raise PayloadTooLarge(
             f"{what} has {size_bytes} bytes, over the limit of {bytes_max}; store it as a blob and pass its name"
         )
+
+
+def is_file_key(key: str) -> bool:
+    """Return whether a hidden key belongs to a named blob or the workspace, which a task changes like its state."""
+    return key.startswith(NAME_PREFIX) or key == WORKSPACE_KEY
 
 
 def name_key(name: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -57,9 +57,10 @@ class RemoteBlobs:
         """Store a compressed part."""
         await self.call("WriteBlobPart", blob_pb2.WriteBlobPartRequest(id=blob_id, index=index, data=data))
 
-    async def finish(self, reference: Reference) -> None:
-        """Complete an upload."""
-        await self.call("FinishBlob", blob_pb2.FinishBlobRequest(id=reference.id, size_bytes=reference.size_bytes))
+    async def finish(self, reference: Reference, links: Iterable[str] = ()) -> None:
+        """Complete an upload. It keeps the blobs whose references are in `links`."""
+        request = blob_pb2.FinishBlobRequest(id=reference.id, size_bytes=reference.size_bytes, links=links)
+        await self.call("FinishBlob", request)
 
     async def read_part(self, blob_id: str, index: int) -> bytes:
         """Return a compressed part."""

@@ -108,15 +108,17 @@ async def drain(source: Source) -> None:
         pass
 
 
-async def download(store: BlobStore, reference: Reference) -> AsyncGenerator[bytes, None]:
-    """Yield a blob's content. Raises CorruptData, or Refused if it no longer exists."""
+async def download(
+    store: BlobStore, reference: Reference, indexes: Iterable[int] | None = None
+) -> AsyncGenerator[bytes, None]:
+    """Yield a blob's content, or some of its parts. Raises CorruptData, or Refused if it no longer exists."""
 
     async def read(index: int) -> bytes:
         return await in_bulk_thread(decompress, reference, index, await store.read_part(reference.id, index))
 
     reads = deque[asyncio.Task[bytes]]()
     with _window(reads) as window:
-        for index in range(reference.parts):
+        for index in range(reference.parts) if indexes is None else indexes:
             reads.append(asyncio.create_task(read(index)))
             if len(reads) == window:
                 yield await reads.popleft()

@@ -15,6 +15,7 @@ from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 from coordinator.common.rpc.locator import StrPath
 from coordinator.features.blobs.client import AsyncBlobsClient
+from coordinator.features.blobs.reference import WORKSPACE_KEY
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.usage import UsageTotal
 from coordinator.features.schedules.client import AsyncSchedulesClient
@@ -46,6 +47,7 @@ class AsyncUsersClient(Namespace):
             state_bytes=about.bytes,
             blobs=len(await blobs.list(user)),
             blob_bytes=(await blobs.usage(user)).used_bytes,
+            has_workspace=bool(await read_hidden(connection, user, WORKSPACE_KEY)),
             schedules=len(schedules),
             paused_schedules=sum(each.state == "paused" for each in schedules),
             tasks=dict(sorted(Counter(state_name(task.state) for task in page.tasks).items())),

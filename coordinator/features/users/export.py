@@ -53,7 +53,9 @@ async def _write(connection: Connection, user: str, path: Path) -> Contents:
                     is_empty = False
                 await asyncio.to_thread(writer.write, records)
         if is_empty:
-            raise Refused(RefusalReason.NOT_FOUND, f"user {user!r} has no state, schedules or blobs; check the id")
+            raise Refused(
+                RefusalReason.NOT_FOUND, f"user {user!r} has no state, schedules, blobs or workspace; check the id"
+            )
         await asyncio.to_thread(writer.finish)
     finally:
         await asyncio.to_thread(writer.close)
@@ -75,6 +77,12 @@ async def _records(connection: Connection, user: str) -> AsyncGenerator[list[Rec
                 name = item.key.removeprefix(NAME_PREFIX)
                 holder = {"type": "large", "key": name} if name == item.key else {"type": "blob", "name": name}
                 holders.setdefault(reference, []).append(holder | {"reference": str(reference)})
+            if references := [found for each in batch.workspace if (found := parse_reference(each))]:
+                root, *packs = references
+                for pack in packs:
+                    holders.setdefault(pack, []).append({"type": "pack", "reference": str(pack)})
+                workspace = {"type": "workspace", "reference": str(root), "packs": list(map(str, packs))}
+                holders.setdefault(root, []).append(workspace)
             if batch.log_key:
                 values = list(map(encode_data, batch.log.values))
                 records.append({"type": "log", "key": batch.log_key, "start": batch.log.start, "values": values})

@@ -7,6 +7,8 @@
     {"type": "part", "id": ID, "index": I, "data": DATA}                     one zstd-compressed part of a blob
     {"type": "large", "key": K, "reference": R}                              a large value, after its parts
     {"type": "blob", "name": N, "reference": R}                              a named blob, after its parts
+    {"type": "pack", "reference": R}                                         chunks of the workspace, after its parts
+    {"type": "workspace", "reference": R, "packs": [R, ...]}                 its root, after its parts and packs
     {"type": "usage", "day": D, "task": T, "model": M, "calls": N, ...}      a UsageTotal; not imported
     {"type": "end"}
 

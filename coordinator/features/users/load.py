@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,7 +16,7 @@ from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFI
 from coordinator.common.model.logs import WRITE_ENTRIES_MAX, check_count
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.masters import new_request_id
-from coordinator.features.blobs.reference import Reference, name_key, parse_reference
+from coordinator.features.blobs.reference import WORKSPACE_KEY, Reference, name_key, parse_reference
 from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.schedules.model import check_definition, check_name
 from coordinator.features.schedules.rate import check_rate, runs_per_minute
@@ -33,7 +33,12 @@ class _Part(NamedTuple):
     data: bytes
 
 
-_Step = list[Mutation] | _Part | Reference
+class _Finish(NamedTuple):
+    reference: Reference
+    links: Sequence[str] = ()
+
+
+_Step = list[Mutation] | _Part | _Finish
 """A write, a part to upload, or a blob to finish."""
 
 
@@ -69,9 +74,9 @@ async def load(connection: Connection, path: Path, user: str, generation: int) -
         if isinstance(step, _Part):
             await open_blob(step.blob_id)
             await blobs.write_part(*step)
-        elif isinstance(step, Reference):
-            await open_blob(step.id)
-            await blobs.finish(step)
+        elif isinstance(step, _Finish):
+            await open_blob(step.reference.id)
+            await blobs.finish(*step)
         else:
             await write(*step)
     await write(Mutation(key=IMPORT_KEY, delete=True))
@@ -121,15 +126,25 @@ def _steps_of(record: Record, log_ends: dict[str, int]) -> Iterator[_Step]:
         case "part":
             yield _Part(record["id"], check_count("index", record["index"]), decode_data(record["data"]))
         case "large" | "blob" as kind:
-            if (reference := parse_reference(record["reference"])) is None:
-                raise ValueError("invalid reference")
-            yield reference
+            yield _Finish(reference := _reference(record["reference"]))
             key = name_key(record["name"]) if kind == "blob" else _visible(record["key"])
             yield [Mutation(key=key, put=str(reference).encode())]
+        case "pack":
+            yield _Finish(_reference(record["reference"]))
+        case "workspace":
+            reference = _reference(record["reference"])
+            yield _Finish(reference, [str(_reference(each)) for each in record["packs"]])
+            yield [Mutation(key=WORKSPACE_KEY, put=str(reference).encode())]
         case "usage":
             pass  # The money was spent once, and the copy did not spend it.
         case kind:
             raise ValueError(f"unknown record type {kind!r}")
+
+
+def _reference(text: str) -> Reference:
+    if (reference := parse_reference(text)) is None:
+        raise ValueError("invalid reference")
+    return reference
 
 
 def _visible(key: str) -> str:

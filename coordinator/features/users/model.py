@@ -25,6 +25,7 @@ class UserSummary:
     """Named blobs."""
     blob_bytes: int
     """Includes large values, and blobs that await collection."""
+    has_workspace: bool
     schedules: int
     paused_schedules: int
     tasks: dict[str, int]
@@ -41,7 +42,7 @@ class UserSummary:
     @property
     def exists(self) -> bool:
         """Whether the user has any data or tasks."""
-        return bool(self.keys or self.blobs or self.schedules or self.tasks or self.unfinished)
+        return bool(self.keys or self.blobs or self.has_workspace or self.schedules or self.tasks or self.unfinished)
 
 
 @dataclass
@@ -52,6 +53,8 @@ class Contents:
     log_entries: int = 0
     schedules: int = 0
     blobs: int = 0
+    workspaces: int = 0
+    """0 or 1."""
 
     def add(self, record: Record) -> None:
         """Count a record."""
@@ -59,3 +62,4 @@ class Contents:
         self.log_entries += len(record.get("values", ()))
         self.schedules += record["type"] == "schedule"
         self.blobs += record["type"] == "blob"
+        self.workspaces += record["type"] == "workspace"

@@ -17,6 +17,8 @@ class MemoryBlobs:
 
     def __init__(self) -> None:
         self.named: defaultdict[str, dict[str, bytes]] = defaultdict(dict)
+        self.workspaces: dict[str, str | None] = {}
+        """The value of `WORKSPACE_KEY`, by user."""
         self._parts: dict[tuple[str, int], bytes] = {}
         self._complete: set[str] = set()
 

@@ -1,7 +1,8 @@
 """Match the calls of an attempt with the task's journal, and record new ones.
 
 A step's path is the path of its enclosing step, its digest, and its occurrence among equal calls. The key of its entry
-is a JSON array: the path, whether the handler's own asyncio task made the call, and the ranges of its output.
+is a JSON array: the path, whether the handler's own asyncio task made the call, the ranges of its output, and
+its `FileChanges` if it has any.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple, NoReturn, cast
@@ -37,7 +38,8 @@ from worker_agent.sdk.payloads import ResultType
 from worker_agent.sdk.replay.codec import Codec
 from worker_agent.sdk.replay.committed import Committed, outline
 from worker_agent.sdk.replay.failures import restore_failure, store_failure
-from worker_agent.sdk.replay.identity import Identity, digest
+from worker_agent.sdk.replay.files import FileChanges, StepFiles
+from worker_agent.sdk.replay.identity import Identity, current_paths, digest, without_paths
 from worker_agent.sdk.replay.kept import KeptValues
 from worker_agent.sdk.replay.order import CompletionOrder
 from worker_agent.sdk.replay.output import Output, Position, to_ranges
@@ -74,6 +76,7 @@ class _Recorded(NamedTuple):
     output: list[list[int]]
     saved_s: float
     """The total duration of the entries up to this one, which a replay does not spend."""
+    files: list[Any]
 
 
 @dataclass(eq=False)
@@ -122,6 +125,7 @@ class Replay:
         """How many effects another attempt would repeat: running and failed steps, and those outside steps."""
         self.reads = Reads()
         self.waits = Waits(self, runtime)
+        self.files = StepFiles(self._fail)
         self.unsent: list[JournalEntry] = []
         """Entries of the step log that go with the next write."""
         self.is_closed = False
@@ -233,6 +237,10 @@ class Replay:
         """Let the current branch read the state again, although there has been no commit point."""
         self._views[current_caller()] = tag
 
+    def keep_for_replays(self, size_bytes: int) -> None:
+        """Count stored data that the handler has replaced, but that its replays still need."""
+        self._kept.add_bytes(size_bytes)
+
     def note_unrecorded_input(self) -> None:
         """Allow this attempt to differ from earlier ones, because it used something that the journal does not hold."""
         self._may_differ = True
@@ -279,17 +287,27 @@ class Replay:
         function: Callable[[], Awaitable[Any]],
         result_type: ResultType,
         has_effect: bool = True,
+        *,
+        may_change_files: bool = False,
     ) -> Any:
-        """Return a call's recorded result or raise its recorded failure. If there is neither, run and record it."""
+        """Return a call's recorded result or raise its recorded failure. If there is neither, run and record it.
+
+        Pass `may_change_files` if the function runs the app's code, which may write to an open workspace.
+        """
         self.waits.touch()
         self.waits.open_steps += 1
         try:
-            return await self._step(identity, function, result_type, has_effect)
+            return await self._step(identity, function, result_type, has_effect, may_change_files)
         finally:
             self.waits.open_steps -= 1
 
     async def _step(
-        self, identity: Identity, function: Callable[[], Awaitable[Any]], result_type: ResultType, has_effect: bool
+        self,
+        identity: Identity,
+        function: Callable[[], Awaitable[Any]],
+        result_type: ResultType,
+        has_effect: bool,
+        may_change_files: bool,
     ) -> Any:
         scope, caller = self._scope, current_caller()
         if identity.is_opaque and scope.opaque_callers.setdefault(identity.digest, caller) is not caller:
@@ -312,6 +330,7 @@ class Replay:
                 self._views, self._default_view = {}, path
             failure = restore_failure(value) if entry.kind == "failure" else None
             if failure is not None or entry.kind == "step":
+                await self.files.replay(entry.name, recorded.files)
                 originals = [index for start, stop in recorded.output for index in range(start, stop)]
                 self._output.replay_step(self._position(), originals)
                 self._add_output(originals)
@@ -321,7 +340,11 @@ class Replay:
                     raise failure
                 return value
             # The handler cancelled this call and went on, as after a timeout. Let it do so again.
-            await asyncio.sleep(recorded.saved_s + CANCELLATION_MARGIN_S)
+            try:
+                await asyncio.sleep(recorded.saved_s + CANCELLATION_MARGIN_S)
+            except asyncio.CancelledError:
+                await self.files.replay(entry.name, recorded.files)
+                raise
         else:
             if self.reads.is_behind and scope is self._root and identity.digest in self._drawn:
                 self._fail(
@@ -335,7 +358,7 @@ class Replay:
                 self._check_determinism(identity.name)
         step = _Scope(caller, scope, identity.name, path, step=path)
         self._effects += has_effect
-        value = await self._execute(step, survived, function, result_type)
+        value = await self._execute(step, survived, function, result_type, may_change_files)
         self._effects -= has_effect
         return value
 
@@ -543,6 +566,8 @@ class Replay:
         async def load() -> None:
             nonlocal value
             entry = await self.loaded(recorded.entry)
+            if self.files.paths:
+                entry = replace(entry, value=self.files.with_path(entry.value))
             value = await self._decode(entry, result_type) if entry.kind == "step" else entry.value
 
         await self._orders[scope.path].wait(recorded.number, load)
@@ -554,13 +579,16 @@ class Replay:
         survived: Survived,
         function: Callable[[], Awaitable[Any]],
         result_type: ResultType,
+        may_change_files: bool,
     ) -> Any:
         self._may_differ = True
+        files: list[FileChanges] = []
         self._output.restart_step(step.path)
         started_unix_ms, scope = time.time_ns() // 1_000_000, self._scope
 
         def entry(kind: Literal["step", "failure"], value: str) -> JournalEntry:
-            key = json.dumps([step.path, step.owner is self._root.owner, to_ranges(step.output)], separators=(",", ":"))
+            fields = [step.path, step.owner is self._root.owner, to_ranges(step.output), *files]
+            key = json.dumps(fields, separators=(",", ":"))
             return JournalEntry(kind, key, step.name, value, started_unix_ms, time.time_ns() // 1_000_000)
 
         try:
@@ -568,14 +596,15 @@ class Replay:
             self.now_ms = await self._required(self._runtime.call(StartStep(self.changes.frees_space)))
             with self._enter(step):
                 try:
-                    value = await function()
+                    async with self.files.step(files) if may_change_files else nullcontext():
+                        value = await function()
                 except Exception:
                     self.check()
                     raise
                 self.check()
             what = f"the result of step {step.name!r}"
             text, value = await self.codec.run(result_type.store, value, what, VALUE_BYTES_MAX)
-            if is_large(text, ROW_INLINE_BYTES_MAX):
+            if is_large(text := without_paths(text), ROW_INLINE_BYTES_MAX):
                 text = await self._required(store_value(TaskBlobs(self._runtime), text))
                 self._kept.add_step(text)
         except (Exception, asyncio.CancelledError) as error:
@@ -592,7 +621,7 @@ class Replay:
     def _enter(self, scope: _Scope) -> Iterator[None]:
         self._entered.add(scope.path)
         self._position()
-        scope_token = _current.set((self, scope))
+        scope_token, paths_token = _current.set((self, scope)), current_paths.set(self.files.paths)
         throttles_token = current_throttles.set(tuple(each.throttles for each in scope.chain()))
         try:
             yield
@@ -601,6 +630,7 @@ class Replay:
             raise
         finally:
             current_throttles.reset(throttles_token)
+            current_paths.reset(paths_token)
             _current.reset(scope_token)
 
     def _check_repetition(self, name: str) -> None:
@@ -686,9 +716,9 @@ class Replay:
             self._recorded_reads[entry.key].add(json.loads(entry.value))
         elif entry.kind in ("step", "failure"):
             self._saved_s += max(0, entry.finished_unix_ms - entry.started_unix_ms) / 1000
-            path, is_main, output = json.loads(entry.key)
+            path, is_main, output, *files = json.loads(entry.key)
             self._kept.add_step(entry.value)
-            self._unused[path] = _Recorded(entry, number, output, self._saved_s)
+            self._unused[path] = _Recorded(entry, number, output, self._saved_s, files)
             if entry.kind == "step":
                 self._last_step = path
             if is_main and path.count("/") == 1:

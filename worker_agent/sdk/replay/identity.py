@@ -6,6 +6,7 @@ import hashlib
 import inspect
 import json
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
 from functools import partial
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -14,6 +15,10 @@ from coordinator.features.tasks.pacing import dumps
 from coordinator.features.tasks.payloads import to_plain
 
 _ENCODER = json.JSONEncoder(sort_keys=True)
+PATH_STAND_IN = "/workspace-5f0c7e1ab94d"
+"""Replaces the path of the workspace in digests and recorded results, because it differs in every attempt."""
+
+current_paths: ContextVar[Sequence[str]] = ContextVar("workspace_paths", default=())
 
 
 class Identity(NamedTuple):
@@ -30,7 +35,14 @@ class Identity(NamedTuple):
 
 def digest(value: object) -> str:
     """Return a hash of a JSON value that ignores the order of keys."""
-    return hashlib.blake2b(dumps(_ENCODER, value).encode(), digest_size=16).hexdigest()
+    return hashlib.blake2b(without_paths(dumps(_ENCODER, value)).encode(), digest_size=16).hexdigest()
+
+
+def without_paths(text: str) -> str:
+    """Return JSON text with `PATH_STAND_IN` in place of the paths of the current attempt's workspace."""
+    for path in current_paths.get():
+        text = text.replace(path, PATH_STAND_IN)
+    return text
 
 
 def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Identity:

@@ -31,6 +31,10 @@ class KeptValues:
         if reference := parse_reference(stored):
             self._bytes += reference.size_bytes
 
+    def add_bytes(self, size_bytes: int) -> None:
+        """Count blobs that the task has replaced, but still holds."""
+        self._bytes += size_bytes
+
     def add_segment(self, answers: Mapping[str, str | None], writes: Mapping[str, str | None]) -> None:
         """Count the values that were replaced up to a commit point."""
         for question, text in answers.items():

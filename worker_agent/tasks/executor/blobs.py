@@ -49,8 +49,8 @@ class AttemptBlobs:
             case WriteBlobPart(_, blob_id, index, data):
                 await _retry(partial(store.write_part, blob_id, index, base64.b64decode(data)))
                 return request.respond(None)
-            case FinishBlob(_, blob_id, size_bytes):
-                await _retry(partial(store.finish, Reference(blob_id, size_bytes)))
+            case FinishBlob(_, blob_id, size_bytes, links):
+                await _retry(partial(store.finish, Reference(blob_id, size_bytes), links))
                 return request.respond(None)
             case ReadBlobPart(_, blob_id, index):
                 part = await _retry(partial(store.read_part, blob_id, index))

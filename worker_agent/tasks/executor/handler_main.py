@@ -121,6 +121,8 @@ class _Service:
     def _load(self, settings: SdkSettings) -> tuple[str, dict[str, tuple[int, int]]]:
         if isinstance(app := self._app, ConfigError):
             raise app
+        if memory.CONFINED_VARIABLE in os.environ:
+            settings = replace(settings, private_directory=os.environ["TMPDIR"])
         self._runner = Runner(app, settings)
         tasks = [handler.definition for handler in app.handlers.values()]
         self._pools = {task.name: task.pool for task in tasks}

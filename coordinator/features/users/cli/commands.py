@@ -22,11 +22,12 @@ def summary_text(found: UserSummary) -> str:
     tasks = ", ".join(f"{count:,} {state}" for state, count in found.tasks.items()) or "none"
     used = found.usage
     tokens, cost = used.input_tokens + used.output_tokens, money(used.cost_usd, used.unpriced_calls)
+    workspace = " and the workspace" * found.has_workspace
     rows = [
         ("user", escape(found.user)),
         ("shard", str(found.shard_id)),
         ("state", f"{found.keys:,} keys, {size(found.state_bytes)}"),
-        ("blobs", f"{found.blobs:,} named, {size(found.blob_bytes)} with large values"),
+        ("blobs", f"{found.blobs:,} named, {size(found.blob_bytes)} with large values{workspace}"),
         ("schedules", f"{found.schedules} ({found.paused_schedules} paused)"),
         ("tasks", tasks + " among the latest" * found.has_more_tasks),
         ("model calls", f"{used.calls:,}, with {tokens:,} tokens, cost {cost}" if used.calls else "none"),

@@ -254,3 +254,38 @@ async def test_a_source_that_fails_leaves_the_old_blob() -> None:
     tester = AppTester(own)
     tester.blobs["ann"]["a"] = b"old"
     assert await tester.run("download", user="ann") == 3
+
+
+async def link(world: World, *links: Reference) -> Reference:
+    blob_id, _ = await world.open("")
+    await world.rows.finish("ann", reference := Reference(blob_id, 0), links)
+    return reference
+
+
+async def test_a_blob_lasts_as_long_as_one_that_links_to_it(world: World) -> None:
+    kept, dropped = await transfer.upload(world, DATA), await transfer.upload(world, b"old")
+    await world.refer(await link(world, kept, dropped))
+    await world.collect(5)
+    assert await transfer.download_value(world, dropped) == b"old"
+    await world.refer(await link(world, kept))
+    await world.collect(5)
+    assert await transfer.download_value(world, kept) == DATA
+    with pytest.raises(Refused):
+        await link(world, dropped)
+    await world.refer(None)
+    await world.collect(4)
+    assert await world.is_empty()
+
+
+@pytest.mark.parametrize("passes", range(5))
+async def test_a_blob_that_can_still_be_opened_has_all_its_links(world: World, passes: int) -> None:
+    root = await link(world, pack := await transfer.upload(world, DATA))
+    await world.collect(passes)
+    try:
+        await world.rows.open("ann", root.id, None, root.size_bytes)
+    except Refused:
+        assert passes > 1
+        return
+    await world.refer(await link(world, pack))
+    await world.collect(6)
+    assert await transfer.download_value(world, pack) == DATA

@@ -1,0 +1,1 @@
+"""`ctx.workspace()`: a directory that lasts from turn to turn. See README.md."""

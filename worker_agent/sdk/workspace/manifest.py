@@ -1,0 +1,199 @@
+"""The stored form of a workspace. Pure.
+
+Files are cut into *chunks*, which are named by their hash. A snapshot writes its new chunks one after another into
+*packs*, which are blobs. The list of all files and chunks is cut into *pages* at places that depend only on the nearby
+names, and pages are stored like chunks. The *root* is a small blob that lists the pages and links to the packs.
+
+Stored data can come from an imported file, so decoding checks that no path or link leaves the directory.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import posixpath
+import zlib
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, Literal, NamedTuple
+
+from coordinator.common.model.errors import CorruptData
+from coordinator.features.blobs.reference import PART_BYTES, Reference, parse_reference
+
+CHUNK_BYTES = 64 << 10
+PACK_BYTES = 8 << 20
+SMALL_PACKS_MAX = 32
+"""With more packs that are under a quarter full, the smallest are merged."""
+PAGE_LINES_MIN, PAGE_LINES_MEAN, PAGE_LINES_MAX = 16, 128, 1024
+
+
+class Entry(NamedTuple):
+    """A file, directory or symbolic link."""
+
+    kind: Literal["file", "directory", "link"]
+    mode: int = 0
+    modified_ns: int = 0
+    size_bytes: int = 0
+    target: str = ""
+    chunks: tuple[str, ...] = ()
+
+
+class Place(NamedTuple):
+    """Where a chunk or a page is stored."""
+
+    pack: str
+    offset: int
+    size_bytes: int
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """One version of a workspace. The default is that of a new user."""
+
+    root: str = ""
+    """The reference of its root."""
+    entries: dict[str, Entry] = field(default_factory=dict)
+    """By relative path."""
+    places: dict[str, Place] = field(default_factory=dict)
+    """By the hash of a chunk or page."""
+    packs: dict[str, Reference] = field(default_factory=dict)
+    pages: dict[str, bytes] = field(default_factory=dict)
+
+    @cached_property
+    def size_bytes(self) -> int:
+        """The total size of its files."""
+        return sum(entry.size_bytes for entry in self.entries.values())
+
+
+def chunk_hash(data: bytes) -> str:
+    """Return the name of a chunk or page."""
+    return hashlib.sha256(data).hexdigest()[:32]
+
+
+def ancestors(path: str) -> Iterator[str]:
+    """Yield the directories above a relative path, innermost first."""
+    while path := path.rpartition("/")[0]:
+        yield path
+
+
+def stays_inside(path: str, target: str) -> bool:
+    """Return whether a link leads to the workspace, provided that all other links do.
+
+    `..` may only come first. After a name, which could itself be a link, its meaning is unknown.
+    """
+    names = [name for name in target.split("/") if name not in ("", ".")]
+    ups = names.count("..")
+    return not posixpath.isabs(target) and ups <= path.count("/") and ".." not in names[ups:]
+
+
+def changed_paths(old: Mapping[str, Entry], new: Mapping[str, Entry]) -> set[str]:
+    """Return the paths that were added, changed or removed."""
+    return {path for path, entry in new.items() if old.get(path) != entry} | (old.keys() - new.keys())
+
+
+def find_conflict(ours: Mapping[str, Entry | None], theirs: Mapping[str, Entry | None]) -> str | None:
+    """Return a path at which two sets of changes cannot both be made. None stands for a removal."""
+    for first, second in ((ours, theirs), (theirs, ours)):
+        for path, entry in first.items():
+            if path in second and not (_is_directory(entry) and _is_directory(second[path])):
+                return path
+            if entry and any(each in second and not _is_directory(second[each]) for each in ancestors(path)):
+                return path
+    return None
+
+
+def _is_directory(entry: Entry | None) -> bool:
+    return entry is not None and entry.kind == "directory"
+
+
+def packs_to_rewrite(packs: Mapping[str, Reference], used: Iterable[Place]) -> set[str]:
+    """Return the packs whose chunks should be stored again, because they are mostly garbage or too many."""
+    live = Counter[str]()
+    for place in used:
+        if place.pack in packs:
+            live[place.pack] += place.size_bytes
+    wasteful = {name for name, size in live.items() if packs[name].size_bytes - size > max(size, PART_BYTES)}
+    small = sorted((name for name, size in live.items() if size < PACK_BYTES // 4), key=live.__getitem__)
+    return wasteful.union(small[: -SMALL_PACKS_MAX // 2] if len(small) > SMALL_PACKS_MAX else ())
+
+
+def encode_pages(entries: Mapping[str, Entry], places: Mapping[str, Place]) -> Iterator[bytes]:
+    """Yield the pages for these entries. Each entry is a line, followed by a line for each of its chunks."""
+    page: list[tuple[Any, ...]] = []
+    for path in sorted(entries):
+        entry = entries[path]
+        for name, fields in ((path, entry[:-1]), *((chunk, places[chunk]) for chunk in entry.chunks)):
+            page.append((name, *fields))
+            is_boundary = zlib.crc32(name.encode(errors="surrogateescape")) % PAGE_LINES_MEAN == 0
+            if len(page) >= (PAGE_LINES_MIN if is_boundary else PAGE_LINES_MAX):
+                yield _dump(page)
+                page = []
+    if page:
+        yield _dump(page)
+
+
+def encode_root(packs: Mapping[str, Reference], pages: Iterable[tuple[str, Place]]) -> bytes:
+    """Return the content of a root."""
+    return _dump({"format": 1, "packs": {name: str(each) for name, each in packs.items()}, "pages": list(pages)})
+
+
+def decode_root(data: bytes) -> tuple[dict[str, Reference], list[tuple[str, Place]]]:
+    """Return the arguments of `encode_root`. Raises CorruptData."""
+    with _decoding():
+        root = json.loads(data)
+        _require(root["format"] == 1, "unknown format")
+        packs = {name: reference for name, text in root["packs"].items() if (reference := parse_reference(text))}
+        _require(all(each.size_bytes <= 2 * PACK_BYTES for each in packs.values()), "oversized pack")
+        return packs, [(str(name), _place(packs, place)) for name, place in root["pages"]]
+
+
+def decode_pages(pages: Iterable[bytes], packs: Mapping[str, Reference]) -> tuple[dict[str, Entry], dict[str, Place]]:
+    """Return the arguments of `encode_pages`. Raises CorruptData."""
+    entries, places = dict[str, Entry](), dict[str, Place]()
+    lines = (line for page in pages for line in json.loads(page))
+    with _decoding():
+        for path, kind, mode, modified_ns, size_bytes, target in lines:
+            parent, slash, name = path.rpartition("/")
+            _require(name not in ("", ".", "..") and path not in entries and "\0" not in path + target, "bad path")
+            _require(not slash or _is_directory(entries.get(parent)), "a path is not in a directory")
+            _require(kind in ("file", "directory") or (kind == "link" and stays_inside(path, target)), "bad link")
+            _require(0 <= mode <= 0o777 and size_bytes >= 0, "bad mode or size")
+            chunks = []
+            for start in range(0, size_bytes, CHUNK_BYTES):
+                chunk, *place = next(lines)
+                places[chunk] = _place(packs, place)
+                _require(places[chunk].size_bytes == min(CHUNK_BYTES, size_bytes - start), "bad chunk size")
+                chunks.append(chunk)
+            entries[path] = Entry(kind, mode, int(modified_ns), size_bytes, target, tuple(chunks))
+    return entries, places
+
+
+def corrupt(reason: object) -> CorruptData:
+    """Return the error for stored data that cannot be used."""
+    return CorruptData(f"the user's stored workspace is corrupt ({reason}); import the user again, or restore a backup")
+
+
+def _place(packs: Mapping[str, Reference], fields: list[Any]) -> Place:
+    place = Place(*fields)
+    _require(0 <= place.offset < place.offset + place.size_bytes <= packs[place.pack].size_bytes, "bad place")
+    return place
+
+
+def _dump(value: object) -> bytes:
+    return json.dumps(value, separators=(",", ":")).encode()
+
+
+def _require(condition: bool, problem: str) -> None:
+    if not condition:
+        raise ValueError(problem)
+
+
+@contextmanager
+def _decoding() -> Iterator[None]:
+    try:
+        yield
+    except (ValueError, TypeError, LookupError, AttributeError, StopIteration) as error:
+        raise corrupt(error) from None
