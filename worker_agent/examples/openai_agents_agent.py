@@ -26,7 +26,7 @@ def refund(order: int) -> str:
 app = App()
 agent = Agent(
     name="support",
-    model="gpt-5-mini",
+    model="gpt-5.5",
     instructions="You help the customers of a shop. Answer briefly.",
     tools=[order_total, refund],
 )

@@ -12,7 +12,7 @@ from worker_agent.sdk.integrations.pydantic_ai import Durability, History, emit_
 
 app = App()
 agent = Agent(
-    "openai:gpt-5-mini",
+    "openai:gpt-5.5",
     name="support",
     instructions="You help the customers of a shop. Answer briefly.",
     capabilities=[Durability(event_stream_handler=emit_text)],

@@ -48,7 +48,7 @@ _STRUCTURED_OUTPUTS = (agents.ToolOutputText, agents.ToolOutputImage, agents.Too
 _USAGE = TypeAdapter(agents.Usage)
 
 
-@dataclass(frozen=True)
+@dataclass
 class _Run:
     """One call of the SDK's runner, or the part of it that is inside an agent used as a tool."""
 
@@ -57,6 +57,14 @@ class _Run:
     config: RunConfig
     is_streamed: bool
     tool_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    result: agents.RunResultStreaming | None = None
+
+    async def emit(self, text: str) -> None:
+        """Stream text, or take it back if a guardrail has tripped. The SDK lets the model finish even then."""
+        if self.result and any(each.output.tripwire_triggered for each in self.result.input_guardrail_results):
+            self.ctx._replay.retract_step()
+        elif text:
+            await self.ctx.emit(text)
 
 
 _current: ContextVar[_Run | None] = ContextVar("run", default=None)
@@ -97,8 +105,8 @@ async def run(
                 token = await draw_token(ctx, f"{agent.name}: run", digest(to_jsonable_python(input)))
                 # An earlier attempt has uploaded the trace of a part that it began.
                 traced = replace(config, tracing_disabled=config.tracing_disabled or not token.is_new)
-                with _inside(_Run(ctx, token.value, traced, stream)):
-                    result = await _call_runner(agent, start, stream, session=session, run_config=traced, **options)
+                with _inside(current := _Run(ctx, token.value, traced, stream)):
+                    result = await _call_runner(current, agent, start, session=session, run_config=traced, **options)
                 if not result.interruptions:
                     return result
                 start = result.to_state()
@@ -184,11 +192,11 @@ def _inside(current: _Run) -> Iterator[None]:
 
 
 async def _call_runner(
-    agent: Agent[Any], start: Any, stream: bool, **options: Any
+    current: _Run, agent: Agent[Any], start: Any, **options: Any
 ) -> agents.RunResult | agents.RunResultStreaming:
-    if not stream:
+    if not current.is_streamed:
         return await Runner.run(agent, start, **options)
-    result = Runner.run_streamed(agent, start, **options)
+    result = current.result = Runner.run_streamed(agent, start, **options)
     async for _ in result.stream_events():
         pass  # The model's step has emitted the text already.
     return result
@@ -244,8 +252,8 @@ class _StepModel(Model):
             kept = []
             async with aclosing(cast(Any, self._model.stream_response(*args, **kwargs))) as events:
                 async for event in events:
-                    if emits and event.type == "response.output_text.delta" and event.delta:
-                        await self._run.ctx.emit(event.delta)
+                    if emits:
+                        await self._run.emit(event.delta if event.type == "response.output_text.delta" else "")
                     if not emits or event.type == "response.completed":  # Nobody reads the events of the main run.
                         kept.append(_dump(event))
             if not any(each["type"] == "response.completed" for each in kept):

@@ -42,7 +42,7 @@ _run_token = ContextVar("run_token", default="")
 class Durability(durable.BaseDurabilityCapability[Deps]):
     """Makes an agent's model requests and tool calls steps of the running task. Outside a task it does nothing.
 
-        agent = Agent("openai:gpt-5", name="assistant", capabilities=[Durability(event_stream_handler=emit_text)])
+        agent = Agent("openai:gpt-5.5", name="assistant", capabilities=[Durability(event_stream_handler=emit_text)])
 
     Args:
         approve: Decides on each tool call that needs an approval. With None, the run returns them as usual.

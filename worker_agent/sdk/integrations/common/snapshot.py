@@ -21,6 +21,7 @@ Path = tuple[Any, ...]
 Snapshot = dict[Path, object]
 
 _LIBRARY_DIRECTORIES = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
+_SKIPPED = ("__dict__", "__pydantic_fields_set__")
 _OWN_MODULES = ("worker_agent.sdk.", "coordinator.")
 
 
@@ -74,6 +75,6 @@ def _is_inspected(kind: type, package: str) -> bool:
 
 def _attributes(value: object) -> dict[str, Any]:
     members = {name: each for kind in reversed(type(value).__mro__) for name, each in vars(kind).items()}
-    slots = (name for name, each in members.items() if isinstance(each, MemberDescriptorType) and name != "__dict__")
+    slots = (name for name, each in members.items() if isinstance(each, MemberDescriptorType) and name not in _SKIPPED)
     attributes = {name: getattr(value, name, None) for name in slots} | getattr(value, "__dict__", {})
     return {name: each for name, each in attributes.items() if not isinstance(members.get(name), cached_property)}

@@ -183,6 +183,7 @@ def test_a_missing_extra_names_its_install_command(monkeypatch: pytest.MonkeyPat
         importlib.import_module(name)
 
 
+@pytest.mark.filterwarnings("ignore:Model .* is deprecated")
 @pytest.mark.parametrize("example", ["pydantic_ai_agent", "openai_agents_agent"])
 async def test_the_example_refunds_after_an_approval(model: ScriptedModel, example: str, job: str) -> None:
     message = script(job, [call("order_total", order=7)], [call("refund", order=7)], "It is refunded.")

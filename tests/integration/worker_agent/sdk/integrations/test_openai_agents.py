@@ -85,6 +85,7 @@ async def test_a_guardrails_model_call_is_a_step_and_its_tripwire_retracts_the_r
     async def judge(*_: object) -> GuardrailFunctionOutput:
         await eventually("the reply has begun", lambda: tester.output or "judge/model/0" in model.visits(job))
         verdict = await Runner.run(Agent(name="judge", model="gpt-4o"), script(f"{job}/judge", "bad"))
+        asyncio.get_running_loop().call_later(0.1, model.release, f"{job}/model/0")  # Once the runner has the verdict.
         return GuardrailFunctionOutput(None, tripwire_triggered=verdict.final_output == "bad")
 
     guarded = agent.clone(input_guardrails=[agents.InputGuardrail(judge)])
