@@ -80,7 +80,7 @@ async def test_concurrent_runs_get_their_own_results(model: ScriptedModel, job: 
 
     async def turn(ctx: Context) -> None:
         results = await asyncio.gather(*map(agent.run, messages))
-        seen.append([(each.output, each.all_messages()[2].parts[0].content) for each in results])
+        seen.append([(each.output, vars(each.all_messages()[2].parts[0])["content"]) for each in results])
         await ctx.sleep(3600)
 
     await run_turn(turn)
