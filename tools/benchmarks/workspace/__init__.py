@@ -1,0 +1,1 @@
+"""`tools/bench workspace`: what a large workspace adds to a turn."""

@@ -1,0 +1,23 @@
+"""The handler of `tools/bench workspace`."""
+
+import os
+
+from worker_agent import App, BlockingContext
+
+FILES_PER_DIRECTORY = 100
+
+app = App()
+
+
+@app.task
+def bare() -> None:
+    """Do nothing, for comparison."""
+
+
+@app.task
+def turn(ctx: BlockingContext, files: int = 0, file_bytes: int = 0) -> None:
+    """Open the workspace, and give its first files new content that does not compress."""
+    with ctx.workspace() as path:
+        for number in range(files):
+            (directory := path / str(number // FILES_PER_DIRECTORY)).mkdir(exist_ok=True)
+            (directory / str(number)).write_bytes(os.urandom(file_bytes))
