@@ -30,7 +30,7 @@ def noise(ctx: BlockingContext, size_bytes: int | None = None) -> tuple[str, str
     with ctx.workspace() as path:
         if size_bytes is not None:
             (path / "noise").write_bytes(os.urandom(size_bytes))
-        return hashlib.sha256((path / "noise").read_bytes()).hexdigest(), str(path.parents[2])
+        return hashlib.sha256((path / "noise").read_bytes()).hexdigest(), str(path.parents[3])
 
 
 @app.task

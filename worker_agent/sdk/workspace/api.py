@@ -22,7 +22,6 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import WORKSPACE_KEY
 from worker_agent.sdk.blocking import BlockingView
 from worker_agent.sdk.errors import StaleRead
-from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.replay.files import FileChanges
 from worker_agent.sdk.resources import Resources
@@ -33,6 +32,7 @@ from worker_agent.sdk.workspace import transfer
 from worker_agent.sdk.workspace.copies import Copies, Copy
 from worker_agent.sdk.workspace.manifest import Entry, Manifest, ancestors, changed_paths, find_conflict
 from worker_agent.sdk.workspace.programs import confined_programs
+from worker_agent.sdk.workspace.threads import in_own_thread, to_end
 from worker_agent.sdk.workspace.tree import Limits, Listing
 
 WARNINGS_MAX = 10
@@ -101,7 +101,7 @@ class Workspace:
                 # After a limit was lowered, a task must still be able to delete files.
                 limits = Limits(max(settings.bytes_max, base.size_bytes), max(settings.files_max, len(base.entries)))
                 try:
-                    listing = await invoke(copy.tree.scan, limits)
+                    listing = await in_own_thread(copy.tree.scan, limits)
                     await transfer.restore(store, copy.tree, listing, base, {**dict.fromkeys(listing), **base.entries})
                 except (OSError, InvalidRequest):
                     if is_new:
@@ -113,11 +113,7 @@ class Workspace:
                 yield session
                 return
             finally:
-                last_listing = None
-                try:
-                    last_listing = await session.close() if session else None
-                finally:
-                    await copies.take_back(copy, last_listing)
+                await to_end(_give_back(copies, copy, session))
 
     async def _write(self, session: _Session, question: str) -> None:
         replay = self._replay
@@ -187,7 +183,7 @@ class _Session:
             wanted = await self._difference(changes.befores, after)
             if changes.origin != self.origin:
                 theirs = await self._difference([changes.origin], await self._load(self.origin))
-                if path := await invoke(find_conflict, wanted, theirs):
+                if path := await in_own_thread(find_conflict, wanted, theirs):
                     raise StaleRead(
                         f"step {step!r} and another task both changed {path!r:.200} in the workspace, and this task's "
                         "changes were discarded; submit it again, or declare the tasks serial=True"
@@ -196,7 +192,7 @@ class _Session:
             wanted = {path: entry for path, entry in wanted.items() if self._restored.get(path, 0) < changes.number}
             self._restored |= dict.fromkeys(wanted, changes.number)
             wanted |= {each: after.entries[each] for path in wanted if wanted[path] for each in ancestors(path)}
-            listing = await invoke(self.copy.tree.scan, self.limits)
+            listing = await in_own_thread(self.copy.tree.scan, self.limits)
             await transfer.restore(self._store, self.copy.tree, listing, after, wanted)
             self._last = after
 
@@ -219,11 +215,11 @@ class _Session:
             self.copy.tree.doubt_recent()
             if self._final_listing is None:
                 with suppress(OSError, InvalidRequest):
-                    self._final_listing = await invoke(self.copy.tree.scan, self.limits)
+                    self._final_listing = await in_own_thread(self.copy.tree.scan, self.limits)
             return self._final_listing
 
     async def _save(self) -> Listing:
-        listing: Listing = await invoke(self.copy.tree.scan, self.limits)
+        listing: Listing = await in_own_thread(self.copy.tree.scan, self.limits)
         known = [self.base] if self._last is self.base else [self.base, self._last]
         self._last = await transfer.save(self._store, self.copy.tree, listing, known)
         return listing
@@ -234,8 +230,16 @@ class _Session:
     async def _difference(self, old_roots: Sequence[str], new: Manifest) -> dict[str, Entry | None]:
         paths: set[str] = set()
         for root in old_roots:
-            paths |= await invoke(changed_paths, (await self._load(root)).entries, new.entries)
+            paths |= await in_own_thread(changed_paths, (await self._load(root)).entries, new.entries)
         return {path: new.entries.get(path) for path in paths}
+
+
+async def _give_back(copies: Copies, copy: Copy, session: _Session | None) -> None:
+    listing = None
+    try:
+        listing = await session.close() if session else None
+    finally:
+        await copies.take_back(copy, listing)
 
 
 async def _nothing() -> None:

@@ -1,11 +1,12 @@
 """The local copies of one handler process.
 
-    PARENT/workspaces/PROCESS/A/B/workspace      a copy that a task is using
-    PARENT/workspaces/PROCESS/X/Y/C              an idle copy
+    PARENT/workspaces/PROCESS/A/B/C/workspace    a copy that a task is using
+    PARENT/workspaces/PROCESS/X/Y/Z              an idle copy
 
 All capital names but the first are random. Landlock does not stop a program from changing the modes and times of a
-path that it can name, nor from watching a directory for names. So a copy has a new path in each use, and `A/B` is
-created and removed in `X/Y`, where no program can see it. A watcher of the shared directories learns only `A`.
+path that it can name, nor from watching a directory for names. So a copy has a new path in each use, and `A/B/C` is
+created and removed in `X/Y`, where no program can see it. A watcher of the shared directories learns only `A`. To open
+or change `B`, `X` or `Y` would tell a watcher of the directory above its name.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from coordinator.common.runtime.files import remove_tree
-from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.workspace.manifest import Manifest
+from worker_agent.sdk.workspace.threads import in_own_thread
 from worker_agent.sdk.workspace.tree import NAME, Listing, Tree
 
 if sys.platform != "win32":
@@ -69,7 +70,7 @@ class Copies:
         copy = (None if is_new else self._idle.pop(user, None)) or Copy(user)
         self._lent.add(copy)
         try:
-            await invoke(self._publish, copy)
+            await in_own_thread(self._publish, copy)
         except BaseException:
             await self.take_back(copy, None)
             raise
@@ -80,7 +81,7 @@ class Copies:
         is_kept = False
         try:
             with suppress(OSError):
-                await invoke(self._withdraw, copy, listing or {})
+                await in_own_thread(self._withdraw, copy, listing or {})
                 is_kept = bool(listing) and not copy.is_erased
         finally:
             self._lent.remove(copy)
@@ -97,14 +98,14 @@ class Copies:
             self._remove(self._idle.pop(user))
         if removals := [task for task, owner in self._removals.items() if owner == user]:
             await asyncio.wait(removals)
-        await invoke(self._remove_abandoned)
+        await in_own_thread(self._remove_abandoned)
 
     async def close(self) -> None:
         """Delete all copies."""
         await asyncio.gather(*self._removals)
         self._idle.clear()
-        await invoke(remove_tree, self._own)
         if self._lock_file is not None:
+            await in_own_thread(remove_tree, self._own)
             self._own.with_suffix(".lock").unlink(missing_ok=True)
             os.close(self._lock_file)
 
@@ -123,10 +124,10 @@ class Copies:
                 self._prepare()
             remove_tree(self._hidden / copy.name)
             if copy.tree.path:
-                remove_tree(Path(copy.tree.path).parents[1])
+                remove_tree(Path(copy.tree.path).parents[2])
 
         # Without the handler's context, it is not one of the handler's branches.
-        task = asyncio.create_task(invoke(remove), context=Context())
+        task = asyncio.create_task(in_own_thread(remove), context=Context())
         self._removals[task] = copy.user
         task.add_done_callback(self._removals.pop)
 
@@ -134,16 +135,15 @@ class Copies:
 
     def _publish(self, copy: Copy) -> None:
         self._prepare()
-        outer, inner = secrets.token_hex(16), secrets.token_hex(16)
-        (self._hidden / outer).mkdir(0o700)
-        (parent := self._hidden / outer / inner).mkdir(0o700)
+        outer, middle, inner = (secrets.token_hex(8) for _ in range(3))
+        (parent := self._hidden / outer / middle / inner).mkdir(0o700, parents=True)
         try:
             (self._hidden / copy.name).rename(parent / NAME)
         except OSError:
             (parent / NAME).mkdir(0o700)
             remove_tree(self._hidden / copy.name)
         copy.tree.parent = os.open(parent, os.O_RDONLY)
-        copy.tree.path = str(self._own / outer / inner / NAME)
+        copy.tree.path = str(self._own / outer / middle / inner / NAME)
         (self._hidden / outer).rename(self._own / outer)
 
     def _withdraw(self, copy: Copy, listing: Listing) -> None:
@@ -155,10 +155,11 @@ class Copies:
         finally:
             os.close(descriptor)
         self._prepare()
-        outer, inner, _ = Path(copy.tree.path).parts[-3:]
+        outer, middle, inner, _ = Path(copy.tree.path).parts[-4:]
         (self._own / outer).chmod(0o700)
         (self._own / outer).rename(self._hidden / outer)
-        copy.tree.path = str(self._hidden / outer / inner / NAME)
+        copy.tree.path = str(self._hidden / outer / middle / inner / NAME)
+        (self._hidden / outer / middle).chmod(0o700)
         if listing:
             os.rename(copy.tree.path, self._hidden / copy.name)
             copy.cost_bytes = sum(FILE_COST_BYTES + status.st_size for status in listing.values())
@@ -176,9 +177,9 @@ class Copies:
             if self._lock_file is None:
                 self._remove_abandoned()
                 self._lock_file = _lock(self._own.with_suffix(".lock"))
-            for directory in (self._own, self._hidden.parent, self._hidden):
-                directory.mkdir(0o700, exist_ok=True)
-                directory.chmod(0o300)
+            self._own.mkdir(exist_ok=True)
+            self._own.chmod(0o300)
+            self._hidden.mkdir(0o700, parents=True, exist_ok=True)
 
     def _remove_abandoned(self) -> None:
         """Delete the copies of killed processes. The worker does that itself only if it confines them."""

@@ -1,7 +1,4 @@
-"""Move versions of a workspace between a local copy and the user's blobs.
-
-File work runs in threads without a limit, so that one user's large workspace never makes another's wait for a thread.
-"""
+"""Move versions of a workspace between a local copy and the user's blobs."""
 
 from __future__ import annotations
 
@@ -12,10 +9,10 @@ from contextlib import aclosing
 
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import PART_BYTES, Reference, parse_reference
-from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.values import TaskBlobs
 from worker_agent.sdk.workspace import manifest
 from worker_agent.sdk.workspace.manifest import PACK_BYTES, Entry, Manifest, Place, chunk_hash
+from worker_agent.sdk.workspace.threads import in_own_thread
 from worker_agent.sdk.workspace.tree import Listing, Tree
 
 
@@ -30,7 +27,7 @@ async def load(store: TaskBlobs, root: str, known: Sequence[Manifest]) -> Manife
     pages = {name: each.pages[name] for name, _ in order for each in known if name in each.pages}
     async for found in _download(store, packs, {name: place for name, place in order if name not in pages}):
         pages |= found
-    entries, places = await invoke(manifest.decode_pages, [pages[name] for name, _ in order], packs)
+    entries, places = await in_own_thread(manifest.decode_pages, [pages[name] for name, _ in order], packs)
     return Manifest(root, entries, places | dict(order), packs, pages)
 
 
@@ -38,11 +35,11 @@ async def restore(
     store: TaskBlobs, tree: Tree, listing: Listing, source: Manifest, wanted: Mapping[str, Entry | None]
 ) -> None:
     """Make some paths of a tree as they are in `source`, downloading only the chunks that differ."""
-    missing, files = await invoke(tree.prepare, listing, wanted)
+    missing, files = await in_own_thread(tree.prepare, listing, wanted)
     async for chunks in _download(store, source.packs, {chunk: source.places[chunk] for chunk in missing}):
-        await invoke(tree.write, chunks, missing)
+        await in_own_thread(tree.write, chunks, missing)
     if files:
-        await invoke(tree.finish, {path: source.entries[path] for path in files})
+        await in_own_thread(tree.finish, {path: source.entries[path] for path in files})
 
 
 async def save(store: TaskBlobs, tree: Tree, listing: Listing, known: Sequence[Manifest]) -> Manifest:
@@ -50,7 +47,7 @@ async def save(store: TaskBlobs, tree: Tree, listing: Listing, known: Sequence[M
     snapshot = _Snapshot(tree, listing, known)
     packs = snapshot.fill_packs()
     try:
-        while pack := await invoke(next, packs, None):
+        while pack := await in_own_thread(next, packs, None):
             snapshot.packs[pack[0]] = await transfer.upload(store, pack[1])
     finally:
         packs.close()
@@ -128,7 +125,7 @@ async def _download(
         indexes = sorted({index for place in places.values() for index in _parts(place)})
         async with aclosing(transfer.download(store, packs[pack], indexes)) as found:
             parts = dict(zip(indexes, [part async for part in found], strict=True))
-        yield await invoke(_cut, parts, places)
+        yield await in_own_thread(_cut, parts, places)
 
 
 def _parts(place: Place) -> range:

@@ -23,7 +23,9 @@ MIB = 1 << 20
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     directory, blobs = tmp_path_factory.mktemp("workspace"), BlobSettings(grace_s=2)
-    with app_cluster(directory, "tests.support.apps.files:app", change=lambda old: replace(old, blobs=blobs)) as running:
+    with app_cluster(
+        directory, "tests.support.apps.files:app", change=lambda old: replace(old, blobs=blobs)
+    ) as running:
         yield running
 
 
@@ -74,3 +76,17 @@ def test_files_survive_a_killed_worker(cluster: LocalCluster) -> None:
     task.result(timeout_s=WAIT_S)
     wait_for_instances(cluster)
     assert run(cluster, "add", user) == ["earlier", "attempt1"]
+
+
+def test_files_move_with_their_shard(cluster: LocalCluster) -> None:
+    client, user = cluster.client(), unique_name("ann")
+    digest, _ = run(cluster, "noise", user, size_bytes=MIB)
+    for old, new in zip(cluster.worker_ids, ("w3", "w4"), strict=True):
+        cluster.add_worker(new)
+        wait_until(lambda new=new: new in {node.id for node in client.nodes.list().nodes}, "it joins")  # type: ignore[misc]
+        client.nodes.drain(old)
+    wait_until(lambda: not any(client.shards.list(node_id=old).shards for old in ("w1", "w2")), "all shards have moved")
+    for old in ("w1", "w2"):
+        client.nodes.undrain(old)
+        cluster.restart(old)  # This drops its local copy.
+    assert run(cluster, "noise", user)[0] == digest

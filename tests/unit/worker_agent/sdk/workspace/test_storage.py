@@ -1,12 +1,14 @@
 """What a workspace keeps, in `AppTester` and on real files. The tester also replays each task that has steps."""
 
 import asyncio
+import ctypes
 import json
 import mmap
 import os
 import random
 import shutil
 import stat
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -301,7 +303,7 @@ async def test_broken_modes_are_repaired(world: World) -> None:
     def lock_everything(path: Path) -> None:
         (path / "directory").mkdir()
         add_line(file := path / "directory" / "file", "kept")
-        for each in (file, *file.parents[:6]):
+        for each in (file, *file.parents[:8]):
             each.chmod(0)
 
     await world.inside(lock_everything)
@@ -322,10 +324,39 @@ async def test_copies_are_reused_under_new_private_paths_within_a_budget() -> No
         world.tester._blobs._parts.clear()
         first, second = [await world.inside(lambda path: (path, os.listdir(path.parent)), "bob") for _ in range(2)]
         assert first[1] == ["workspace"]
-        assert not set(first[0].parts[-3:-1]) & set(second[0].parts)
+        assert not set(first[0].parts[-4:-1]) & set(second[0].parts)
         await world.tester._runner.forget("bob")
         assert world.on_disk() == ["cat"]
     assert world.on_disk() == []
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs inotify")
+async def test_watching_the_shared_directories_reveals_no_copy(world: World) -> None:
+    libc, all_events = ctypes.CDLL(None), 0xFFF
+    watcher = libc.inotify_init1(os.O_NONBLOCK)
+
+    def watch(path: Path) -> Path:
+        """Watch the shared directories, and the one whose name they reveal."""
+        for directory in path.parents[2:5]:
+            directory.chmod(0o700)
+            assert libc.inotify_add_watch(watcher, bytes(directory), all_events) > 0
+        return path
+
+    async def body(ctx: Context) -> None:
+        async with ctx.workspace() as path:
+            watch(path)
+            await ctx.step("add", add_line, path / "log", "x")
+            events = os.read(watcher, 1 << 20).decode("latin-1")
+        path.parents[3].chmod(0o700)
+        [hidden] = os.listdir(path.parents[3])
+        assert path.parts[-4] in events
+        assert not any(name in events for name in (hidden, *path.parts[-3:-1]))
+
+    try:
+        await world.inside(watch, "bob")
+        await world.run(body)
+    finally:
+        os.close(watcher)
 
 
 async def test_a_plain_handler_commits_or_discards_its_changes(world: World) -> None:
