@@ -83,7 +83,7 @@ def test_files_move_with_their_shard(cluster: LocalCluster) -> None:
     digest, _ = run(cluster, "noise", user, size_bytes=MIB)
     for old, new in zip(cluster.worker_ids, ("w3", "w4"), strict=True):
         cluster.add_worker(new)
-        wait_until(lambda new=new: new in {node.id for node in client.nodes.list().nodes}, "it joins")  # type: ignore[misc]
+        wait_until(lambda new=new: new in {view.node.id for view in client.nodes.list().nodes}, "it joins")  # type: ignore[misc]
         client.nodes.drain(old)
     wait_until(lambda: not any(client.shards.list(node_id=old).shards for old in ("w1", "w2")), "all shards have moved")
     for old in ("w1", "w2"):
