@@ -128,7 +128,7 @@ class AttemptQuotas:
                 JournalEntry(
                     kind="call",
                     name=f"{record.operation} {record.model}",
-                    value=replace(record, **vars(usage)).to_json(),
+                    value=replace(record, usage=usage).to_json(),
                     started_unix_ms=call.started_unix_ms if call else now_ms,
                     finished_unix_ms=now_ms,
                 )

@@ -11,7 +11,7 @@ from typing import Any
 from worker_agent.sdk.errors import PermanentError, Throttled, current_throttles
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.logs import AttemptLog, current_logs
-from worker_agent.sdk.metering.attribution import current_owner
+from worker_agent.sdk.metering.attribution import owned_by
 from worker_agent.sdk.temporary import PrivateFiles
 
 
@@ -50,7 +50,6 @@ class Batcher:
             self._open = self._open if is_alone else batch
             context = copy_context()
             context.run(current_logs.set, ())  # The call does not belong to the task that happens to come first.
-            context.run(current_owner.set, None)
             batch.call = asyncio.create_task(self._call(batch), context=context)
         batch.items.append(item := _Item(arguments, current_logs.get(), on_start))
         if is_alone or len(batch.items) == self._size:
@@ -107,7 +106,8 @@ class Batcher:
         current_logs.set(tuple(log for item in items for log in item.logs))
         columns = {name: [item.arguments[name] for item in items] for name in items[0].arguments}
         async with PrivateFiles():
-            results = await invoke(self._function, **columns)
+            with owned_by():
+                results = await invoke(self._function, **columns)
         if not isinstance(results, list | tuple) or len(results) != len(items):
             raise PermanentError(f"the batch handler must return a list of {len(items)} results, one per task")
         return dict(zip(items, results, strict=True))

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
@@ -33,7 +33,8 @@ from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.client import Llm
 from worker_agent.sdk.llm.endpoint import Endpoint
-from worker_agent.sdk.metering.attribution import current_owner
+from worker_agent.sdk.llm.proxy import BlockingProxy
+from worker_agent.sdk.metering.attribution import current_owner, doubt
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.outbox import Outbox
 from worker_agent.sdk.payloads import ResultType, decoder, encode
@@ -409,15 +410,14 @@ def current_context() -> Context:
     Raises:
         InvalidRequest: The caller is not part of a running task.
     """
-    if (owner := current_owner.get()) is None:
+    owner = current_owner.get()
+    context = owner and owner.context
+    if owner and (problem := doubt(owner)):
+        raise InvalidRequest(f"current_context() was called {problem}")
+    if not isinstance(context, Context):
         raise InvalidRequest(
             "current_context() was called outside a task; call it from a handler that is not a batch handler, and "
             "start threads with asyncio.to_thread or contextvars.copy_context().run"
-        )
-    if not isinstance(context := owner.context, Context):
-        raise InvalidRequest(
-            "current_context() was called by background work whose task has ended; await that work in the handler, "
-            "or start it with ctx.submit"
         )
     return context
 
@@ -446,7 +446,12 @@ class BlockingLlm(BlockingView[Llm]):
     """The blocking form of `Llm`."""
 
     chat = blocking(Llm.chat)
+    respond = blocking(Llm.respond)
     complete = blocking(Llm.complete)
+
+    def proxy(self, *, models: Sequence[str] = (), extra_fields: Sequence[str] = ()) -> BlockingProxy:
+        """See `Llm.proxy`."""
+        return BlockingProxy(self._target.proxy(models=models, extra_fields=extra_fields), self._loop)
 
 
 class BlockingContext(_TaskInfo, BlockingView[Context]):

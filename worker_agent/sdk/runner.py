@@ -24,7 +24,8 @@ from worker_agent.sdk.cache.tiered import TieredCache
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.errors import Suspended, Throttled
 from worker_agent.sdk.invoke import invoke
-from worker_agent.sdk.metering.attribution import owned_by
+from worker_agent.sdk.llm.intercept import meter_clients
+from worker_agent.sdk.metering.attribution import CallRefused, owned_by
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay.calls import Replay
@@ -49,6 +50,7 @@ class Runner:
     """Runs one app on the current event loop."""
 
     def __init__(self, app: App, settings: SdkSettings) -> None:
+        meter_clients()
         self._app = app
         self._resources = Resources(settings)
         self._resources.task_functions = {name: handler.function for name, handler in app.handlers.items()}
@@ -67,7 +69,7 @@ class Runner:
     async def start(self) -> None:
         """Run the startup hooks, and launch the browsers if the app asks for them."""
         for hook in self._app.startup_hooks:
-            await invoke(hook)
+            await _invoke_for_nobody(hook)
         if self._app.launches_browser:
             await self._resources.get(BrowserPool).start()
 
@@ -76,7 +78,7 @@ class Runner:
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._resources.close)
             for hook in self._app.shutdown_hooks:
-                stack.push_async_callback(invoke, hook)
+                stack.push_async_callback(_invoke_for_nobody, hook)
 
     async def forget(self, user: str) -> None:
         """Drop what this process keeps for an erased user."""
@@ -122,7 +124,7 @@ class Runner:
         self._inboxes[invocation.task_id, invocation.attempt] = inbox
         context = replay.waits.ctx = Context(invocation, runtime, replay, self._resources, inbox, meter)
         span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
-        with span, owned_by(context), replay.attempt(), closing(replay), self._decoder.holding(invocation):
+        with span, owned_by(context, meter), replay.attempt(), closing(replay), self._decoder.holding(invocation):
             if invocation.may_resume and invocation.attempt > 1:
                 await replay.load()  # Before the handler logs what it has logged before.
             text = await load_value(blobs := TaskBlobs(runtime), invocation.arguments)
@@ -147,6 +149,8 @@ class Runner:
                         replay.note_throttle(cause)
                 replay.check()
                 replay.explain(error)
+                if refusal := _wrapped_refusal(error):
+                    raise refusal from None
                 raise
             replay.waits.raise_if_unwound()
             replay.waits.close()
@@ -176,9 +180,28 @@ class Runner:
     async def _check(self, name: str, timeout_s: float) -> str:
         try:
             async with asyncio.timeout(timeout_s):
-                return "the check returned False" if await invoke(self._app.health_checks[name]) is False else ""
+                return (
+                    "the check returned False"
+                    if await _invoke_for_nobody(self._app.health_checks[name]) is False
+                    else ""
+                )
         except (Exception, Throttled) as error:
             return describe_error(error)
+
+
+async def _invoke_for_nobody(function: Callable[[], object]) -> object:
+    with owned_by():
+        return await invoke(function)
+
+
+def _wrapped_refusal(error: BaseException) -> BaseException | None:
+    """Return the meter's refusal that a model client has reported as a connection error. A retry would not help."""
+    seen: list[BaseException] = []
+    while (cause := error.__cause__) and cause not in seen:
+        if isinstance(cause, QuotaTooSmall | CallRefused) and type(error).__name__ == "APIConnectionError":
+            return cause
+        seen.append(error := cause)
+    return None
 
 
 def _leaves(error: BaseException) -> list[BaseException]:

@@ -616,7 +616,7 @@ class _MemoryRuntime:
             case SettleTokens(reservation_id, usage, record):
                 tester.tokens_used[user] += usage.tokens - self.estimates.pop(reservation_id, 0)
                 if record:
-                    tester.model_calls.append(replace(record, **vars(usage)))
+                    tester.model_calls.append(replace(record, usage=usage))
                 return request.respond(None)
             case Submit(child):
                 self._scope.check(child.user)

@@ -6,6 +6,8 @@ import json
 from dataclasses import asdict, dataclass, field
 from typing import Self
 
+from coordinator.features.quotas.usage import Usage
+
 REPLY_STEP = "ctx.llm"
 """The name of the steps that store replies for a replay. Callers see the record of the call instead."""
 
@@ -40,20 +42,14 @@ class ModelCall:
     error: str = ""
     is_cached: bool = False
     """Whether the reply came from the user's cache, so that nothing was used."""
-    input_tokens: float = 0
-    """Includes the cached ones."""
-    cached_tokens: float = 0
-    output_tokens: float = 0
-    cost_usd: float | None = 0
-    """None if the price is unknown."""
-    is_estimate: bool = False
-    """Whether the provider did not count the tokens."""
+    usage: Usage = field(default_factory=Usage)
 
     @classmethod
     def from_json(cls, text: str) -> Self:
         """Decode the value of a journal entry."""
         fields = json.loads(text)
-        return cls(**fields | {"prompt": [ModelMessage(**each) for each in fields["prompt"]]})
+        prompt = [ModelMessage(**each) for each in fields["prompt"]]
+        return cls(**fields | {"prompt": prompt, "usage": Usage(**fields["usage"])})
 
     def to_json(self) -> str:
         """Encode it as the value of a journal entry."""

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import sys
 from collections import deque
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,13 @@ STALLED_WORDS = ["one ", "two ", "and ", "ten "]
 STALLED_TOKENS = 11
 """The estimate of the prompt "stall", and those words."""
 EMAIL = b"From: Ann <ann@example.com>\nSubject: Trip\nMessage-ID: <1@example.com>\n\nWhat is the capital of France?\n"
+HI: Any = {"role": "user", "content": "hi"}
+PROGRAM = """
+import json, sys, urllib.request as http
+body = json.dumps({"model": "gpt-5.2", "messages": [{"role": "user", "content": "hi"}]}).encode()
+request = http.Request(sys.argv[1] + "/chat/completions", body, {"Authorization": "Bearer " + sys.argv[2]})
+print(json.load(http.build_opener(http.ProxyHandler({})).open(request))["choices"][0]["message"]["content"])
+"""
 
 app = App()
 
@@ -71,6 +79,33 @@ def stall_blocking(ctx: BlockingContext) -> None:
     ctx.llm.chat("stall", stream=True, max_tokens=16_000)
 
 
+@app.task(pool="gpt", attempts_max=2)
+async def ask_openai(ctx: Context, failures: int = 0) -> str:
+    """Call the model with a client of its own, in a step."""
+    import openai
+
+    async def call() -> str:
+        async with openai.AsyncOpenAI(base_url=os.environ["TEST_MODEL_URL"], api_key="own") as client:
+            chunks = await client.chat.completions.create(model="own", messages=[HI], max_tokens=50, stream=True)
+            return "".join(
+                [each.choices[0].delta.content or "" async for each in chunks if each.choices and each.choices[0].delta]
+            )
+
+    text = await ctx.step("call", call)
+    if ctx.attempt <= failures:
+        raise RuntimeError("failed after the call")
+    return text
+
+
+@app.task(pool="gpt", attempts_max=1)
+async def run_program(ctx: Context) -> str:
+    """Call the model from another process."""
+    async with ctx.llm.proxy() as proxy:
+        command = [sys.executable, "-I", "-S", "-c", PROGRAM, proxy.base_url, proxy.api_key]
+        process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+        return (await process.communicate())[0].decode().strip()
+
+
 def events(*deltas: dict[str, Any], finish_reason: str = "stop") -> web.Response:
     """Return a streamed chat reply. An empty `finish_reason` cuts it short."""
     chunks: list[object] = [{"choices": [{"delta": delta}]} for delta in deltas]
@@ -78,6 +113,35 @@ def events(*deltas: dict[str, Any], finish_reason: str = "stop") -> web.Response
         chunks += [{"choices": [{"finish_reason": finish_reason}]}, {"choices": [], "usage": USAGE}]
     lines = [*map(json.dumps, chunks), *(["[DONE]"] if finish_reason else [])]
     return web.Response(text="".join(f"data: {line}\n\n" for line in lines), content_type="text/event-stream")
+
+
+def sse(*items: dict[str, Any]) -> bytes:
+    """Return events as the body of a stream. They are named after their type, if they have one."""
+    names = (f"event: {each['type']}\n" if "type" in each else "" for each in items)
+    return "".join(f"{name}data: {json.dumps(each)}\n\n" for name, each in zip(names, items, strict=True)).encode()
+
+
+def stream_of(*items: dict[str, Any]) -> web.Response:
+    """Return a stream of events."""
+    return web.Response(body=sse(*items), content_type="text/event-stream")
+
+
+class HeldStream:
+    """A scripted stream that sends a word, and the rest with a high count of hidden reasoning once it is released."""
+
+    TOKENS = 5_030
+
+    def __init__(self, finish_reason: str | None = None) -> None:
+        self.release = asyncio.Event()
+        self._finish_reason = finish_reason
+
+    async def __call__(self, request: web.BaseRequest) -> web.StreamResponse:
+        await (response := web.StreamResponse(headers={"Content-Type": "text/event-stream"})).prepare(request)
+        await response.write(sse({"choices": [{"delta": {"content": "word"}, "finish_reason": self._finish_reason}]}))
+        await self.release.wait()
+        usage = {"prompt_tokens": 30, "completion_tokens": 5_000}
+        await response.write(sse({"choices": [{"finish_reason": "stop"}]}, {"choices": [], "usage": usage}))
+        return response
 
 
 def failure(status: int, message: str = "no", retry_after: str = "") -> web.Response:
@@ -91,7 +155,7 @@ class Provider:
     def __init__(self) -> None:
         [self._port] = free_ports(1)
         self.url = f"http://127.0.0.1:{self._port}/v1"
-        self.script: deque[web.Response] = deque()
+        self.script: deque[web.Response | Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]] = deque()
         self.requests: list[dict[str, Any]] = []
         self.connections: set[object] = set()
         self.authorization = ""
@@ -111,12 +175,14 @@ class Provider:
             await runner.cleanup()
 
     async def _respond(self, request: web.BaseRequest) -> web.StreamResponse:
-        self.requests.append(body := await request.json())
+        self.requests.append(body := await request.json() if "json" in request.content_type else {})
+        await request.read()
         self.connections.add(request.transport)
-        self.authorization = request.headers["Authorization"]
+        self.authorization = request.headers.get("Authorization", "")
         await self.is_open.wait()
         if self.script:
-            return self.script.popleft()
+            scripted = self.script.popleft()
+            return scripted if isinstance(scripted, web.Response) else await scripted(request)
         if request.path == "/v1/completions":
             prompts = [body["prompt"]] if isinstance(body["prompt"], str) else body["prompt"]
             choices = [{"index": index, "text": prompt.upper()} for index, prompt in enumerate(prompts)]

@@ -7,10 +7,12 @@ cache, the quota, the endpoint. So only a request that reaches the provider is c
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Protocol, cast
+
+from pydantic import BaseModel, ValidationError
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.model_calls import REPLY_STEP
@@ -19,7 +21,11 @@ from coordinator.features.tasks.payloads import to_plain
 from worker_agent.sdk.cache.api import TTL_S_MAX, Cache
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.llm.endpoint import Call, Endpoint
+from worker_agent.sdk.llm.errors import ModelError
+from worker_agent.sdk.llm.formats import describe
 from worker_agent.sdk.llm.messages import Message, Reply, trim_history
+from worker_agent.sdk.llm.proxy import Proxy
+from worker_agent.sdk.llm.reading import Reading
 from worker_agent.sdk.metering.call import ModelResponse
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.metrics import record
@@ -27,7 +33,6 @@ from worker_agent.sdk.payloads import ResultType, encode
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.replay.identity import Identity, digest
 
-Send = Callable[[Call], Awaitable[None]]
 _UNSUPPORTED_OPTIONS = {
     "timeout": "set llm.timeout_s",
     "api_key": "set llm.api_key_file or OPENAI_API_KEY on the worker",
@@ -75,18 +80,62 @@ class Llm:
             cache_ttl_s: Reuse the reply for this long when the same user makes the same request.
             prompt_tokens_max: Drop the oldest turns to fit this budget; see `trim_history`.
             parameters: Fields of the Chat Completions API, such as `model`, `max_tokens` and `tools`.
+                A pydantic class as `response_format` gives the reply an instance of it as `parsed`.
 
         Raises:
             Throttled: The quota or the provider requires a wait.
             InvalidRequest, PermanentError: The request can never succeed.
-            ModelError, RetryAfter: The endpoint failed.
+            ModelError, RetryAfter: The endpoint failed, or the reply does not fit `response_format`.
         """
         messages = _conversation(messages)
         if prompt_tokens_max is not None:
             _check_count("prompt_tokens_max", prompt_tokens_max)
             messages = trim_history(messages, prompt_tokens_max)
+        form = await self._form(parameters)
+        if form:
+            parameters["response_format"] = {"type": "json_schema", "json_schema": _schema(form)}
         body = await self._body(parameters | {"messages": messages}, self._endpoint.chat_limit_name)
-        return await self._run(self._endpoint.chat, Call(body, self._context.emit if stream else None), cache_ttl_s)
+        return await self._run("chat/completions", body, stream, cache_ttl_s, form)
+
+    async def respond(
+        self, /, input: str | Sequence[Message], *, stream: bool = False, cache_ttl_s: float = 0, **parameters: Any
+    ) -> Reply:
+        """Call the Responses API with a user message or a list of items. Otherwise like `chat`.
+
+        `parameters` are fields of that API, such as `instructions`, `reasoning` and `max_output_tokens`, and
+        optionally a pydantic class as `response_format`. To continue, append the reply's `output` to the input.
+        """
+        if not isinstance(input, str) and not (
+            isinstance(input, list | tuple) and all(isinstance(each, Mapping) for each in input)
+        ):
+            raise InvalidRequest('invalid input; pass a string or a list like [{"role": "user", "content": "hi"}]')
+        if form := await self._form(parameters):
+            del parameters["response_format"]
+            parameters["text"] = {**(parameters.get("text") or {}), "format": {"type": "json_schema", **_schema(form)}}
+        body = await self._body(parameters | {"input": input}, "max_output_tokens")
+        if body.get("background"):
+            raise InvalidRequest("ctx.llm.respond does not take background; use ctx.submit to work in the background")
+        return await self._run("responses", body, stream, cache_ttl_s, form)
+
+    def proxy(self, *, models: Sequence[str] = (), extra_fields: Sequence[str] = ()) -> Proxy:
+        """Serve an OpenAI-compatible endpoint on loopback during an `async with` block, for an external program.
+
+        Give the program the proxy's `base_url` and `api_key`. Its calls are charged to this task's user, and it never
+        sees the real key. They are not steps.
+
+        Args:
+            models: The models that it may call; by default only `llm.model`.
+            extra_fields: Further request fields that it may send, such as a server's own sampling options.
+
+        Raises:
+            Throttled: The quota or the provider requires a wait. The block is cancelled first.
+            QuotaTooSmall: A limit can never allow one of the calls.
+        """
+        for name, values in (("models", models), ("extra_fields", extra_fields)):
+            if isinstance(values, str) or not all(isinstance(each, str) for each in values):
+                raise InvalidRequest(f"{name} is {values!r:.100}; pass a list of strings")
+        models = models or [self._endpoint.settings.model]
+        return Proxy(self._meter, self._endpoint, self._replay.codec, models, extra_fields)
 
     async def complete(self, /, prompt: str, *, cache_ttl_s: float = 0, **parameters: Any) -> Reply:
         """Continue a text through the Completions API. Concurrent calls share requests; otherwise like `chat`."""
@@ -97,7 +146,16 @@ class Llm:
         if parameters.get("stream"):
             raise InvalidRequest("ctx.llm.complete cannot stream; use ctx.llm.chat")
         body = await self._body(parameters | {"prompt": prompt}, "max_tokens")
-        return await self._run(self._endpoint.complete, Call(body), cache_ttl_s)
+        return await self._run("completions", body, False, cache_ttl_s, None)
+
+    async def _form(self, parameters: Mapping[str, Any]) -> type[BaseModel] | None:
+        """Return the `response_format` if it is a class."""
+        if not isinstance(form := parameters.get("response_format"), type):
+            return None
+        if not issubclass(form, BaseModel):
+            raise InvalidRequest(f"response_format is {form.__name__}; pass a subclass of pydantic.BaseModel")
+        await self._endpoint.prepare()  # Imports the library that makes the schema.
+        return form
 
     async def _body(self, fields: dict[str, Any], limit_name: str) -> dict[str, Any]:
         """Validate and copy a request, giving it a model and exactly one token limit."""
@@ -119,32 +177,44 @@ class Llm:
         text = await codec.run(encode, fields, "the model request", sys.maxsize, converts_keys=True)
         return dict(await codec.read(loads, text))
 
-    async def _run(self, send: Send, call: Call, cache_ttl_s: float) -> Reply:
+    async def _run(
+        self, api: str, body: dict[str, Any], stream: bool, cache_ttl_s: float, form: type[BaseModel] | None
+    ) -> Reply:
         if not isinstance(cache_ttl_s, int | float) or not 0 <= cache_ttl_s <= TTL_S_MAX:
             raise InvalidRequest(f"cache_ttl_s must be a number from 0 to {TTL_S_MAX}, got {cache_ttl_s!r}")
         if cache_ttl_s and not self._context.user:
             raise InvalidRequest("cache_ttl_s caches replies per user; submit the task with one, or use ctx.cache")
-        was_sent = False
+        endpoint, was_sent = self._endpoint, False
+
+        def new_reading() -> Reading:
+            return Reading(describe(api, endpoint.url, body, endpoint.settings.reply_tokens_max))
 
         async def request() -> dict[str, Any]:
             nonlocal was_sent
-            await self._charge(send, call)
-            was_sent = True
-            return vars(call.reply)
+            await endpoint.prepare()
+            call = Call(api, body, reading := new_reading(), self._context.emit if stream else None)
+            async with endpoint.providers.call(self._meter, reading):
+                await (endpoint.complete if api == "completions" else endpoint.send)(call)
+            was_sent, usage, reply = True, reading.usage(), reading.reply
+            reply.prompt_tokens, reply.completion_tokens = int(usage.input_tokens), int(usage.output_tokens)
+            _parse(form, reply)  # A retry must not get an invalid reply from the journal or the cache.
+            return vars(reply)
 
         async def request_unless_cached() -> dict[str, Any]:
-            key = "llm-" + await self._digest([call.body, self._endpoint.url, float(cache_ttl_s)])
+            key = "llm-" + await self._digest([body, endpoint.url, float(cache_ttl_s)])
             fields = await self._context.cache.private.get_or_load(key, request, ttl_s=cache_ttl_s)
             record("gpt_cache_hit_percent", 0 if was_sent else 100)
             if not was_sent:
                 cached = ModelResponse(message=Reply(**fields).message, finish_reason=str(fields["finish_reason"]))
-                await self._meter.record_cached(call.request(self._endpoint.url), cached)
-                if call.emit and fields["text"]:
-                    await call.emit(fields["text"])
+                await self._meter.record_cached(new_reading().request, cached)
+                if stream and fields["text"]:
+                    await self._context.emit(fields["text"])
             return {**fields, "is_cached": not was_sent}
 
-        identity = Identity(REPLY_STEP, await self._digest([REPLY_STEP, call.body]))
-        return Reply(**await self._step(identity, request_unless_cached if cache_ttl_s else request))
+        identity = Identity(REPLY_STEP, await self._digest([REPLY_STEP, body]))
+        reply = Reply(**await self._step(identity, request_unless_cached if cache_ttl_s else request))
+        reply.parsed = _parse(form, reply)
+        return reply
 
     async def _digest(self, value: object) -> str:
         return await self._replay.codec.run(lambda: digest(to_plain(value)))
@@ -166,30 +236,24 @@ class Llm:
                 await next(iter(self._unfinished)).wait()
             raise
 
-    async def _charge(self, send: Send, call: Call) -> None:
-        """Send a request through the meter."""
-        await self._endpoint.prepare(str(call.body["model"]))
-        async with self._meter.call(call.request(self._endpoint.url), call.response):
-            await self._measure(send, call)
-        usage = call.usage()
-        call.reply.prompt_tokens, call.reply.completion_tokens = int(usage.input_tokens), int(usage.output_tokens)
 
-    async def _measure(self, send: Send, call: Call) -> None:
-        """Send a request and record its metrics."""
-        started_s = time.perf_counter()
-        try:
-            await send(call)
-        except (Exception, Throttled) as error:
-            record("gpt_throttled_per_min" if isinstance(error, Throttled) else "gpt_errors_per_min")
-            raise
-        finally:
-            ended_s = time.perf_counter()
-            if call.is_billable:  # Timeouts count. Refusals do not, or a failing provider would look fast.
-                record("gpt_tokens_per_min", call.usage().tokens)
-                record("gpt_response_time", 1000 * (ended_s - started_s))
-                record("gpt_thinking_time", 1000 * ((call.answered_at_s or ended_s) - started_s))
-            if call.answered_at_s:
-                record("gpt_first_token_time", 1000 * (call.answered_at_s - started_s))
+def _schema(form: type[BaseModel]) -> dict[str, Any]:
+    import openai
+
+    schema = openai.pydantic_function_tool(form)["function"]["parameters"]
+    return {"name": re.sub(r"[^\w-]", "_", form.__name__, flags=re.ASCII)[:64], "schema": schema, "strict": True}
+
+
+def _parse(form: type[BaseModel] | None, reply: Reply) -> BaseModel | None:
+    if form is None or reply.tool_calls:
+        return None
+    try:
+        return form.model_validate_json(reply.text)
+    except ValidationError as error:
+        problem = error.errors(include_input=False)[0]
+        reason = f"{'.'.join(map(str, problem['loc'])) or 'the text'}: {problem['msg']}"
+        advice = "; it was cut short, so raise max_tokens" if reply.finish_reason == "length" else ""
+        raise ModelError(f"the model's reply is not a valid {form.__name__} ({reason}){advice}") from None
 
 
 def _conversation(messages: object) -> list[Message]:

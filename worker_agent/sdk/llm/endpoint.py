@@ -6,11 +6,10 @@ import asyncio
 import json
 import os
 import re
-import time
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
-from functools import cached_property
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -18,14 +17,13 @@ from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
-from coordinator.features.quotas.usage import NAME_CHARS_MAX, Usage
 from worker_agent.sdk.batching import Batcher
-from worker_agent.sdk.errors import PermanentError, Throttled
-from worker_agent.sdk.llm.errors import ModelError, error_for_status, requested_delay_s
+from worker_agent.sdk.errors import PermanentError
+from worker_agent.sdk.llm.errors import ModelError
 from worker_agent.sdk.llm.health import OpenRequest, watch_request
-from worker_agent.sdk.llm.messages import TOKEN_BYTES_TYPICAL, Reply, estimate_tokens
-from worker_agent.sdk.llm.pauses import ModelPauses
-from worker_agent.sdk.metering.call import ModelRequest, ModelResponse
+from worker_agent.sdk.llm.providers import Providers, record_rate_limit, safe_detail
+from worker_agent.sdk.llm.reading import MALFORMED, Reading
+from worker_agent.sdk.metering.attribution import already_metered
 from worker_agent.sdk.metrics import record
 from worker_agent.sdk.resources import SdkSettings
 
@@ -37,88 +35,18 @@ NO_KEY = "no-key"
 """The library requires a key even if the server does not."""
 CONNECT_TIMEOUT_S = 10.0
 BATCH_WAIT_S = 0.01
-DETAIL_CHARS_MAX = 600
-TOKENS_MAX = 1_000_000_000
-"""A higher count is a fault of the provider."""
 
 
 @dataclass
 class Call:
-    """One request and as much of its reply as has arrived, so that an interrupted call can be charged."""
+    """One request of `ctx.llm`."""
 
+    api: str
+    """Its path, such as "chat/completions"."""
     body: dict[str, Any]
+    reading: Reading
     emit: Callable[[str], Awaitable[None]] | None = None
     """Receives each piece of text. None if the reply is not streamed."""
-    reply: Reply = field(default_factory=Reply)
-    is_billable: bool = False
-    """Whether the provider may have worked on it."""
-    answered_at_s: float | None = None
-    """The `perf_counter` time at which a streamed answer began."""
-    counted: Usage | None = None
-    """The provider's latest token counts."""
-    pieces: int = 0
-    """How many pieces of text, reasoning or tool calls a stream has sent. Each is at least one token."""
-    reasoning_bytes: int = 0
-    labels: dict[str, str] = field(default_factory=dict)
-    """The id, model and service tier that the provider has named."""
-
-    @property
-    def prompt(self) -> list[Any]:
-        """The parts of the request that the model reads."""
-        return [self.body.get(name) for name in ("messages", "prompt", "tools", "response_format")]
-
-    @cached_property
-    def _prompt_tokens(self) -> int:
-        return estimate_tokens(self.prompt, TOKEN_BYTES_TYPICAL)
-
-    def request(self, url: str) -> ModelRequest:
-        """Describe the request for the meter."""
-        parameters, is_chat = dict(self.body), "messages" in self.body
-        return ModelRequest(
-            "chat" if is_chat else "text_completion",
-            url,
-            parameters.pop("model"),
-            parameters.pop("messages") if is_chat else [{"role": "user", "content": parameters.pop("prompt")}],
-            parameters,
-            self._prompt_tokens,
-            estimate_tokens(self.prompt),
-            sum(parameters.get(name, 0) for name in ("max_tokens", "max_completion_tokens")),
-        )
-
-    def response(self) -> ModelResponse:
-        """Describe what has arrived for the meter."""
-        return ModelResponse(self.usage(), self.reply.message, str(self.reply.finish_reason), **self.labels)
-
-    def usage(self) -> Usage:
-        """Return the tokens used so far. What the provider has not counted is estimated."""
-        if not self.is_billable:
-            return Usage()
-        reply, counted = self.reply, self.counted or Usage(self._prompt_tokens)
-        if self.counted and (reply.finish_reason or not self.emit):
-            return counted
-        output = estimate_tokens([reply.text, reply.tool_calls], TOKEN_BYTES_TYPICAL)
-        output = max(output + self.reasoning_bytes // TOKEN_BYTES_TYPICAL, self.pieces)
-        return replace(counted, output_tokens=max(output, counted.output_tokens), is_estimate=True)
-
-    def read_usage(self, response: dict[str, Any]) -> None:
-        """Take the provider's token counts and labels from a response, if they are valid."""
-        for name in ("id", "model", "service_tier"):
-            if isinstance(value := response.get(name), str) and value:
-                self.labels[name] = value[:NAME_CHARS_MAX]
-        match usage := response.get("usage"):
-            case {"prompt_tokens": int(prompt), "completion_tokens": int(output), **others}:
-                if 0 < prompt < TOKENS_MAX and 0 <= output < TOKENS_MAX:
-                    # Some providers count hidden reasoning only in the total.
-                    if isinstance(total := others.get("total_tokens"), int) and total < TOKENS_MAX:
-                        output = max(output, total - prompt)
-                    self.counted = Usage(prompt, min(prompt, _cached_tokens(usage)), output)
-
-
-def _cached_tokens(usage: object) -> int:
-    match usage:
-        case {"prompt_tokens_details": {"cached_tokens": int(count)}} | {"prompt_cache_hit_tokens": int(count)}:
-            return max(0, count)
-    return 0
 
 
 class Endpoint:
@@ -132,18 +60,16 @@ class Endpoint:
         self._creating = asyncio.Lock()
         self._batchers: WeakValueDictionary[str, Batcher] = WeakValueDictionary()
         self._batch_size = self.settings.batch_size
-        self._pauses = ModelPauses()
+        self.providers = Providers()
+        self._http: Any = None
 
     @property
     def chat_limit_name(self) -> str:
         """The parameter that limits a chat reply. OpenAI's models refuse the old name; some servers ignore the new."""
         return "max_completion_tokens" if self._host.endswith((".openai.com", ".azure.com")) else "max_tokens"
 
-    async def prepare(self, model: str) -> None:
-        """Load the client and the current key. Raises ConfigError, or Throttled while the model is paused."""
-        if left_s := self._pauses.left_s(model, time.monotonic()):
-            reason = f"the model endpoint at {self._host} returned HTTP 429 for {model} a moment ago"
-            raise Throttled(left_s, reason, pool=True)
+    async def prepare(self) -> None:
+        """Load the client and the current key. Raises ConfigError."""
         async with self._creating:
             # The import takes a second, which would stall every other task.
             self._client = self._client or await asyncio.to_thread(self._create_client)
@@ -155,17 +81,25 @@ class Endpoint:
         if self._client is not None:
             await self._client.close()
 
-    async def chat(self, call: Call) -> None:
-        """Send a chat request and fill in `call.reply`."""
+    async def send(self, call: Call) -> None:
+        """Send a request of the Chat Completions or Responses API, and read the reply."""
         # `post` with plain JSON passes on any server's own parameters, and skips the library's costly type conversions.
         with watch_request(self._host) as request, self._request([call]) as client:
             if call.emit:
-                return await _stream_chat(client, call, call.emit, request)
-            response: Any = await client.post("/chat/completions", body=call.body, cast_to=object)
-            call.read_usage(response)
-            choice = response["choices"][0]
-            message = choice["message"]
-            call.reply = Reply(_text(message), choice.get("finish_reason") or "", message.get("tool_calls") or [])
+                await _stream(client, call, call.emit, request)
+            else:
+                call.reading.read(await client.post(f"/{call.api}", body=call.body, cast_to=object))
+            if call.reading.error:
+                detail = safe_detail(call.reading.error, [client.api_key])
+                raise ModelError(f"the request to the model endpoint at {self._host} failed: {detail}")
+
+    def raw_request(self, api: str, content: bytes) -> tuple[Any, Callable[[], Awaitable[Any]]]:
+        """Return an HTTP request with a JSON body and the key, and a function that sends it."""
+        assert self._client is not None
+        headers = {"Authorization": f"Bearer {self._client.api_key}", "Content-Type": "application/json"}
+        url = f"{self.url.rstrip('/')}/{api}"
+        request = self._http.build_request("POST", url, content=content, headers=headers, timeout=self._client.timeout)
+        return request, partial(self._http.send, request, stream=True)
 
     async def complete(self, call: Call) -> None:
         """Send a completion request along with others that have the same parameters, and fill in `call.reply`."""
@@ -195,10 +129,8 @@ class Endpoint:
             response: Any = await client.post("/completions", body=body, cast_to=object)
             choices = sorted(response["choices"], key=lambda choice: choice.get("index", 0))
             for call, choice in zip(calls, choices, strict=True):
-                call.reply = Reply(choice["text"], choice.get("finish_reason") or "")
-            # The usage of a batch is not itemized, and llama.cpp reports only that of the first prompt.
-            if len(calls) == 1:
-                calls[0].read_usage(response)
+                # The usage of a batch is not itemized, and llama.cpp reports only that of the first prompt.
+                call.reading.read((response if len(calls) == 1 else {}) | {"choices": [choice]})
 
     @contextmanager
     def _request(self, calls: list[Call]) -> Iterator[AsyncOpenAI]:
@@ -206,38 +138,34 @@ class Endpoint:
         import openai
 
         assert self._client is not None
-        key, model = self._client.api_key, str(calls[0].body["model"])
+        key, readings = self._client.api_key, [call.reading for call in calls]
         record("gpt_requests_per_min")
-        for call in calls:
-            call.is_billable = True
+        for reading in readings:
+            reading.is_billable = True
         try:
-            yield self._client
+            with already_metered():
+                yield self._client
         except openai.APIError as error:
             is_late = type(error.__cause__).__name__ == "ReadTimeout"
-            for call in calls:
-                call.is_billable = is_late or bool(call.pieces or call.counted)
-            detail = " ".join(str(error.body or error).replace(key, "[key]").split())[:DETAIL_CHARS_MAX]
+            for reading in readings:
+                reading.is_billable = is_late or bool(reading.pieces or reading.counted)
+            detail = safe_detail(str(error.body or error), [key])
             if not isinstance(error, openai.APIStatusError):
                 raise ModelError(f"the request to the model endpoint at {self._host} failed: {detail}") from None
-            now_s = time.monotonic()
-            backoff_s = self._pauses.backoff_s(model, now_s) if error.status_code == 429 else 0
-            delay_s = requested_delay_s(error.response.headers, time.time())
-            failure = error_for_status(self._host, error.status_code, detail, delay_s, backoff_s)
-            if isinstance(failure, Throttled):
-                self._pauses.extend(model, now_s, failure.delay_s)
-            raise failure from None
-        except (LookupError, TypeError, AttributeError, ValueError) as error:
+            raise self.providers.on_refusal(
+                readings[0].request, error.status_code, error.response.headers, detail
+            ) from None
+        except MALFORMED as error:
             raise ModelError(
                 f"the model endpoint at {self._host} sent an invalid response ({type(error).__name__}); "
                 "check that llm.base_url is an OpenAI-compatible API"
             ) from None
-        self._pauses.on_success(model)
 
     def _create_client(self) -> AsyncOpenAI:
         with requires_extra("llm", "ctx.llm"):
             import openai
         timeout = openai.Timeout(self.settings.timeout_s, connect=CONNECT_TIMEOUT_S)
-        http = openai.DefaultAsyncHttpxClient(event_hooks={"response": [_record_rate_limit]})
+        http = self._http = openai.DefaultAsyncHttpxClient(event_hooks={"response": [_record_rate_limit]})
         # The task retries instead of the library, so that it holds no slot while it waits.
         return openai.AsyncOpenAI(base_url=self.url, api_key=NO_KEY, timeout=timeout, max_retries=0, http_client=http)
 
@@ -256,57 +184,26 @@ class Endpoint:
 
 
 async def _record_rate_limit(response: Any) -> None:
-    """Record the most used of the rate limits that an HTTP response reports."""
-    shares = []
-    for kind in ("requests", "tokens"):
-        with suppress(KeyError, ValueError, ZeroDivisionError):
-            remaining, limit = (
-                float(response.headers[f"x-ratelimit-{part}-{kind}"]) for part in ("remaining", "limit")
-            )
-            shares.append(1 - remaining / limit)
-    if shares:
-        record("gpt_rate_limit_percent", 100 * max(shares))
+    if "x-stainless-lang" in response.request.headers:  # `Exchange` records those of raw requests.
+        record_rate_limit(response.headers)
 
 
-def _text(message: dict[str, Any]) -> str:
-    return message.get("content") or message.get("refusal") or ""
-
-
-async def _stream_chat(
+async def _stream(
     client: AsyncOpenAI, call: Call, emit: Callable[[str], Awaitable[None]], request: OpenRequest
 ) -> None:
     from openai import AsyncStream
 
-    reply, body = call.reply, {"stream": True, "stream_options": {"include_usage": True}} | call.body
-    chunks: Any = await client.post(
-        "/chat/completions", body=body, cast_to=object, stream=True, stream_cls=AsyncStream[object]
+    options = {} if call.api == "responses" else {"stream_options": {"include_usage": True}}
+    reading, body = call.reading, {"stream": True} | options | call.body
+    events: Any = await client.post(
+        f"/{call.api}", body=body, cast_to=object, stream=True, stream_cls=AsyncStream[object]
     )
-    async with chunks:
-        async for chunk in chunks:
-            pieces = call.pieces
-            call.read_usage(chunk)
-            for choice in chunk.get("choices") or []:
-                reply.finish_reason = choice.get("finish_reason") or reply.finish_reason
-                delta = choice.get("delta") or {}
-                for fragment in delta.get("tool_calls") or []:
-                    _add_tool_call_fragment(reply.tool_calls, fragment)
-                reasoning = delta.get("reasoning_content") or delta.get("reasoning") or ""
-                call.reasoning_bytes += len(str(reasoning).encode(errors="replace"))
-                call.pieces += bool((text := _text(delta)) or reasoning or delta.get("tool_calls"))
-                if text or reply.tool_calls:
-                    call.answered_at_s = call.answered_at_s or time.perf_counter()
-                if text:
-                    reply.text += text
-                    await emit(text)
-            if call.pieces > pieces:  # An empty delta only keeps the connection open.
+    async with events:
+        async for event in events:
+            pieces = reading.pieces
+            if text := reading.read_event(event):
+                await emit(text)
+            if reading.pieces > pieces:  # An empty delta only keeps the connection open.
                 request.on_reply()
-    if not reply.finish_reason:
-        raise ModelError(f"the model's stream ended early, after {len(reply.text)} characters")
-
-
-def _add_tool_call_fragment(tool_calls: list[dict[str, Any]], fragment: dict[str, Any]) -> None:
-    index = fragment.pop("index", len(tool_calls))
-    if index == len(tool_calls):
-        tool_calls.append(fragment | {"function": {"name": "", "arguments": ""}})
-    for name in ("name", "arguments"):
-        tool_calls[index]["function"][name] += (fragment.get("function") or {}).get(name) or ""
+    if not reading.reply.finish_reason and not reading.error:
+        raise ModelError(f"the model's stream ended early, after {len(reading.reply.text)} characters")

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from coordinator.common.model.errors import InvalidRequest
+from worker_agent.sdk.metering.transcript import ATTACHMENT_TYPES
 
 Message = Mapping[str, Any]
 """A message of the Chat Completions API, such as {"role": "user", "content": "hi"}."""
@@ -32,12 +33,24 @@ class Reply:
     completion_tokens: int = 0
     is_cached: bool = False
     """If true, the token counts are those of the original call, and nothing was charged."""
+    id: str = ""
+    """The provider's id of the response."""
+    reasoning: str = ""
+    """The model's reasoning or its summary, if the provider shows it."""
+    reasoning_fields: dict[str, Any] = field(default_factory=dict)
+    """The fields of a chat message that hold reasoning, such as `reasoning_details`, as the provider sent them."""
+    citations: list[dict[str, Any]] = field(default_factory=list)
+    """The annotations of the text, or else the provider's list of sources."""
+    output: list[dict[str, Any]] = field(default_factory=list)
+    """The items of a reply to `respond`. Append them to the next input."""
+    parsed: Any = None
+    """An instance of the `response_format` class, unless the model has called tools."""
 
     @property
     def message(self) -> dict[str, Any]:
-        """The reply as a message to append to the conversation."""
+        """The reply as a message to append to the conversation. Providers want tool calls back with their reasoning."""
         return {"role": "assistant", "content": self.text} | (
-            {"tool_calls": self.tool_calls} if self.tool_calls else {}
+            {"tool_calls": self.tool_calls, **self.reasoning_fields} if self.tool_calls else {}
         )
 
 
@@ -46,7 +59,7 @@ def estimate_tokens(value: object, token_bytes: int = TOKEN_BYTES_CAUTIOUS) -> i
     match value:
         case None:
             return 0
-        case {"type": "image_url" | "input_audio" | "file"}:
+        case {"type": kind, **rest} if kind in ATTACHMENT_TYPES and "role" not in rest:
             return ATTACHMENT_TOKENS
         case Mapping():
             return FRAMING_TOKENS + estimate_tokens(list(value.values()), token_bytes)

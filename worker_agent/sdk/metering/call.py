@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from coordinator.features.quotas.usage import Usage
@@ -24,6 +24,8 @@ class ModelRequest:
     """The best estimate, which is charged if nothing more becomes known."""
     input_tokens_max: int
     output_tokens_max: int
+    units: Mapping[str, float] = field(default_factory=dict)
+    """Estimates of other priced amounts, by their names in genai-prices, such as "audio_seconds"."""
 
 
 @dataclass(frozen=True)
@@ -37,3 +39,5 @@ class ModelResponse:
     id: str = ""
     model: str = ""
     service_tier: str = ""
+    units: Mapping[str, float] = field(default_factory=dict)
+    """Other priced amounts that the provider has counted."""

@@ -34,22 +34,30 @@ REPLY_CHARS_MAX = 40_000
 
 
 class Meter:
-    """Charges, prices, records and traces model calls."""
+    """Charges, prices, records and traces model calls. Create it in the asyncio task of the attempt."""
 
     def __init__(self, runtime: Runtime, replay: Replay, resources: Resources) -> None:
         self._runtime = runtime
         self._replay = replay
-        self._resources = resources
+        self.resources = resources
+        self.loop = asyncio.get_running_loop()
+        self._attempt = asyncio.current_task()
+        self._is_closed = False
         self._open: dict[asyncio.Timeout, tuple[asyncio.Task[Any] | None, asyncio.Event]] = {}
         """For each call in progress: what stops it, who makes it, and whether it is settled."""
 
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the attempt is being cancelled."""
+        return bool(self._attempt and self._attempt.cancelling())
+
     @cached_property
     def _prices(self) -> Prices:
-        return self._resources.get(Prices)
+        return self.resources.get(Prices)
 
     @cached_property
     def _transcript(self) -> Transcript:
-        return Transcript(self._resources.settings.llm.recorded_prompt_chars_max)
+        return Transcript(self.resources.settings.llm.recorded_prompt_chars_max)
 
     @asynccontextmanager
     async def call(self, request: ModelRequest, observe: Callable[[], ModelResponse]) -> AsyncIterator[None]:
@@ -76,6 +84,8 @@ class Meter:
         try:
             with model_span(request, self._prices.provider(request.url), observe) if is_traced else nullcontext():
                 async with stop:
+                    if self._is_closed:
+                        raise TaskCancelled("the attempt has ended")
                     yield
         except BaseException as error:
             if isinstance(failure := error, TimeoutError) and stop.expired():
@@ -110,6 +120,7 @@ class Meter:
 
     async def close(self) -> None:
         """Stop the calls that the handler has left behind, and wait until they are settled."""
+        self._is_closed = True
         self.stop()
         for _, settled in list(self._open.values()):
             await settled.wait()

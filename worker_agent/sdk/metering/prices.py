@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
@@ -60,16 +61,23 @@ class Prices:
                 + usage.cached_tokens * cached
                 + usage.output_tokens * price.output_usd_per_million
             ) / 1e6
-        tokens = genai_prices.Usage(
-            input_tokens=int(usage.input_tokens),
-            cache_read_tokens=int(usage.cached_tokens),
-            output_tokens=int(usage.output_tokens),
-        )
+        tokens = {
+            "input_tokens": usage.input_tokens,
+            "cache_read_tokens": usage.cached_tokens,
+            "output_tokens": usage.output_tokens,
+        }
+        units = {**request.units, **response.units}
+        if request.operation == "image":
+            units["output_image_tokens"] = usage.output_tokens
+        if "audio_seconds" in units:
+            units["input_audio_seconds"] = units["audio_seconds"]
         tier = response.service_tier or request.parameters.get("service_tier")
         context = {"service_tier": tier} if isinstance(tier, str) else None
         # Without a provider, as behind a proxy, the table takes the model's maker.
         provider = self.provider(request.url) or None
         for model in models:
-            with suppress(LookupError, ValueError):
-                return float(_table().calc(tokens, model, provider, None, None, context).total_price)
+            for amounts in (tokens | units, tokens):  # The table rejects details that contradict the totals.
+                with suppress(LookupError, ValueError):
+                    used = genai_prices.Usage(**{name: math.ceil(each) for name, each in amounts.items()})
+                    return float(_table().calc(used, model, provider, None, None, context).total_price)
         return None

@@ -16,6 +16,7 @@ from worker_agent.sdk.metering.call import ModelRequest
 
 MESSAGES_MAX = 20
 LABEL_CHARS_MAX = 500
+ATTACHMENT_TYPES = ("image_url", "input_audio", "file", "input_image", "input_file", "image", "document")
 
 
 class Transcript:
@@ -90,7 +91,9 @@ def _part_text(part: object) -> str:
             return text
         case {"function": {"name": name, "arguments": arguments}}:
             return f"{name}({arguments})"
-        case {"type": "image_url" | "input_audio" | "file" as kind}:
+        case {"type": "function_call" | "tool_use", "name": name}:
+            return f"{name}({part.get('arguments') or json.dumps(part.get('input'), ensure_ascii=False)})"
+        case {"type": kind} if kind in ATTACHMENT_TYPES:
             return f"[{kind}]"
     return json.dumps(part, ensure_ascii=False)
 
@@ -98,7 +101,7 @@ def _part_text(part: object) -> str:
 def _parameters_text(parameters: Mapping[str, Any]) -> str:
     def value_text(value: object) -> str:
         match value:
-            case {"function": {"name": name}}:
+            case {"function": {"name": name}} | {"name": name}:
                 return str(name)
             case list():
                 return ",".join(map(value_text, value))

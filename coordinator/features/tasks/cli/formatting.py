@@ -107,11 +107,11 @@ def call_usage_text(call: ModelCall) -> str:
     """Format the tokens and the cost of a model call."""
     if call.is_cached:
         return "from the cache"
-    cached = f" ({call.cached_tokens:,.0f} cached)" if call.cached_tokens else ""
-    tokens = f"{call.input_tokens:,.0f} input{cached} and {call.output_tokens:,.0f} output tokens"
-    return (
-        f"{'about ' * call.is_estimate}{tokens}, {'price unknown' if call.cost_usd is None else money(call.cost_usd)}"
-    )
+    usage = call.usage
+    cached = f" ({usage.cached_tokens:,.0f} cached)" if usage.cached_tokens else ""
+    tokens = f"{usage.input_tokens:,.0f} input{cached} and {usage.output_tokens:,.0f} output tokens"
+    price = "price unknown" if usage.cost_usd is None else money(usage.cost_usd)
+    return f"{'about ' * usage.is_estimate}{tokens}, {price}"
 
 
 def _call_details(call: ModelCall) -> list[tuple[str, str]]:

@@ -6,6 +6,7 @@ import pytest
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.task_pb2 import JournalEntry, Task, TaskAttempt
+from coordinator.features.quotas.usage import Usage
 from coordinator.features.tasks.model_calls import ModelCall, ModelMessage
 from coordinator.ui.pages.task import Window
 from coordinator.ui.waterfall import Row, arrange, entry_row, time_axis
@@ -68,7 +69,7 @@ def test_steps_outlive_the_record_of_their_attempt() -> None:
 
 def test_a_model_call_has_its_prompt_reply_tokens_and_cost() -> None:
     prompt = [ModelMessage("system", "x" * 1_000_000), ModelMessage("user", "hi")]
-    call = ModelCall(1, "chat", "m", prompt=prompt, reply="hello", input_tokens=12, output_tokens=3, cost_usd=None)
+    call = ModelCall(1, "chat", "m", prompt=prompt, reply="hello", usage=Usage(12, 0, 3, cost_usd=None))
     shown = row("call", "chat m", value=call.to_json())
     assert shown.note == "call 1 · 12 input and 3 output tokens, price unknown"
     assert shown.texts[1:] == [("user", "hi"), ("reply", "hello")]

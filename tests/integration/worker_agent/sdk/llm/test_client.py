@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import pydantic
 import pytest
 from aiohttp import web
 from opentelemetry import trace
@@ -18,26 +19,18 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError, InvalidRequest
-from tests.support.servers.llm import EMAIL, TOKENS, Provider, app, events, failure, smtp_server
-from worker_agent import App, PermanentError, RetryAfter, Throttled
+from tests.integration.worker_agent.sdk.llm.conftest import KEY, Tasks
+from tests.support.servers.llm import EMAIL, TOKENS, Provider, app, events, failure, smtp_server, stream_of
+from worker_agent import App, PermanentError, RetryAfter, Throttled, current_context
 from worker_agent.examples import chat, mail
 from worker_agent.sdk import metrics
 from worker_agent.sdk.llm import ModelError
 from worker_agent.sdk.llm.errors import describe_fault, requested_delay_s
 from worker_agent.sdk.testing import AppTester
 
-KEY = "sk-secret"
-
 
 def connect(provider: Provider, application: App = app, **settings: Any) -> AppTester:
     return AppTester(application, ClusterConfig(llm=LlmSettings(base_url=provider.url, **settings)))
-
-
-@pytest.fixture
-async def provider(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Provider]:
-    monkeypatch.setenv("OPENAI_API_KEY", KEY)
-    async with Provider().serving() as serving:
-        yield serving
 
 
 @pytest.fixture
@@ -105,6 +98,59 @@ async def test_streamed_tool_calls_are_assembled(tester: AppTester, provider: Pr
     provider.script.append(events({"reasoning_content": "hm"}, *({"tool_calls": [each]} for each in fragments)))
     expected = {"id": "a", "type": "function", "function": {"name": "look", "arguments": '{"x":1}'}}
     assert ((await ask(tester, stream=True))["tool_calls"], tester.output) == ([expected], [])
+
+
+class City(pydantic.BaseModel):
+    name: str
+
+
+async def test_a_response_format_is_validated_before_it_is_stored(tasks: Tasks, provider: Provider) -> None:
+    def call() -> Any:
+        return current_context().llm.chat("hi", response_format=City)
+
+    with pytest.raises(ModelError, match="not a valid City"):
+        await tasks.call(call, task_id="t")
+    provider.script.append(web.json_response({"choices": [{"message": {"content": '{"name": "Oslo"}'}}]}))
+    assert [(await tasks.call(call, task_id="t")).parsed for _ in range(2)] == 2 * [City(name="Oslo")]
+    assert [each["response_format"]["json_schema"]["schema"]["required"] for each in provider.requests] == 2 * [
+        ["name"]
+    ]
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_respond(tasks: Tasks, provider: Provider, stream: bool) -> None:
+    text, source = '{"name": "Oslo"}', {"type": "url_citation", "url": "https://example.com"}
+    output = [
+        {"type": "reasoning", "summary": [{"text": "hm"}], "encrypted_content": "x"},
+        {"type": "message", "content": [{"type": "output_text", "text": text, "annotations": [source]}]},
+    ]
+    whole = {"id": "r1", "status": "completed", "output": output, "usage": {"input_tokens": 30, "output_tokens": 12}}
+    pieces = {"type": "response.output_text.delta", "delta": text}, {"type": "response.completed", "response": whole}
+    provider.script.append(stream_of(*pieces) if stream else web.json_response(whole))
+    for _ in range(2):
+        reply = await tasks.call(
+            lambda: current_context().llm.respond("hi", stream=stream, response_format=City), task_id="t"
+        )
+        assert (reply.parsed, reply.reasoning, reply.citations) == (City(name="Oslo"), "hm", [source])
+        assert (reply.id, reply.output, reply.finish_reason) == ("r1", output, "stop")
+    (request,) = provider.requests
+    assert (request["max_output_tokens"], request["text"]["format"]["name"]) == (1024, "City")
+    assert (tasks.tokens_used["ann"], tasks.output) == (TOKENS, [text] * stream)
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_reasoning_and_citations_are_kept(tasks: Tasks, provider: Provider, stream: bool) -> None:
+    call = {"id": "a", "type": "function", "function": {"name": "look", "arguments": "{}"}}
+    message = {
+        "content": "x",
+        "reasoning_content": "hm",
+        "reasoning_details": [{"signature": "s"}],
+        "tool_calls": [call],
+    }
+    sent = message | {"annotations": [{"url": "u"}]}
+    provider.script.append(events(sent) if stream else web.json_response({"choices": [{"message": sent}]}))
+    reply = await tasks.call(lambda: current_context().llm.chat("hi", stream=stream))
+    assert (reply.reasoning, reply.citations, reply.message) == ("hm", [{"url": "u"}], message | {"role": "assistant"})
 
 
 @pytest.fixture
@@ -235,7 +281,7 @@ async def test_broken_off_reasoning_is_charged(tester: AppTester, provider: Prov
     provider.script.append(events({"reasoning_content": "word" * 100}, finish_reason=""))
     with pytest.raises(ModelError):
         await ask(tester, stream=True)
-    assert [(call.output_tokens, call.is_estimate) for call in tester.model_calls] == [(100, True)]
+    assert [(call.usage.output_tokens, call.usage.is_estimate) for call in tester.model_calls] == [(100, True)]
 
 
 async def test_each_call_is_recorded_once_however_it_ends(tester: AppTester, provider: Provider) -> None:
@@ -245,10 +291,10 @@ async def test_each_call_is_recorded_once_however_it_ends(tester: AppTester, pro
     for task_id in ("t", "t", "other"):
         await ask(tester, task_id=task_id, cache_ttl_s=600)
     failed, answered, cached = tester.model_calls
-    assert ("HTTP 500" in failed.error, failed.cost_usd, failed.prompt[0].text) == (True, 0, "hi")
+    assert ("HTTP 500" in failed.error, failed.usage.cost_usd, failed.prompt[0].text) == (True, 0, "hi")
     assert answered.reply == "HI"
-    assert answered.cost_usd == pytest.approx((30 * 1.75 + 12 * 14) / 1e6)
-    assert (cached.reply, cached.cost_usd, cached.is_cached) == ("HI", 0, True)
+    assert answered.usage.cost_usd == pytest.approx((30 * 1.75 + 12 * 14) / 1e6)
+    assert (cached.reply, cached.usage.cost_usd, cached.is_cached) == ("HI", 0, True)
 
 
 async def test_a_call_is_a_span(tester: AppTester, provider: Provider, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -43,6 +43,7 @@ def cluster(provider: Provider, tmp_path_factory: pytest.TempPathFactory) -> Ite
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("CLUSTER__LLM__API_KEY", "sk-secret")
+        patch.setenv("TEST_MODEL_URL", provider.url)
         with app_cluster(tmp_path_factory.mktemp("llm"), "tests.support.servers.llm:app", change=configure) as cluster:
             yield cluster
 
@@ -64,6 +65,22 @@ def test_retried_task_is_charged_once_and_recorded_in_metrics(client: ClusterCli
     assert settled_tokens(client, "ann") == TOKENS
     names = ("gpt_tokens_per_min", "gpt_response_time", "gpt_thinking_time")
     wait_until(lambda: all(map(client.metrics.current("pool").get("gpt", {}).get, names)), "the metrics arrive")
+
+
+def test_a_confined_program_is_charged_through_the_proxy(client: ClusterClient, provider: Provider) -> None:
+    provider.script.append(failure(429, retry_after="0.1"))
+    assert client.tasks.submit("run_program", user="pat").result(WAIT_S) == "HI"
+    assert (settled_tokens(client, "pat"), provider.authorization) == (TOKENS, "Bearer sk-secret")
+
+
+@pytest.mark.full
+def test_another_client_is_throttled_and_charged_once(client: ClusterClient, provider: Provider) -> None:
+    provider.script.append(failure(429, retry_after="0.1"))
+    task = client.tasks.submit("ask_openai", {"failures": 2}, user="ola")
+    assert task.result(WAIT_S) == "HI"
+    assert ["429" in each.error for each in task.get().attempts] == [True, False, False]
+    assert settled_tokens(client, "ola") == TOKENS
+    assert [(each.model, each.cost_usd) for each in client.quotas.history("model", user="ola")] == [("own", 0.15)]
 
 
 def test_task_exceeding_its_quota_is_charged_once_per_call(client: ClusterClient) -> None:
@@ -120,7 +137,7 @@ def test_an_interrupted_stream_is_charged_what_it_used(client: ClusterClient, na
     )
     (call,) = (step.model_call for step in task.steps() if step.model_call)
     assert (call.prompt[0].text, bool(call.error)) == ("stall", True)
-    assert call.cost_usd == pytest.approx(total.cost_usd)
+    assert call.usage.cost_usd == pytest.approx(total.cost_usd)
 
 
 @pytest.mark.full

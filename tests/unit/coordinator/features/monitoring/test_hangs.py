@@ -19,8 +19,10 @@ from tests.unit.coordinator.features.monitoring.test_monitor import WORK
 from tests.unit.coordinator.features.monitoring.test_symptoms import Pool
 from worker_agent.sdk import metrics
 from worker_agent.sdk.llm import health
-from worker_agent.sdk.llm.endpoint import Call, _stream_chat
+from worker_agent.sdk.llm.endpoint import Call, _stream
 from worker_agent.sdk.llm.errors import ModelError
+from worker_agent.sdk.llm.formats import describe
+from worker_agent.sdk.llm.reading import Reading
 from worker_agent.tasks.dispatcher.decisions.load import LoadMeter
 from worker_agent.telemetry.recorded import RecordedMetrics
 
@@ -158,7 +160,8 @@ async def test_empty_pieces_are_no_answer(pool: ModelPool, content: str, unanswe
         yield {"choices": [{"finish_reason": "stop"}]}
 
     client = MagicMock(post=AsyncMock(return_value=MagicMock(__aiter__=chunks)))
-    await _stream_chat(client, Call({}), AsyncMock(), pool.call())
+    call = Call("chat/completions", {}, Reading(describe("chat/completions", "", {}, 1)))
+    await _stream(client, call, AsyncMock(), pool.call())
     pool.leader.check(WORK, gpt_calls_unanswered=unanswered)
     assert bool(pool.leader.monitor.values(WORK)["gpt_replies_per_min"]) == bool(content)
 

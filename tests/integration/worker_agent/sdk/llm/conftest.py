@@ -1,0 +1,49 @@
+"""A scripted provider, and a way to run any function as a task that calls it."""
+
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import pytest
+
+from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.config.settings import ClusterConfig
+from tests.support.servers.llm import Provider
+from worker_agent import App
+from worker_agent.sdk.invoke import invoke
+from worker_agent.sdk.testing import AppTester
+
+KEY = "sk-secret"
+
+
+class Tasks(AppTester):
+    """Runs functions without arguments as tasks. Plain ones run in a thread."""
+
+    def __init__(self, provider: Provider) -> None:
+        self._functions: list[Callable[[], Any]] = []
+        self._results: dict[int, Any] = {}
+        app = App()
+
+        @app.task()
+        async def call(number: int) -> None:
+            self._results[number] = await invoke(self._functions[number])
+
+        super().__init__(app, ClusterConfig(llm=LlmSettings(base_url=provider.url)), replay=False)
+
+    async def call(self, function: Callable[[], Any], user: str = "ann", task_id: str = "") -> Any:
+        self._functions.append(function)
+        number = len(self._functions) - 1
+        await self.run("call", {"number": number}, user=user, task_id=task_id)
+        return self._results[number]
+
+
+@pytest.fixture
+async def provider(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Provider]:
+    monkeypatch.setenv("OPENAI_API_KEY", KEY)
+    async with Provider().serving() as serving:
+        yield serving
+
+
+@pytest.fixture
+async def tasks(provider: Provider) -> AsyncIterator[Tasks]:
+    async with Tasks(provider) as running:
+        yield running

@@ -1,0 +1,129 @@
+"""ctx.llm.proxy charges an untrusted program's calls, and keeps it from the operator's key and other users' data."""
+
+import asyncio
+from typing import Any
+
+import aiohttp
+import openai
+import pytest
+
+from tests.integration.worker_agent.sdk.llm.conftest import KEY, Tasks
+from tests.support.servers.llm import HI, TOKENS, HeldStream, Provider, failure
+from worker_agent import Throttled, current_context
+from worker_agent.sdk.llm.proxy import Proxy
+
+CHAT = {"model": "gpt-5.2", "messages": [HI]}
+RESPOND = {"model": "gpt-5.2", "input": "hi"}
+
+
+async def post(proxy: Proxy, body: object, path: str = "chat/completions", key: str = "") -> tuple[int, str]:
+    headers = {"Authorization": f"Bearer {key or proxy.api_key}"}
+    async with aiohttp.request("POST", f"{proxy.base_url}/{path}", json=body, headers=headers) as response:
+        return response.status, await response.text()
+
+
+async def test_calls_are_charged_once_and_the_key_ends_with_the_block(tasks: Tasks, provider: Provider) -> None:
+    async def handler() -> None:
+        llm = current_context().llm
+        async with llm.proxy() as proxy, openai.AsyncOpenAI(base_url=proxy.base_url, api_key=proxy.api_key) as client:
+            assert [each.id async for each in client.models.list()] == ["gpt-5.2"]
+            reply = await client.chat.completions.create(model="gpt-5.2", messages=[HI])
+            assert reply.choices[0].message.content == "HI"
+            assert "usage" not in (await post(proxy, CHAT | {"stream": True}))[1]
+            assert "usage" in (await post(proxy, CHAT | {"stream": True, "stream_options": {"include_usage": True}}))[1]
+        async with llm.proxy() as other:
+            assert (await post(other, CHAT, key=proxy.api_key))[0] == 401
+
+    await tasks.call(handler)
+    assert (tasks.tokens_used["ann"], provider.authorization) == (3 * TOKENS, f"Bearer {KEY}")
+    assert provider.requests[1] == CHAT | {
+        "stream": True,
+        "max_tokens": 1024,
+        "stream_options": {"include_usage": True},
+    }
+
+
+async def test_a_blocking_handler_has_a_proxy(tasks: Tasks) -> None:
+    def handler() -> int:
+        with current_context().blocking.llm.proxy(models=["other"], extra_fields=["min_p"]) as proxy:
+            return asyncio.run(post(proxy, CHAT | {"model": "other", "min_p": 0.1}))[0]
+
+    assert (await tasks.call(handler), tasks.tokens_used["ann"]) == (200, TOKENS)
+
+
+async def test_forbidden_requests_never_reach_the_provider(tasks: Tasks, provider: Provider) -> None:
+    def parts(*content: object) -> list[object]:
+        return [{"role": "user", "content": list(content)}]
+
+    chats: list[dict[str, Any]] = [
+        *({"max_tokens": each} for each in (1e6, "9999", -1, 0, True, 10**30)),
+        *({"n": each} for each in (2.0, "2", -1)),
+        *({"model": each} for each in ("gpt-5.2-pro", None, ["gpt-5.2"])),
+        *({name: "x"} for name in ("service_tier", "n_predict", "web_search_options", "Model", "store", "stream")),
+        {"messages": parts({"type": "file", "file": {"file_id": "file-1"}})},
+        {"messages": parts({"type": "image_url", "image_url": {"url": "file:///etc/passwd"}})},
+        {"messages": [{"role": "assistant", "audio": {"id": "audio-1"}}]},
+    ]
+    responses: list[dict[str, Any]] = [
+        *({name: "x"} for name in ("previous_response_id", "conversation", "prompt", "background")),
+        {"tools": [{"type": "file_search", "vector_store_ids": ["vs-1"]}]},
+        *({"input": [{"id": "1"} | each]} for each in ({}, {"type": "item_reference"}, {"type": "reasoning"})),
+        {"input": parts({"type": "input_file", "file_id": "file-1"})},
+        {"input": [{"type": "function_call_output", "output": [{"type": "input_image", "file_id": "file-1"}]}]},
+    ]
+
+    async def handler() -> None:
+        async with current_context().llm.proxy() as proxy:
+            for body in ([], *(CHAT | each for each in chats)):
+                assert (await post(proxy, body))[0] == 400, body
+            for each in responses:
+                assert (await post(proxy, RESPOND | each, "responses"))[0] == 400, each
+            for path in ("files", "batches", "responses/r1/cancel", "chat/completions?x=1", "%2e%2e/v1/files"):
+                assert (await post(proxy, CHAT, path))[0] == 404, path
+
+    await tasks.call(handler)
+    assert (provider.requests, tasks.tokens_used["ann"]) == ([], 0)
+
+
+@pytest.mark.parametrize("provider_ends", [True, False])
+async def test_disconnecting_before_the_usage_saves_nothing(
+    tasks: Tasks, provider: Provider, provider_ends: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    provider.script.append(stream := HeldStream())
+    monkeypatch.setattr("worker_agent.sdk.llm.proxy.DRAIN_S", 60 if provider_ends else 0.01)
+
+    async def handler() -> None:
+        async with current_context().llm.proxy() as proxy:
+            url, body = f"{proxy.base_url}/chat/completions", CHAT | {"stream": True, "max_tokens": 9_000, "n": 2}
+            async with aiohttp.request(
+                "POST", url, json=body, headers={"Authorization": f"Bearer {proxy.api_key}"}
+            ) as r:
+                await r.content.readline()
+            await post(proxy, CHAT, key="a round trip, during which the proxy sees the disconnection")
+            if provider_ends:
+                stream.release.set()
+
+    await tasks.call(handler)
+    assert [call.usage.output_tokens for call in tasks.model_calls] == [5_000 if provider_ends else 18_000]
+
+
+async def test_a_quota_refusal_interrupts_the_block(tasks: Tasks) -> None:
+    async def handler() -> None:
+        async with current_context().llm.proxy() as proxy:
+            await post(proxy, CHAT)
+            await asyncio.Event().wait()
+
+    tasks.token_budgets["ann"] = 10
+    with pytest.raises(Throttled, match="budget"):
+        await tasks.call(handler)
+
+
+@pytest.mark.parametrize("status", [400, 401, 500])
+async def test_errors_do_not_show_the_key(tasks: Tasks, provider: Provider, status: int) -> None:
+    async def handler() -> tuple[int, str]:
+        async with current_context().llm.proxy() as proxy:
+            return await post(proxy, CHAT)
+
+    provider.script.append(failure(status, KEY[:6] if status == 401 else KEY))
+    seen_status, text = await tasks.call(handler)
+    assert (seen_status, KEY[:6] in text + tasks.model_calls[0].error) == (502 if status == 401 else status, False)

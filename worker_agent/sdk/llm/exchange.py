@@ -1,0 +1,395 @@
+"""Meter one request of an httpx or httpx2 client. The caller gets the provider's bytes unchanged.
+
+The caller may be in any thread or event loop, so a task on the attempt's loop holds the reservation. A stream is read
+ahead of the caller. One that is left unread therefore still ends, is counted, and frees its place in the quota.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+import threading
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from contextvars import copy_context
+from functools import cache, partial
+from typing import Any
+
+from coordinator.common.model.errors import TaskCancelled
+from worker_agent.sdk.errors import Throttled
+from worker_agent.sdk.llm.endpoint import Endpoint
+from worker_agent.sdk.llm.errors import ModelError
+from worker_agent.sdk.llm.health import OpenRequest, watch_request
+from worker_agent.sdk.llm.providers import host_of, record_rate_limit, safe_detail
+from worker_agent.sdk.llm.reading import MALFORMED, Reading
+from worker_agent.sdk.metering.attribution import CallRefused
+from worker_agent.sdk.metering.call import ModelRequest
+from worker_agent.sdk.metering.meter import Meter
+from worker_agent.sdk.metrics import record
+
+DRAIN_S = 5.0
+"""How long to wait for the usage of a reply whose reader has left."""
+_UNSENT = ("ConnectError", "ConnectTimeout", "PoolTimeout", "ProxyError", "UnsupportedProtocol", "LocalProtocolError")
+_TEXT_OPERATIONS = ("chat", "text_completion")
+
+Failure = BaseException | None
+_holders: set[asyncio.Task[Failure]] = set()
+
+
+class Exchange:
+    """One request and its response. Call `send` or `send_blocking` once."""
+
+    def __init__(self, meter: Meter, request: ModelRequest, is_trusted: bool = True) -> None:
+        """`is_trusted` is false if the caller might cancel the request in order to pay less."""
+        self._meter = meter
+        self._is_trusted = is_trusted
+        self._providers = meter.resources.get(Endpoint).providers
+        self._reading = Reading(request)
+        self._admitted, self._settled = _signal(), _signal()
+        self._outcome: asyncio.Future[Callable[[], Failure]] = meter.loop.create_future()
+        self._open: OpenRequest | None = None
+        self._keys: list[str] = []
+        self._line = b""
+        self._is_done = False
+        self._buffer = _Buffer()
+        self._stop_reading: Callable[[], object] = lambda: None
+
+    async def send(self, request: Any, send: Callable[[], Awaitable[Any]]) -> Any:
+        """Return the response of `send` to an HTTP request.
+
+        Raises:
+            Throttled: The quota or the provider requires a wait. See also `Meter.call`.
+        """
+        self._start(request)
+        try:
+            _raise(await asyncio.wrap_future(self._admitted))
+            self._reading.is_billable = True
+            response = await send()
+            if self._is_stream(response):
+                source, loop = response.stream, asyncio.get_running_loop()
+                pump = loop.create_task(self._pump(response, source))
+                self._stop_reading = partial(_call_soon, loop, pump.cancel)
+                response.stream = _stream_type(type(response))(source, self._buffer, partial(self._aclose, pump))
+                return response
+            try:
+                self._finish(response, await response.aread() if self._needs_body(response) else b"")
+            except BaseException:
+                await response.aclose()
+                raise
+        except BaseException as error:
+            self._fail(error)
+            await asyncio.wrap_future(self._settled)
+            raise
+        _raise_throttle(await asyncio.wrap_future(self._settled))
+        return response
+
+    def send_blocking(self, request: Any, send: Callable[[], Any]) -> Any:
+        """Do what `send` does, in a thread. Raises CallRefused on the attempt's event loop."""
+        if asyncio._get_running_loop() is self._meter.loop:
+            raise CallRefused(
+                "a blocking model client was called in an async handler, where it would stall every task of the "
+                "process; use the async client, asyncio.to_thread, or a plain def handler"
+            )
+        self._start(request)
+        try:
+            _raise(self._admitted.result())
+            self._reading.is_billable = True
+            response = send()
+            if self._is_stream(response):
+                source = response.stream
+                pump = partial(copy_context().run, self._pump_blocking, response, source)
+                threading.Thread(target=pump, name="model stream", daemon=True).start()
+                response.stream = _stream_type(type(response))(source, self._buffer, self._close)
+                return response
+            try:
+                self._finish(response, response.read() if self._needs_body(response) else b"")
+            except BaseException:
+                response.close()
+                raise
+        except BaseException as error:
+            self._fail(error)
+            self._settled.result()
+            raise
+        _raise_throttle(self._settled.result())
+        return response
+
+    def _start(self, request: Any) -> None:
+        headers = request.headers
+        self._keys = [headers.get(name, "").split(" ")[-1] for name in ("authorization", "x-api-key", "api-key")]
+        _call_soon(self._meter.loop, self._start_holder)
+
+    def _start_holder(self) -> None:
+        self._holder = asyncio.create_task(self._hold())
+        _holders.add(self._holder)
+        self._holder.add_done_callback(self._on_settled)
+
+    def _on_settled(self, holder: asyncio.Task[Failure]) -> None:
+        _holders.discard(holder)
+        failure = TaskCancelled("the attempt has ended") if holder.cancelled() else holder.result()
+        if not self._admitted.done():
+            self._admitted.set_result(failure)
+        self._settled.set_result(failure)
+
+    async def _hold(self) -> Failure:
+        reading = self._reading
+        try:
+            async with self._providers.call(self._meter, reading):
+                with watch_request(host_of(reading.request)) as self._open:
+                    record("gpt_requests_per_min")
+                    self._admitted.set_result(None)
+                    try:
+                        conclude = await self._outcome
+                    except asyncio.CancelledError:  # The attempt has ended.
+                        reading.charges_most |= not self._is_done and not self._meter.is_cancelled
+                        self._buffer.put(TaskCancelled("the attempt has ended"))
+                        self._stop_reading()
+                        raise
+                    _raise(conclude())
+        except (Exception, Throttled) as error:
+            return error
+        return None
+
+    def _end(self, conclude: Callable[[], Failure]) -> None:
+        """Settle the call, unless it has ended already. `conclude` runs on the attempt's loop."""
+
+        def resolve() -> None:
+            if not self._admitted.done():
+                self._holder.cancel()
+            elif not self._outcome.done():
+                self._outcome.set_result(conclude)
+
+        _call_soon(self._meter.loop, resolve)
+
+    def _is_stream(self, response: Any) -> bool:
+        record_rate_limit(response.headers)
+        return bool(response.is_success and not response.is_closed and self._has_events(response))
+
+    def _has_events(self, response: Any) -> bool:
+        kind = response.headers.get("content-type", "")
+        return "event-stream" in kind or (bool(self._reading.request.parameters.get("stream")) and "json" not in kind)
+
+    def _needs_body(self, response: Any) -> bool:
+        return response.is_closed or not response.is_success or self._reading.request.operation != "speech"
+
+    def _finish(self, response: Any, body: bytes) -> None:
+        reading = self._reading
+        if not response.is_success:
+            reading.is_billable, detail = False, body.decode(errors="replace")
+            with suppress(ValueError):
+                detail = str(json.loads(body))
+            detail = safe_detail(detail, self._keys)
+            self._end(
+                partial(self._providers.on_refusal, reading.request, response.status_code, response.headers, detail)
+            )
+            return
+        if self._has_events(response):
+            self._feed(body)
+        else:
+            try:
+                reading.read(json.loads(body))
+            except MALFORMED:
+                reading.charges_most = True
+        self._complete()
+
+    def _feed(self, data: bytes) -> None:
+        *lines, self._line = (self._line + data).replace(b"\r", b"\n").split(b"\n")
+        pieces = self._reading.pieces
+        for line in lines:
+            if line.startswith(b"data:"):
+                self._is_done |= line[5:].strip() == b"[DONE]"
+                with suppress(*MALFORMED):
+                    self._reading.read_event(json.loads(line[5:]))
+        if self._open and self._reading.pieces > pieces:
+            self._open.on_reply()
+
+    def _complete(self) -> None:
+        self._feed(b"\n")
+        self._is_done, reading = True, self._reading
+        reading.charges_most |= reading.request.operation not in _TEXT_OPERATIONS
+        self._end(lambda: self._provider_error(reading.error) if reading.error else None)
+
+    def _provider_error(self, detail: str) -> ModelError:
+        host = host_of(self._reading.request)
+        return ModelError(f"the request to the model endpoint at {host} failed: {safe_detail(detail, self._keys)}")
+
+    def _fail(self, error: BaseException) -> None:
+        if isinstance(error, Exception):
+            self._reading.is_billable &= type(error).__name__ not in _UNSENT
+            self._end(partial(self._provider_error, f"{type(error).__name__}: {error}"))
+        else:
+            self._leave(is_cancelled=True)
+
+    def _leave(self, is_cancelled: bool = False) -> None:
+        """End a call that its caller no longer reads. Hidden reasoning may have used the whole reservation."""
+
+        def conclude() -> Failure:
+            if self._is_done or self._reading.is_counted:
+                return None
+            self._reading.charges_most |= not (is_cancelled and self._is_trusted) and not self._meter.is_cancelled
+            return asyncio.CancelledError()
+
+        self._end(conclude)
+
+    async def _pump(self, response: Any, source: Any) -> None:
+        async def tee() -> AsyncIterator[bytes]:
+            async for chunk in source:
+                arrived.append(chunk)
+                yield chunk
+
+        arrived: list[bytes] = []
+        last: Failure = None
+        try:
+            try:
+                async for data in type(response)(200, headers=response.headers, content=tee()).aiter_bytes():
+                    self._pass_on(data, arrived)
+                self._pass_on(b"", arrived)
+                self._complete()
+            finally:
+                await source.aclose()
+        except BaseException as error:
+            last = error if isinstance(error, Exception) else TaskCancelled("the attempt has ended")
+            self._fail(error) if isinstance(error, Exception) else self._leave()
+        finally:
+            self._settled.add_done_callback(lambda _: self._buffer.put(last))
+
+    def _pump_blocking(self, response: Any, source: Any) -> None:
+        def tee() -> Iterator[bytes]:
+            for chunk in source:
+                if self._settled.done():  # Only this thread can safely close the connection.
+                    raise TaskCancelled("the attempt has ended")
+                arrived.append(chunk)
+                yield chunk
+
+        arrived: list[bytes] = []
+        last: Failure = None
+        try:
+            try:
+                for data in type(response)(200, headers=response.headers, content=tee()).iter_bytes():
+                    self._pass_on(data, arrived)
+                self._pass_on(b"", arrived)
+                self._complete()
+            finally:
+                source.close()
+        except Exception as error:
+            self._fail(last := error)
+        self._settled.add_done_callback(lambda _: self._buffer.put(last))
+
+    def _pass_on(self, decoded: bytes, arrived: list[bytes]) -> None:
+        """Meter some bytes before the caller sees them."""
+        self._feed(decoded)
+        if arrived:
+            self._buffer.put(b"".join(arrived))
+            arrived.clear()
+
+    @property
+    def _awaits_usage(self) -> bool:
+        return bool(self._reading.reply.finish_reason or self._is_done) and not self._settled.done()
+
+    async def _aclose(self, pump: asyncio.Task[None]) -> None:
+        task = asyncio.current_task()
+        is_cancelled = bool(task and task.cancelling())
+        try:
+            if self._awaits_usage and not is_cancelled:
+                await asyncio.wait([pump], timeout=DRAIN_S)
+        finally:
+            self._leave(is_cancelled)
+            pump.cancel()
+        await asyncio.wait([pump, asyncio.wrap_future(self._settled)])
+
+    def _close(self) -> None:
+        if asyncio._get_running_loop() is self._meter.loop:  # The garbage collector closes streams in any thread.
+            self._leave()
+            return
+        if self._awaits_usage:
+            wait([self._settled], DRAIN_S)
+        self._leave()
+        wait([self._settled], DRAIN_S)
+
+
+class _Buffer:
+    """Passes chunks, and then None or an exception, to one reader in any thread."""
+
+    def __init__(self) -> None:
+        self.items: deque[bytes | Failure] = deque()
+        self.wake: Callable[[], object] = lambda: None
+
+    def put(self, item: bytes | Failure) -> None:
+        self.items.append(item)
+        self.wake()
+
+
+class _BufferedStream:
+    """The body of a response."""
+
+    def __init__(self, source: Any, buffer: _Buffer, close: Callable[[], Any]) -> None:
+        self._source = source
+        self._buffer = buffer
+        self.close = self.aclose = close
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._source, name)
+
+    def __iter__(self) -> Iterator[bytes]:
+        buffer, arrival = self._buffer, threading.Event()
+        buffer.wake = arrival.set
+        while True:
+            if not buffer.items:
+                arrival.wait()
+                arrival.clear()
+            elif isinstance(item := buffer.items.popleft(), bytes):
+                yield item
+            else:
+                return _raise(item)
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        # Not an asyncio.Event, which would make the handler look idle to a durable wait in another branch.
+        buffer, loop = self._buffer, asyncio.get_running_loop()
+        while True:
+            if not buffer.items:
+                buffer.wake = partial(_call_soon, loop, partial(_resolve, arrival := loop.create_future()))
+                if not buffer.items:
+                    await arrival
+            elif isinstance(item := buffer.items.popleft(), bytes):
+                yield item
+            else:
+                _raise(item)
+                return
+
+
+@cache
+def _stream_type(response_type: type) -> Any:
+    library = sys.modules[response_type.__module__.partition(".")[0]]
+    return type("BufferedStream", (_BufferedStream, library.SyncByteStream, library.AsyncByteStream), {})
+
+
+def _signal() -> Future[Failure]:
+    """Return a future that its waiters cannot cancel."""
+    (future := Future[Failure]()).set_running_or_notify_cancel()
+    return future
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
+
+
+def _call_soon(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
+    if asyncio._get_running_loop() is loop:
+        function()
+        return
+    with suppress(RuntimeError):  # The loop is closed.
+        loop.call_soon_threadsafe(function)
+
+
+def _raise(failure: Failure) -> None:
+    if failure is not None:
+        raise failure
+
+
+def _raise_throttle(failure: Failure) -> None:
+    """Leave other HTTP errors to the client, which has its own exceptions and retries."""
+    if isinstance(failure, Throttled | TaskCancelled):
+        raise failure

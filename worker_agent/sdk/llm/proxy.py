@@ -1,0 +1,223 @@
+"""`ctx.llm.proxy`: a loopback endpoint through which an external program calls the model as the attempt's user."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import math
+import secrets
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+from contextvars import copy_context
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Self
+
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.features.tasks.pacing import loads
+from worker_agent.sdk.blocking import BlockingView
+from worker_agent.sdk.errors import Throttled
+from worker_agent.sdk.llm import proxy_rules
+from worker_agent.sdk.llm.endpoint import Endpoint
+from worker_agent.sdk.llm.exchange import DRAIN_S, Exchange
+from worker_agent.sdk.llm.formats import describe
+from worker_agent.sdk.llm.intercept import proxy_ports
+from worker_agent.sdk.llm.reading import MALFORMED
+from worker_agent.sdk.metering.attribution import CallRefused, already_metered
+from worker_agent.sdk.metering.meter import Meter
+from worker_agent.sdk.replay.codec import Codec
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+REQUEST_BYTES_MAX = 32 << 20
+REQUESTS_MAX = 8
+"""Further requests wait unread, because the handler process is shared and would hold their bodies."""
+WARNINGS_MAX = 20
+
+_log = logging.getLogger(__name__)
+
+
+class Proxy:
+    """An OpenAI-compatible endpoint that exists during an `async with` block."""
+
+    def __init__(
+        self, meter: Meter, endpoint: Endpoint, codec: Codec, models: Sequence[str], extra_fields: Sequence[str]
+    ) -> None:
+        self.base_url = ""
+        """Such as "http://127.0.0.1:40123/v1"."""
+        self.api_key = f"sk-proxy-{secrets.token_hex(24)}"
+        """Valid only for this proxy."""
+        self.models = tuple(models)
+        self._extra_fields = tuple(extra_fields)
+        self._meter = meter
+        self._codec = codec
+        self._endpoint = endpoint
+        self._calls: set[asyncio.Task[Any]] = set()
+        self._places = asyncio.Semaphore(REQUESTS_MAX)
+        self._block: asyncio.Task[Any] | None = None
+        """The task to interrupt when the user must wait."""
+        self._failure: BaseException | None = None
+        self._has_interrupted = self._is_closing = False
+        self._warnings = 0
+
+    async def __aenter__(self) -> Self:
+        await self.open()
+        self._block = asyncio.current_task()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        block, self._block = self._block, None
+        if block and self._has_interrupted and block.uncancel():
+            self._failure = None  # Something else has cancelled it too.
+        await self.close()
+
+    async def open(self) -> None:
+        """Start listening. Raises ConfigError."""
+        await self._endpoint.prepare()
+        await asyncio.to_thread(import_module, "aiohttp.web")
+        from aiohttp import web
+
+        self._context = copy_context()
+        self._runner = web.ServerRunner(web.Server(self._serve, access_log=None), shutdown_timeout=0.1)
+        await self._runner.setup()
+        await web.TCPSite(self._runner, "127.0.0.1", 0).start()
+        proxy_ports.add(port := self._runner.addresses[0][1])
+        self._port, self.base_url = port, f"http://127.0.0.1:{port}/v1"
+
+    async def close(self) -> None:
+        """Stop listening and settle the calls. Raises the first refusal of the quota, or a rate limit."""
+        self._is_closing = True
+        try:
+            if self._calls and not self._meter.is_cancelled:
+                await asyncio.wait(self._calls, timeout=DRAIN_S)
+        finally:
+            for call in self._calls:
+                call.cancel()
+            proxy_ports.discard(self._port)
+            await self._runner.cleanup()
+        if self._calls:
+            await asyncio.wait(self._calls)
+        if self._failure:
+            raise self._failure from None
+
+    async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
+        from aiohttp import web
+
+        given = request.headers.get("Authorization", "").encode(errors="replace")
+        if self._is_closing or not secrets.compare_digest(given, f"Bearer {self.api_key}".encode()):
+            return _error(401, "invalid API key; use the api_key of this proxy")
+        if (request.method, request.path) == ("GET", "/v1/models"):
+            models = [{"id": name, "object": "model", "created": 0, "owned_by": "proxy"} for name in self.models]
+            return web.json_response({"object": "list", "data": models})
+        # A task of its own has the attempt's context, and goes on to the usage if the program disconnects.
+        self._calls.add(call := asyncio.create_task(self._answer(request), context=self._context.copy()))
+        call.add_done_callback(self._calls.discard)
+        return await asyncio.shield(call)
+
+    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        api = request.path.removeprefix("/v1/")
+        if request.method != "POST" or api not in proxy_rules.FIELDS or request.query_string:
+            paths = ", ".join(f"/v1/{each}" for each in proxy_rules.FIELDS)
+            return self._refuse(404, f"{request.method} {request.path_qs!r:.100} is not allowed; POST to {paths}")
+        try:
+            async with self._places:
+                if not self._failure:
+                    return await self._forward(request, api)
+        except CallRefused as error:
+            return self._refuse(400, str(error))
+        except (Throttled, CoordinatorError) as error:
+            self._failure = self._failure or error
+            if self._block and not self._has_interrupted:  # The program would retry while the task holds a slot.
+                self._has_interrupted = self._block.cancel()
+        except Exception as error:
+            return _error(502, f"the request to the model endpoint failed: {type(error).__name__}")
+        if isinstance(self._failure, Throttled):
+            return _error(429, "the task must wait for its quota or the provider", math.ceil(self._failure.delay_s))
+        return _error(403, "the task can make no more model calls")
+
+    async def _forward(self, request: web.BaseRequest, api: str) -> web.StreamResponse:
+        from aiohttp import web
+
+        endpoint, reply_tokens = self._endpoint, self._endpoint.settings.reply_tokens_max
+        data = bytearray()
+        async for chunk in request.content.iter_any():
+            data += chunk
+            if len(data) > REQUEST_BYTES_MAX:
+                return self._refuse(413, f"the request is larger than {REQUEST_BYTES_MAX >> 20} MiB")
+        try:
+            asked = proxy_rules.check(api, await self._codec.run(loads, data.decode()), self.models, self._extra_fields)
+            body = proxy_rules.complete(api, asked, endpoint.chat_limit_name, reply_tokens)
+            exchange = Exchange(self._meter, describe(api, endpoint.url, body, reply_tokens), is_trusted=False)
+            content = json.dumps(body, allow_nan=False).encode()
+        except CallRefused:
+            raise
+        except (ValueError, RecursionError):
+            raise CallRefused("the request is not valid JSON") from None
+        await endpoint.prepare()
+        outgoing, send = endpoint.raw_request(api, content)
+        with already_metered():
+            upstream = await exchange.send(outgoing, send)
+        async with aclosing(upstream):
+            headers = {
+                name: upstream.headers[name] for name in ("Content-Type", "Retry-After") if name in upstream.headers
+            }
+            if upstream.status_code in (401, 403):  # Providers quote a part of the rejected key.
+                return _error(502, f"the model endpoint returned HTTP {upstream.status_code}; check the worker's key")
+            if upstream.is_closed:
+                key = outgoing.headers["Authorization"].removeprefix("Bearer ").encode()
+                content = upstream.content if upstream.is_success else upstream.content.replace(key, b"[key]")
+                return web.Response(status=upstream.status_code, body=content, headers=headers)
+            response = web.StreamResponse(headers=headers)
+            hides_usage = api == "chat/completions" and not asked.get("stream_options", {}).get("include_usage")
+            await _relay(upstream, request, response, hides_usage)
+            return response
+
+    def _refuse(self, status: int, message: str) -> web.Response:
+        self._warnings += 1
+        if self._warnings <= WARNINGS_MAX:
+            _log.warning("ctx.llm.proxy refused a request: %s", message)
+        return _error(status, message)
+
+
+class BlockingProxy(BlockingView[Proxy]):
+    """The blocking form of `Proxy`. A throttle is raised when the `with` block ends."""
+
+    def __enter__(self) -> Proxy:
+        self._wait(self._target.open())
+        return self._target
+
+    def __exit__(self, *_: object) -> None:
+        self._wait(self._target.close())
+
+
+async def _relay(upstream: Any, request: web.BaseRequest, response: web.StreamResponse, hides_usage: bool) -> None:
+    """Copy a stream to the program, and read it to the end even if the program has gone."""
+    with suppress(ConnectionError):
+        await response.prepare(request)
+    rest = b""
+    try:
+        async for chunk in upstream.aiter_bytes():
+            *lines, rest = (rest + chunk).split(b"\n")
+            with suppress(ConnectionError):
+                await response.write(b"".join(each + b"\n" for each in lines if not (hides_usage and _is_usage(each))))
+        with suppress(ConnectionError):
+            await response.write(rest)
+    except Exception:
+        if request.transport:  # A proper end would make the reply look complete.
+            request.transport.close()
+
+
+def _is_usage(line: bytes) -> bool:
+    with suppress(*MALFORMED):
+        event = json.loads(line.removeprefix(b"data:")) if b'"usage"' in line else {}
+        return bool(event.get("usage")) and not event.get("choices")
+    return False
+
+
+def _error(status: int, message: str, retry_after_s: int = 0) -> web.Response:
+    from aiohttp import web
+
+    kind = "rate_limit_error" if status == 429 else "invalid_request_error" if status < 500 else "server_error"
+    headers = {"Retry-After": str(retry_after_s)} if retry_after_s else {}
+    return web.json_response({"error": {"message": message, "type": kind}}, status=status, headers=headers)
