@@ -14,9 +14,8 @@ from coordinator.api.v1.quota_pb2 import ReserveQuota
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.errors import CoordinatorError, QuotaExceeded
 from coordinator.common.rpc.retry import may_retry
-from coordinator.features.quotas.usage import Usage
 from coordinator.features.tasks.model import CLASSES
-from coordinator.features.tasks.model_calls import ModelCall
+from coordinator.features.tasks.model_calls import ModelCall, Usage
 from worker_agent.quotas.instance import InstanceQuotas
 from worker_agent.sdk.runtime import ReserveTokens
 

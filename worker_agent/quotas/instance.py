@@ -16,7 +16,7 @@ from coordinator.common.model.errors import CoordinatorError, QuotaExceeded, Quo
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import TASK_RESOURCES, TTL_S_MAX
 from coordinator.features.quotas.policy import Amounts, Subject
-from coordinator.features.quotas.usage import Usage
+from coordinator.features.tasks.model_calls import Usage
 
 TTL_LEASES = 3
 """A reservation lives for this many task leases, and is renewed once per lease."""

@@ -6,7 +6,8 @@ import asyncio
 from dataclasses import replace
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.quotas.usage import Usage, check_model
+from coordinator.features.quotas.usage import check_model, usage_of_total
+from coordinator.features.tasks.model_calls import Usage
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.replay.calls import Replay
@@ -52,7 +53,7 @@ class Reservation:
 
     async def settle(self, tokens: float, *, cost_usd: float | None = None) -> None:
         """Charge what the call used, and release the estimate. Raises InvalidRequest the second time."""
-        usage = Usage.of_total(tokens, cost_usd)
+        usage = usage_of_total(tokens, cost_usd)
         if self._is_settled:
             raise InvalidRequest("the reservation is already settled; reserve again for another call")
         self._is_settled = True
@@ -75,7 +76,7 @@ class Quota:
             QuotaTooSmall: The estimate exceeds what a limit can ever allow, or a limit in money needs `cost_usd`.
         """
         check_model(model)
-        request = ReserveTokens(tokens, cost_usd, Usage.of_total(tokens, cost_usd, is_estimate=True), model, None)
+        request = ReserveTokens(tokens, cost_usd, usage_of_total(tokens, cost_usd, is_estimate=True), model, None)
         if self._replay.reads.is_behind and not self._replay.step_name:  # It was charged before the wait.
             return Reservation(self._runtime, "")
         return Reservation(self._runtime, await open_reservation(self._runtime, self._replay, request))

@@ -10,9 +10,8 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import Generic, Literal, NamedTuple, NewType, Protocol, TypeAlias, TypeVar, cast
 
-from coordinator.features.quotas.usage import Usage
 from coordinator.features.tasks.model import Priority
-from coordinator.features.tasks.model_calls import ModelCall
+from coordinator.features.tasks.model_calls import ModelCall, Usage
 from worker_agent.sdk.cache.tuning import CacheTuning
 
 R = TypeVar("R")

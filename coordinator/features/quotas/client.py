@@ -20,7 +20,7 @@ from coordinator.features.quotas import router
 from coordinator.features.quotas.leases import ALLOWED, Leases
 from coordinator.features.quotas.model import CONSUMABLES, DEFAULT_TTL_S, TOP_USERS_MAX, check_amount, check_choice
 from coordinator.features.quotas.policy_cache import PolicyCache
-from coordinator.features.quotas.usage import DIMENSIONS, ERASED_USER, Usage, UsageTotal
+from coordinator.features.quotas.usage import DIMENSIONS, ERASED_USER, UsageTotal, usage_of_total
 
 REFRESH_TIMEOUT_S = 2.0
 
@@ -132,13 +132,13 @@ class AsyncQuotasClient(Namespace):
         Raises:
             QuotaTooSmall: The estimate exceeds what a limit can ever allow, or a limit in money needs `cost_usd`.
         """
-        usage = Usage.of_total(tokens, cost_usd, is_estimate=True).to_proto()
+        usage = usage_of_total(tokens, cost_usd, is_estimate=True).to_proto()
         request = quota_pb2.ReserveQuota(user=user, instance=instance, ttl_s=ttl_s, usage=usage, model=model)
         return await self.router.reserve_call(request, tokens, cost_usd)
 
     async def settle(self, reservation_id: str, tokens: float, *, cost_usd: float | None = None) -> None:
         """Close a reservation and charge what was used. Raises Refused if it is settled or has expired."""
-        settle = quota_pb2.SettleQuota(usage=Usage.of_total(tokens, cost_usd).to_proto())
+        settle = quota_pb2.SettleQuota(usage=usage_of_total(tokens, cost_usd).to_proto())
         await self.router.apply(QuotaOperation(reservation_id=reservation_id, settle=settle))
 
     async def renew(self, reservation_id: str) -> None:

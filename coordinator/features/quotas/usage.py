@@ -1,15 +1,15 @@
-"""What model calls have used: one call, and sums from the usage history. Pure."""
+"""What model calls have used: sums from the usage history. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Self
 
 from coordinator.api.v1.quota_pb2 import ModelUsage
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.quotas.model import check_amount
+from coordinator.features.tasks.model_calls import Usage
 
 DIMENSIONS = ("day", "user", "task", "model")
 COUNTERS = tuple(field.name for field in ModelUsage.DESCRIPTOR.fields)
@@ -24,45 +24,12 @@ def check_model(model: object) -> None:
         raise InvalidRequest(f"invalid model {model!r:.60}; use a name of up to {NAME_CHARS_MAX} printable characters")
 
 
-@dataclass(frozen=True)
-class Usage:
-    """What one model call has used."""
-
-    input_tokens: float = 0
-    """Includes the cached ones."""
-    cached_tokens: float = 0
-    output_tokens: float = 0
-    cost_usd: float | None = 0
-    """None if the price is unknown."""
-    is_estimate: bool = False
-    """Whether the provider did not count the tokens."""
-
-    @classmethod
-    def of_total(cls, tokens: float, cost_usd: float | None, is_estimate: bool = False) -> Self:
-        """Describe a call that the application meters itself. Its tokens count as input. Raises InvalidRequest."""
-        check_amount("tokens", tokens)
-        if cost_usd is not None:
-            check_amount("cost_usd", cost_usd)
-        return cls(tokens, cost_usd=cost_usd if tokens else cost_usd or 0, is_estimate=is_estimate)
-
-    @property
-    def tokens(self) -> float:
-        """What counts against the token limits."""
-        return self.input_tokens + self.output_tokens
-
-    def to_proto(self) -> ModelUsage:
-        """Encode it. A call that used nothing is not counted."""
-        if not self.tokens and not self.cost_usd:
-            return ModelUsage()
-        return ModelUsage(
-            calls=1,
-            input_tokens=self.input_tokens,
-            cached_tokens=self.cached_tokens,
-            output_tokens=self.output_tokens,
-            cost_usd=self.cost_usd or 0,
-            unpriced_calls=self.cost_usd is None,
-            estimated_calls=self.is_estimate,
-        )
+def usage_of_total(tokens: float, cost_usd: float | None, is_estimate: bool = False) -> Usage:
+    """Describe a call that the application meters itself. Its tokens count as input. Raises InvalidRequest."""
+    check_amount("tokens", tokens)
+    if cost_usd is not None:
+        check_amount("cost_usd", cost_usd)
+    return Usage(tokens, cost_usd=cost_usd if tokens else cost_usd or 0, is_estimate=is_estimate)
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from coordinator.features.quotas.usage import Usage
+from coordinator.features.tasks.model_calls import Usage
 
 
 @dataclass(frozen=True)

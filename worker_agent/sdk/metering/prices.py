@@ -7,9 +7,10 @@ import math
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
+from itertools import product
 from typing import TYPE_CHECKING
 
-from coordinator.features.quotas.usage import Usage
+from coordinator.features.tasks.model_calls import Usage
 from worker_agent.sdk.metering.call import ModelRequest, ModelResponse
 from worker_agent.sdk.resources import SdkSettings
 
@@ -73,11 +74,11 @@ class Prices:
             units["input_audio_seconds"] = units["audio_seconds"]
         tier = response.service_tier or request.parameters.get("service_tier")
         context = {"service_tier": tier} if isinstance(tier, str) else None
-        # Without a provider, as behind a proxy, the table takes the model's maker.
-        provider = self.provider(request.url) or None
-        for model in models:
-            for amounts in (tokens | units, tokens):  # The table rejects details that contradict the totals.
-                with suppress(LookupError, ValueError):
-                    used = genai_prices.Usage(**{name: math.ceil(each) for name, each in amounts.items()})
-                    return float(_table().calc(used, model, provider, None, None, context).total_price)
+        # Without a provider, as behind a proxy, the table takes the model's maker. It knows none for embeddings.
+        providers = [known] if (known := self.provider(request.url)) else [None, "openai"]
+        # The table rejects details that contradict the totals.
+        for model, provider, amounts in product(models, providers, [tokens | units, tokens] if units else [tokens]):
+            with suppress(LookupError, ValueError):
+                used = genai_prices.Usage(**{name: math.ceil(each) for name, each in amounts.items()})
+                return float(_table().calc(used, model, provider, None, None, context).total_price)
         return None
