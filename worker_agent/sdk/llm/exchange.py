@@ -72,7 +72,9 @@ class Exchange:
                 source, loop = response.stream, asyncio.get_running_loop()
                 pump = loop.create_task(self._pump(response, source))
                 self._stop_reading = partial(_call_soon, loop, pump.cancel)
-                response.stream = _stream_type(type(response))(source, self._buffer, partial(self._aclose, pump))
+                response.stream = _stream_type(type(response).__module__)(
+                    source, self._buffer, partial(self._aclose, pump)
+                )
                 return response
             try:
                 self._finish(response, await response.aread() if self._needs_body(response) else b"")
@@ -102,7 +104,7 @@ class Exchange:
                 source = response.stream
                 pump = partial(copy_context().run, self._pump_blocking, response, source)
                 threading.Thread(target=pump, name="model stream", daemon=True).start()
-                response.stream = _stream_type(type(response))(source, self._buffer, self._close)
+                response.stream = _stream_type(type(response).__module__)(source, self._buffer, self._close)
                 return response
             try:
                 self._finish(response, response.read() if self._needs_body(response) else b"")
@@ -297,7 +299,8 @@ class Exchange:
         finally:
             self._leave(is_cancelled)
             pump.cancel()
-        await asyncio.wait([pump, asyncio.wrap_future(self._settled)])
+        await asyncio.wait([pump])
+        await asyncio.wrap_future(self._settled)
 
     def _close(self) -> None:
         if asyncio._get_running_loop() is self._meter.loop:  # The garbage collector closes streams in any thread.
@@ -360,8 +363,8 @@ class _BufferedStream:
 
 
 @cache
-def _stream_type(response_type: type) -> Any:
-    library = sys.modules[response_type.__module__.partition(".")[0]]
+def _stream_type(module: str) -> Any:
+    library = sys.modules[module.partition(".")[0]]
     return type("BufferedStream", (_BufferedStream, library.SyncByteStream, library.AsyncByteStream), {})
 
 

@@ -91,8 +91,8 @@ def _part_text(part: object) -> str:
             return text
         case {"function": {"name": name, "arguments": arguments}}:
             return f"{name}({arguments})"
-        case {"type": "function_call" | "tool_use", "name": name}:
-            return f"{name}({part.get('arguments') or json.dumps(part.get('input'), ensure_ascii=False)})"
+        case {"type": "function_call" | "tool_use", "name": name, **rest}:
+            return f"{name}({rest.get('arguments') or json.dumps(rest.get('input'), ensure_ascii=False)})"
         case {"type": kind} if kind in ATTACHMENT_TYPES:
             return f"[{kind}]"
     return json.dumps(part, ensure_ascii=False)

@@ -101,7 +101,7 @@ async def test_anthropic_messages(tasks: Tasks, provider: Provider, claude: anth
     await tasks.call(lambda: drain(claude.messages.create(**CLAUDE, stream=True)))
     with anthropic.Anthropic(base_url=claude.base_url, api_key="sk-own") as blocking:
         await tasks.call(lambda: list(blocking.messages.create(**CLAUDE, stream=True)))
-    cost_usd = pytest.approx((10 + 15 * 0.1 + 5 * 1.25 + 12 * 5) / 1e6)
+    cost_usd: Any = pytest.approx((10 + 15 * 0.1 + 5 * 1.25 + 12 * 5) / 1e6)
     assert [(each.reply, each.usage.tokens, each.usage.cost_usd) for each in tasks.model_calls] == 3 * [
         ("HI", 42, cost_usd)
     ]
