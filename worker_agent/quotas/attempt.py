@@ -13,9 +13,10 @@ from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.quota_pb2 import ReserveQuota
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.errors import CoordinatorError, QuotaExceeded
+from coordinator.common.model.usage import Usage
 from coordinator.common.rpc.retry import may_retry
 from coordinator.features.tasks.model import CLASSES
-from coordinator.features.tasks.model_calls import ModelCall, Usage
+from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.quotas.instance import InstanceQuotas
 from worker_agent.sdk.runtime import ReserveTokens
 

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from coordinator.api.v1.quota_pb2 import QuotaDecision, QuotaOperation, RenewQuota, ReserveQuota, SettleQuota
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, QuotaExceeded, QuotaTooSmall
+from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import TASK_RESOURCES, TTL_S_MAX
 from coordinator.features.quotas.policy import Amounts, Subject
-from coordinator.features.tasks.model_calls import Usage
 
 TTL_LEASES = 3
 """A reservation lives for this many task leases, and is renewed once per lease."""

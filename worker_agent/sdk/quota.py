@@ -6,8 +6,8 @@ import asyncio
 from dataclasses import replace
 
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.usage import check_model, usage_of_total
-from coordinator.features.tasks.model_calls import Usage
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.replay.calls import Replay

@@ -10,8 +10,9 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import Generic, Literal, NamedTuple, NewType, Protocol, TypeAlias, TypeVar, cast
 
+from coordinator.common.model.usage import Usage
 from coordinator.features.tasks.model import Priority
-from coordinator.features.tasks.model_calls import ModelCall, Usage
+from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.sdk.cache.tuning import CacheTuning
 
 R = TypeVar("R")

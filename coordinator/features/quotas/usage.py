@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from coordinator.api.v1.quota_pb2 import ModelUsage
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.model import check_amount
-from coordinator.features.tasks.model_calls import Usage
 
 DIMENSIONS = ("day", "user", "task", "model")
 COUNTERS = tuple(field.name for field in ModelUsage.DESCRIPTOR.fields)

@@ -10,8 +10,8 @@ import time
 from dataclasses import replace
 from typing import Any
 
+from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.usage import NAME_CHARS_MAX
-from coordinator.features.tasks.model_calls import Usage
 from worker_agent.sdk.llm.formats import COUNT_MAX
 from worker_agent.sdk.llm.messages import TOKEN_BYTES_TYPICAL, Reply, estimate_tokens
 from worker_agent.sdk.metering.call import ModelRequest, ModelResponse

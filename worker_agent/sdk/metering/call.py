@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from coordinator.features.tasks.model_calls import Usage
+from coordinator.common.model.usage import Usage
 
 
 @dataclass(frozen=True)

@@ -15,9 +15,10 @@ from functools import cached_property
 from typing import Any
 
 from coordinator.common.model.errors import TaskCancelled
+from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.usage import check_model
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
-from coordinator.features.tasks.model_calls import ModelCall, Usage
+from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.metering.call import ModelRequest, ModelResponse
 from worker_agent.sdk.metering.prices import Prices

@@ -10,7 +10,7 @@ from functools import cache
 from itertools import product
 from typing import TYPE_CHECKING
 
-from coordinator.features.tasks.model_calls import Usage
+from coordinator.common.model.usage import Usage
 from worker_agent.sdk.metering.call import ModelRequest, ModelResponse
 from worker_agent.sdk.resources import SdkSettings
 

@@ -6,7 +6,8 @@ import pytest
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.task_pb2 import JournalEntry, Task, TaskAttempt
-from coordinator.features.tasks.model_calls import ModelCall, ModelMessage, Usage
+from coordinator.common.model.usage import Usage
+from coordinator.features.tasks.model_calls import ModelCall, ModelMessage
 from coordinator.ui.pages.task import Window
 from coordinator.ui.waterfall import Row, arrange, entry_row, time_axis
 

@@ -10,8 +10,8 @@ import pytest
 
 from coordinator.api.v1.quota_pb2 import GetUsageHistoryRequest, QuotaDecision, RenewQuota, SettleQuota
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.usage import ERASED_USER
-from coordinator.features.tasks.model_calls import Usage
 from tests.unit.worker_agent.quotas.test_ledger import Driver
 from worker_agent.quotas import history
 from worker_agent.quotas.account import DAY_MS

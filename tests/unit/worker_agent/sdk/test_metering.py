@@ -8,7 +8,8 @@ import pytest
 
 from coordinator.common.config.sdk import LlmSettings, PriceSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.tasks.model_calls import ModelCall, Usage
+from coordinator.common.model.usage import Usage
+from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.sdk.metering.call import ModelRequest, ModelResponse
 from worker_agent.sdk.metering.prices import Prices
 from worker_agent.sdk.metering.transcript import MESSAGES_MAX, Transcript
