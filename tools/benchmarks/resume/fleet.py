@@ -1,0 +1,75 @@
+"""A cluster with default settings, in which every worker runs the app and a gateway."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from coordinator.client import AsyncClusterClient
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.dev.local_cluster import LocalCluster
+from coordinator.dev.ports import free_ports
+
+Role = Literal["stateless", "with shards", "with the dispatcher"]
+ROLES: tuple[Role, ...] = ("stateless", "with shards", "with the dispatcher")
+STATEFUL = 3
+WORKERS = 5
+READY_TIMEOUT_S = 180.0
+POLL_S = 0.2
+
+
+def configure(config: ClusterConfig) -> ClusterConfig:
+    """Give each worker the app and a gateway whose port survives restarts. The first `STATEFUL` hold the shards."""
+    app, ports = "tools.benchmarks.resume.app:app", free_ports(len(config.workers))
+    workers = (
+        replace(each, app=app, stateless=index >= STATEFUL, gateway_address=f"127.0.0.1:{port}")
+        for index, (each, port) in enumerate(zip(config.workers, ports, strict=True))
+    )
+    return replace(config, workers=tuple(workers))
+
+
+@dataclass(frozen=True, slots=True)
+class Fleet:
+    """The processes, and a client."""
+
+    cluster: LocalCluster
+    client: AsyncClusterClient
+
+    async def find(self, role: Role) -> str:
+        """Return a worker that has the role now."""
+        (stats,) = await self.client.task_router.stats()
+        if role == "with shards":
+            return next(each for each in self.cluster.worker_ids if each != stats.dispatcher_id)
+        return self.cluster.worker_ids[-1] if role == "stateless" else stats.dispatcher_id
+
+    async def recover(self) -> None:
+        """Start the stopped workers, and wait until all take tasks and no shard is moving or short of a replica."""
+        self.cluster.start()
+        async with asyncio.timeout(READY_TIMEOUT_S):
+            while True:
+                self.cluster.raise_if_dead()
+                await asyncio.sleep(POLL_S)
+                with suppress(CoordinatorError):
+                    if await self._is_whole():
+                        return
+
+    async def _is_whole(self) -> bool:
+        status, partitions = await self.client.status(), await self.client.task_router.stats()
+        ready = [each for stats in partitions for each in stats.instances if each.slots and not each.excluded_reason]
+        is_moving = status.shards_unavailable or status.shards_short_of_replicas or status.moves
+        return len(ready) == len(self.cluster.worker_ids) and not is_moving
+
+
+@asynccontextmanager
+async def started(cluster: LocalCluster) -> AsyncIterator[Fleet]:
+    """Start a cluster that `configure` has set up."""
+    cluster.start(cluster.master_ids)
+    await asyncio.to_thread(cluster.wait_leader, READY_TIMEOUT_S)
+    addresses = [master.grpc_address for master in cluster.config.masters]
+    async with AsyncClusterClient(addresses, credentials=cluster.credentials()) as client:
+        await (fleet := Fleet(cluster, client)).recover()
+        yield fleet
