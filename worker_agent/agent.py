@@ -277,7 +277,7 @@ class WorkerAgent:
             probing = self._probes.run(local_address(grpc_bound), local_address(http_bound), self._heartbeat_s)
             stack.push_async_callback(_start_tasks(probing))
         if self._executor is not None:
-            self._executor.start(node.incarnation, gateway_address, self._settings.gateway_tls)
+            self._executor.start(node.incarnation, self.grpc_address, gateway_address, self._settings.gateway_tls)
 
     async def _start_gateway(self, credentials: Credentials | None) -> str:
         """Start the HTTP gateway and return its address, or "" if this worker has none."""

@@ -27,7 +27,7 @@ from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime import logs, signals
 from coordinator.common.runtime.open_files import raise_open_file_limit
-from coordinator.common.runtime.priority import yield_cpu
+from coordinator.common.runtime.priority import lower_priority
 from coordinator.common.runtime.reload import Reloader
 from coordinator.common.runtime.stalls import StallMonitor
 from worker_agent.process.environment import erase_from_command_line
@@ -208,7 +208,7 @@ async def _run_agent(
 
 async def _lower_priority_when(ready: asyncio.Event) -> None:
     await ready.wait()  # Start at normal priority, so that scaling out stays fast on a busy machine.
-    await yield_cpu()
+    lower_priority()
 
 
 def _schedule_forced_exit(end: End) -> None:

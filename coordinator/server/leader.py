@@ -31,7 +31,7 @@ from coordinator.core.control import interface
 from coordinator.core.control.batches import batches, results_of
 from coordinator.core.control.leader import LeaderControl
 from coordinator.core.machine.machine import refusal_if_disabled
-from coordinator.core.machine.state import Transition
+from coordinator.core.machine.state import NodeChanged, Transition
 from coordinator.core.serving import server_parts
 from coordinator.server.cluster_version import raise_cluster_version
 from coordinator.server.initial_voters import admit_initial_voters
@@ -53,6 +53,13 @@ DRAIN_S_MAX = 0.02
 """Event processing yields after this long, so that Raft heartbeats (every 50 ms by default) leave on time."""
 WAKE_DELAY_S_MIN = 0.001
 """Prevents a wake time in the past from causing a busy loop."""
+
+
+def _is_failover(change: object) -> bool:
+    """Return whether a change makes a worker with shards suspect."""
+    if not isinstance(change, NodeChanged) or change.before is None or change.after is None:
+        return False
+    return change.after.is_suspect and not change.before.is_suspect and not change.after.is_stateless
 
 
 class LeaderDriver:
@@ -226,6 +233,12 @@ class LeaderDriver:
 
     def _on_transition(self, transition: Transition) -> None:
         self.post(interface.Applied(transition.state, transition.changes))
+        if self.control is not None and any(map(_is_failover, transition.changes)):
+            # Their calls to a frozen worker end only when they learn of it, and their grants are seconds apart.
+            message = session_pb2.OpenResponse(shard_map_digest=transition.state.index.to_bytes(8))
+            for node in transition.state.nodes.values():
+                if node.is_stateless:
+                    self._hub.send_to_node(node.id, message)
 
     async def _watch_discovery(self) -> None:
         service = self._config.discovery.consul.worker_service

@@ -73,6 +73,25 @@ def test_a_last_attempt_that_dies_after_its_commit_has_succeeded(event: str) -> 
     assert (world.outcome.state, len(world.outcome.attempts)) == (SUCCEEDED, 1)
 
 
+@pytest.mark.parametrize("event", ["crash executor", "crash executor and dispatcher", "reject executor"])
+def test_a_holder_that_refuses_connections_does_not_cost_its_lease(event: str) -> None:
+    """The second attempt is claimed within a second of virtual time, and the state changes apply once."""
+    world = play(Scenario(first_event=event))
+    assert world.outcome
+    first, second = world.outcome.attempts
+    assert world.outcome.state == SUCCEEDED
+    assert second.started_unix_ms - first.started_unix_ms < 1000
+
+
+def test_a_live_holder_that_was_found_dead_does_not_take_the_journal_back() -> None:
+    """It still has its lease, and reads the journal only after its successor has written it."""
+    scenario = Scenario(wait_s=8, is_keyed=True)
+    world = play(scenario, Fault(play(scenario).messages.index("executor read"), "lost", "reject executor"))
+    assert world.outcome
+    assert world.outcome.state == SUCCEEDED
+    assert not any("taken over" in each.error for each in world.outcome.attempts)
+
+
 def test_a_task_that_is_rewound_after_its_commit_does_not_run_again() -> None:
     """Its record is back at the first attempt, which must look for a journal all the same."""
     scenario = Scenario(is_on_redis=True)

@@ -16,7 +16,7 @@ from typing import Any, Protocol, assert_never
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.discovery.interface import Discovery
 from coordinator.common.model import Monotonic
-from coordinator.common.rpc.digests import LeaderDigests
+from coordinator.common.rpc.digests import SHARD_MAP, LeaderDigests
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.files import write_durably
 from coordinator.common.runtime.threads import in_thread
@@ -380,6 +380,9 @@ class SessionDriver:
         if is_refusal and reason != self._logged_refusal:
             self._logged_refusal = reason
             _log.warning("the leader rejected this worker; retrying: %s", reason)
+        if response.HasField("shard_map_digest"):
+            self._digests.amend(SHARD_MAP, response.shard_map_digest)
+            return
         if response.HasField("lease_grant"):
             self._reporter.on_lease_grant(response.lease_grant.heartbeat_sequence)
             self._digests.announce(response.lease_grant.cache_digests, self._session.heartbeat_s)

@@ -9,7 +9,8 @@ ignores duplicates. A claim that the same incarnation does not list never arrive
 
 One lease covers all attempts on a stream. The executor sends a heartbeat at least every lease_s / 4, and the lease
 lasts lease_s from the latest one echoed. When it ends, the executor stops the handlers, commits no state, and reports
-the attempts as LOST.
+the attempts as LOST. The dispatcher takes them back earlier only if the process is dead: its address refuses
+connections, or another incarnation attaches.
 """
 
 from collections import abc as _abc
@@ -249,12 +250,15 @@ class ExecutorHello(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     TASK_NAMES_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
     partition: _builtins.str
     """"POOL.INDEX"."""
     instance_id: _builtins.str
     """The worker id."""
     incarnation: _builtins.str
     """The worker's incarnation."""
+    address: _builtins.str
+    """The worker's gRPC address, where a refused connection shows that it is dead. May be empty."""
     @_builtins.property
     def task_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The handlers that it has in this pool. It is assigned no others."""
@@ -271,14 +275,45 @@ class ExecutorHello(_message.Message):
         incarnation: _builtins.str = ...,
         task_names: _abc.Iterable[_builtins.str] | None = ...,
         held: _abc.Iterable[Global___AttemptRef] | None = ...,
+        address: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "incarnation", b"incarnation", "instance_id", b"instance_id", "partition", b"partition", "task_names", b"task_names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "held", b"held", "incarnation", b"incarnation", "instance_id", b"instance_id", "partition", b"partition", "task_names", b"task_names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExecutorHello: _TypeAlias = ExecutorHello  # noqa: Y015
+
+@_typing.final
+class HolderRecord(_message.Message):
+    """What a dispatcher stores for its successors about an instance that holds attempts."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    RENEWED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    incarnation: _builtins.str
+    """The worker's incarnation."""
+    address: _builtins.str
+    """An address that accepted a connection while this incarnation was attached; empty if none did."""
+    renewed_unix_ms: _builtins.int
+    """Its lease has not been renewed after this time. 0 while it is being renewed."""
+    def __init__(
+        self,
+        *,
+        incarnation: _builtins.str = ...,
+        address: _builtins.str = ...,
+        renewed_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "incarnation", b"incarnation", "renewed_unix_ms", b"renewed_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HolderRecord: _TypeAlias = HolderRecord  # noqa: Y015
 
 @_typing.final
 class InstanceStatus(_message.Message):
@@ -707,6 +742,7 @@ class TaskAssignment(_message.Message):
     RESTARTS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     IS_RESUMED_FIELD_NUMBER: _builtins.int
+    CLAIMED_UNIX_MS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
@@ -751,6 +787,8 @@ class TaskAssignment(_message.Message):
     """See Task."""
     is_resumed: _builtins.bool
     """The previous attempt suspended the task, so it has stopped writing."""
+    claimed_unix_ms: _builtins.int
+    """When the dispatcher claimed the task for this attempt."""
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The caller's W3C trace context."""
@@ -791,10 +829,11 @@ class TaskAssignment(_message.Message):
         restarts: _builtins.int = ...,
         generation: _builtins.int = ...,
         is_resumed: _builtins.bool = ...,
+        claimed_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "is_keyed", b"is_keyed", "is_resumed", b"is_resumed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "signals", b"signals", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "claimed_unix_ms", b"claimed_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "is_keyed", b"is_keyed", "is_resumed", b"is_resumed", "isolate", b"isolate", "name", b"name", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "signals", b"signals", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

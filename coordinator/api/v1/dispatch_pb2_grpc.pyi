@@ -9,7 +9,8 @@ ignores duplicates. A claim that the same incarnation does not list never arrive
 
 One lease covers all attempts on a stream. The executor sends a heartbeat at least every lease_s / 4, and the lease
 lasts lease_s from the latest one echoed. When it ends, the executor stops the handlers, commits no state, and reports
-the attempts as LOST.
+the attempts as LOST. The dispatcher takes them back earlier only if the process is dead: its address refuses
+connections, or another incarnation attaches.
 """
 
 from collections import abc as _abc

@@ -40,6 +40,8 @@ class JournalHead(_message.Message):
     CONSUMED_SIGNALS_FIELD_NUMBER: _builtins.int
     TAKER_ID_FIELD_NUMBER: _builtins.int
     HAS_WAITED_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    CLAIMED_UNIX_MS_FIELD_NUMBER: _builtins.int
     token: _builtins.str
     """Names the journal's other rows. A hash of the task id, then a random part, so that a later journal shares none."""
     submitted_unix_ms: _builtins.int
@@ -68,6 +70,10 @@ class JournalHead(_message.Message):
     """The task whose commit has taken this one. The state is TAKEN until that task's result is copied here."""
     has_waited: _builtins.bool
     """Some attempt has reached a commit point."""
+    attempt: _builtins.int
+    """The last attempt that wrote it; 0 for a first attempt."""
+    claimed_unix_ms: _builtins.int
+    """When that attempt was claimed."""
     @_builtins.property
     def consumed_signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """On success: consumed signals that the record may still have. A pipeline item takes the others to its next stage."""
@@ -90,10 +96,12 @@ class JournalHead(_message.Message):
         consumed_signals: _abc.Iterable[_builtins.str] | None = ...,
         taker_id: _builtins.str = ...,
         has_waited: _builtins.bool = ...,
+        attempt: _builtins.int = ...,
+        claimed_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "caller_id", b"caller_id", "consumed_signals", b"consumed_signals", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "has_waited", b"has_waited", "lines", b"lines", "outputs", b"outputs", "result", b"result", "run_unix_ms", b"run_unix_ms", "state", b"state", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "bytes", b"bytes", "caller_id", b"caller_id", "claimed_unix_ms", b"claimed_unix_ms", "consumed_signals", b"consumed_signals", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "has_waited", b"has_waited", "lines", b"lines", "outputs", b"outputs", "result", b"result", "run_unix_ms", b"run_unix_ms", "state", b"state", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -176,7 +176,10 @@ class OpenResponse(_message.Message):
     FAREWELL_FIELD_NUMBER: _builtins.int
     LAUNCH_STOP_FIELD_NUMBER: _builtins.int
     COPY_DECISIONS_FIELD_NUMBER: _builtins.int
+    SHARD_MAP_DIGEST_FIELD_NUMBER: _builtins.int
     LEADER_CLOCK_US_FIELD_NUMBER: _builtins.int
+    shard_map_digest: _builtins.bytes
+    """Tells a stateless worker about a failover, ahead of its next lease grant. See LeaseGrant.cache_digests."""
     leader_clock_us: _builtins.int
     """The leader's monotonic clock at the time of the decision, in microseconds; 0 if unset. Only differences within one
     session are meaningful.
@@ -229,13 +232,14 @@ class OpenResponse(_message.Message):
         farewell: Global___Farewell | None = ...,
         launch_stop: Global___LaunchStop | None = ...,
         copy_decisions: Global___CopyDecisions | None = ...,
+        shard_map_digest: _builtins.bytes = ...,
         leader_clock_us: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "copy_decisions", b"copy_decisions", "farewell", b"farewell", "launch_dispatch", b"launch_dispatch", "launch_report_ack", b"launch_report_ack", "launch_stop", b"launch_stop", "lease_grant", b"lease_grant", "message", b"message", "redirect", b"redirect", "welcome", b"welcome"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "copy_decisions", b"copy_decisions", "farewell", b"farewell", "launch_dispatch", b"launch_dispatch", "launch_report_ack", b"launch_report_ack", "launch_stop", b"launch_stop", "lease_grant", b"lease_grant", "message", b"message", "redirect", b"redirect", "shard_map_digest", b"shard_map_digest", "welcome", b"welcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "copy_decisions", b"copy_decisions", "farewell", b"farewell", "launch_dispatch", b"launch_dispatch", "launch_report_ack", b"launch_report_ack", "launch_stop", b"launch_stop", "leader_clock_us", b"leader_clock_us", "lease_grant", b"lease_grant", "message", b"message", "redirect", b"redirect", "welcome", b"welcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "copy_decisions", b"copy_decisions", "farewell", b"farewell", "launch_dispatch", b"launch_dispatch", "launch_report_ack", b"launch_report_ack", "launch_stop", b"launch_stop", "leader_clock_us", b"leader_clock_us", "lease_grant", b"lease_grant", "message", b"message", "redirect", b"redirect", "shard_map_digest", b"shard_map_digest", "welcome", b"welcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "redirect", "lease_grant", "assignment", "launch_dispatch", "launch_report_ack", "farewell", "launch_stop", "copy_decisions"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "redirect", "lease_grant", "assignment", "launch_dispatch", "launch_report_ack", "farewell", "launch_stop", "copy_decisions", "shard_map_digest"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 

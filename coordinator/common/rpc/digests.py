@@ -41,6 +41,12 @@ class LeaderDigests:
         for listener in self._listeners:
             listener()
 
+    def amend(self, name: str, digest: bytes) -> None:
+        """Record a digest that has changed since the last grant."""
+        self._digests[name] = digest
+        for listener in self._listeners:
+            listener()
+
     def announced(self, name: str) -> bytes:
         """Return the latest digest of the cache `name`, or b"" if there is none."""
         return self._digests.get(name, b"")

@@ -29,6 +29,7 @@ from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLink
 from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.common.runtime.ticks import next_tick
 from coordinator.common.tls import attribution
 from coordinator.features.blobs.reference import split_reference
 from coordinator.features.blobs.remote import RemoteBlobs
@@ -43,7 +44,8 @@ Waiter = asyncio.Future[Task | CoordinatorError]
 CredentialSource = Callable[[], TaskCredential]
 
 RECONNECT_S = 0.2
-STREAM_CHECK_S = 2.0
+STREAM_CHECK_S = 1.0
+MAP_TIMEOUT_S = 2.0
 BROKER_CHECK_S = 2.0
 """How long a dispatcher waits for a broker's settings."""
 JOURNAL_POLL_S = 0.5
@@ -208,7 +210,7 @@ class TaskRouter:
             try:
                 with translate_rpc_errors(link.address):
                     return await link.tasks.SubmitTasks(request, timeout=timeout_s)
-            except errors.IndefiniteError:
+            except (errors.IndefiniteError, asyncio.CancelledError):
                 # Another lane would not know this, and might report a definite failure.
                 may_be_applied, request.may_defer = True, False
                 raise
@@ -575,16 +577,19 @@ class TaskRouter:
 
     async def _cancel_when_moved(self, call: Any, partition: str, address: str) -> None:
         """Cancel a stream once its partition has another primary. A frozen or cut-off worker cannot end it."""
-        loop = asyncio.get_running_loop()
+        # All streams wake together, so they share one fetch of the shard map.
+        await self.until_moved(partition, address, partial(next_tick, STREAM_CHECK_S))
+        call.cancel()
+
+    async def until_moved(self, partition: str, address: str, pause: Callable[[], Awaitable[object]]) -> None:
+        """Return once the masters name a primary other than `address` for a partition. Checks after each `pause`."""
         primary = address
         older = await self._calls.map.table(self._timeout_s)  # The stream may have followed a newer redirect.
         while primary in ("", address):
-            # All streams wake together, so they share one fetch of the shard map.
-            await asyncio.sleep(STREAM_CHECK_S - loop.time() % STREAM_CHECK_S)
+            await pause()
             with suppress(CoordinatorError):
-                if (table := await self._calls.map.poll(STREAM_CHECK_S)) is not older:
+                if (table := await self._calls.map.poll(MAP_TIMEOUT_S)) is not older:
                     primary = table.locate_hash(_partition_hash(partition)).address
-        call.cancel()
 
     def _new_future(self) -> asyncio.Future[Any]:
         future = asyncio.get_running_loop().create_future()

@@ -102,6 +102,8 @@ class Process:
         self.loop = SimLoop(self, cast(Any, None))
         self._network = network
         self._frozen_until_s = 0.0
+        self.is_refusing = False
+        """Whether connections to its address are refused, because it is dead or behind a firewall."""
         network.processes.append(self)
 
     def spawn(self, work: Callable[[], Awaitable[object]]) -> None:
@@ -147,6 +149,11 @@ class AttachCall:
 
     async def write(self, frame: ExecutorFrame) -> None:
         self._send(self._up, "report" if frame.results else "", copy(frame))
+
+    def reset(self) -> None:
+        """End the stream at both ends, after the frames that are in transit."""
+        self._send(self._up, "", None)
+        self._send(self._down, "", Unreachable("the connection was reset"))
 
     def cancel(self) -> None:
         self._send(self._up, "", None)

@@ -30,7 +30,7 @@ from coordinator.common.rpc.retry import may_retry
 from coordinator.features.tasks.model import FINAL_STATES
 from coordinator.features.tasks.settings import QueueSettings, TaskSettings
 from coordinator.features.tasks.waits import new_signal
-from tests.sim.journal.network import AttachCall, Network, Process
+from tests.sim.journal.network import LATENCY_S, AttachCall, Network, Process
 from tests.support.drivers.dispatcher import PARTITION, POOL, hello, submission
 from tests.support.fakes.grants import make_grants
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
@@ -40,7 +40,7 @@ from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner
 from worker_agent.sdk.runtime import Changes, Invocation, StartStep
 from worker_agent.tasks.backends import brokers
-from worker_agent.tasks.dispatcher import records
+from worker_agent.tasks.dispatcher import holders, records
 from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch
 from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, FAILED, SUCCEEDED
 from worker_agent.tasks.dispatcher.driver import Dispatcher
@@ -62,7 +62,19 @@ LONG_S = 20.0
 """Longer than a lease with its margin, and a retry."""
 COLLECT_S = 10.0
 DELAYS_S = {"on time": 0, "lost": math.inf, "late": 4.0, "very late": LONG_S}
-PROCESS_EVENTS = ("kill executor", "freeze executor", "kill dispatcher", "freeze dispatcher", "move", "cancel")
+PROCESS_EVENTS = (
+    "kill executor",
+    "crash executor",
+    "reject executor",
+    "freeze executor",
+    "kill dispatcher",
+    "crash executor and dispatcher",
+    "freeze dispatcher",
+    "move",
+    "cancel",
+)
+"""A killed machine is silent. A crashed process refuses connections. So does a rejected one, which keeps running and
+reaches everything but its dispatcher."""
 BROKER_EVENTS = ("rewind", "rewind fully", "rewind and cancel", "forget replay", "lose record")
 
 
@@ -167,6 +179,7 @@ class World(logging.Handler):
         self._submissions, self._catalog = [self._task], CATALOG
         self._dispatcher: Dispatcher | None = None
         self._executors: list[Process] = []
+        self._calls: dict[Process, AttachCall] = {}
         self._quiet_at_s = 0.0
         self._runs = self._requests = 0
         self._is_submitted = self._has_failed = self._is_replayed = self._is_expiring = False
@@ -181,6 +194,7 @@ class World(logging.Handler):
         logging.getLogger("worker_agent").addHandler(self)
         with (
             mock.patch.object(brokers, "make_store", side_effect=lambda *_: Store(self, self.records)),
+            mock.patch.object(holders, "connect", self._connect),
             mock.patch.multiple(random, Random=lambda: seeded, uniform=seeded.uniform),
         ):
             try:
@@ -359,7 +373,14 @@ class World(logging.Handler):
         pause_s = LONG_S if "freeze" in event else math.inf
         self._stay_for(LONG_S if "freeze" in event else 1)
         if "executor" in event:
-            self._executors[-1].freeze(pause_s)
+            executor = self._executors[-1]
+            executor.is_refusing = event.startswith(("crash", "reject"))
+            if executor.is_refusing and executor in self._calls:
+                self._calls[executor].reset()
+            if event.startswith("reject"):
+                self._stay_for(LONG_S)
+            else:
+                executor.freeze(pause_s)
             self._start_executor()
         if "dispatcher" in event:
             self._dispatcher_process.freeze(pause_s)
@@ -402,6 +423,12 @@ class World(logging.Handler):
         if (dispatcher := self._dispatcher) is None:
             raise Unreachable("no dispatcher")
         return await self.network.call(self._dispatcher_process, label, partial(work, dispatcher))
+
+    async def _connect(self, address: str) -> str:
+        await asyncio.sleep(LATENCY_S)
+        if any(each.is_refusing for each in self._executors if each.id == address):
+            raise ConnectionRefusedError(address)
+        return address
 
     def _journals(self, role: str) -> Journals:
         async def send(request: Any) -> Any:
@@ -458,11 +485,18 @@ class World(logging.Handler):
         self._executors.append(process := Process(self.network, f"w{len(self._executors)}"))
         first, runner = hello(process.id, self.SLOTS), Runner(self._app, SDK_SETTINGS)
 
+        first.hello.address = process.id
+
         async def connect(*_: object) -> object:
-            if self._dispatcher is None:
+            if self._dispatcher is None or process.is_refusing:
                 raise Unreachable("no dispatcher")
-            attach = partial(AttachCall, self.network, self._dispatcher_process, self._dispatcher)
-            return SimpleNamespace(dispatch=SimpleNamespace(Attach=attach), streams=0, address="dispatcher")
+            call = self._calls[process] = AttachCall(self.network, self._dispatcher_process, self._dispatcher)
+            return SimpleNamespace(dispatch=SimpleNamespace(Attach=lambda: call), streams=0, address="dispatcher")
+
+        async def until_moved(partition: str, address: str, pause: Callable[[], Awaitable[None]]) -> None:
+            host = self._dispatcher_process
+            while host is self._dispatcher_process:
+                await pause()
 
         async def pick(pool: str) -> object:
             return SimpleNamespace(run=partial(_run_handler, runner), call=interrupt)
@@ -471,7 +505,7 @@ class World(logging.Handler):
             runner.interrupt(**vars(command))
             return asyncio.Future()
 
-        router: Any = SimpleNamespace(connect=connect, on_behalf_of=lambda _: self)
+        router: Any = SimpleNamespace(connect=connect, until_moved=until_moved, on_behalf_of=lambda _: self)
 
         async def allocate(*_: object) -> str:
             return ""

@@ -19,7 +19,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from tools.benchmarks.result import OURS, Emit
 from tools.benchmarks.resume.faults import fail_holder, freeze_dispatcher
 from tools.benchmarks.resume.fleet import ROLES, WORKERS, Fleet, configure, started
-from tools.benchmarks.resume.restarts import restart_under_load
+from tools.benchmarks.resume.restarts import PATHS, restart_under_load
 
 
 def run(emit: Emit, rounds: int = 3) -> None:
@@ -42,8 +42,9 @@ def run_quick(emit: Emit) -> None:
 
 async def measure_restarts(emit: Emit, fleet: Fleet) -> None:
     """Restart a worker of each role."""
-    for role in ROLES:
-        for path, outcomes in (await restart_under_load(fleet, await fleet.find(role))).items():
+    for path in PATHS:
+        for role in ROLES:
+            outcomes = await restart_under_load(fleet, await fleet.find(role), path)
             params = {"worker": role, "path": path}
             emit(OURS, "requests", len(outcomes.times_s), "requests", params)
             emit(OURS, "failed_requests", len(outcomes.failures), "requests", params)

@@ -58,6 +58,7 @@ from worker_agent.tasks.dispatcher.decisions.machine import LEASE_MARGIN, Dispat
 from worker_agent.tasks.dispatcher.decisions.queues import Phase
 from worker_agent.tasks.dispatcher.decisions.table import Turn
 from worker_agent.tasks.dispatcher.erasure import Erasures
+from worker_agent.tasks.dispatcher.holders import Holders
 from worker_agent.tasks.dispatcher.records import DONE, EXPIRED_INDEX, OPEN, PAGE_ROWS, Records
 from worker_agent.tasks.dispatcher.suspended import Children, ChildWatch
 from worker_agent.tasks.journal import taken
@@ -362,6 +363,8 @@ class Dispatcher:
             self._end_stream(stream.instance_id, "the instance opened another stream")
             self._attachments[stream.instance_id] = stream
             self.machine.on_frame(stream.instance_id, first)
+            if first.hello.address:
+                self._tasks.spawn(self._holders.verify(first.hello))
 
         self._post(_Event(apply))
         return stream
@@ -419,6 +422,11 @@ class Dispatcher:
         table = self.machine.table
         async for task in self.records.unfinished():
             self.machine.recover(task)
+        lease_s = self._config.tasks.lease_s
+        self._holders = Holders(
+            self._home, self.machine, self.clock, lease_s, self._tasks, lambda apply: self._post(_Event(apply))
+        )
+        await self._holders.load()
         for task_id, letter in (await self.records.dead_letters()).items():
             table.add_dead(task_id, letter)
         for _ in range(0, len(table.entries), model.BATCH_TASKS_MAX):
@@ -480,7 +488,7 @@ class Dispatcher:
                     await store.ping()
                 sweep_at_s = self.clock.monotonic() + (0 if await self._sweep() else sweep_s)
             is_erasing = bool(self._erasing) or await self._erasures.purge_page()
-            delay_s = min(self.machine.wake_at_s, sweep_at_s) - self.clock.monotonic()
+            delay_s = min(self.machine.wake_at_s, self._holders.wake_at_s, sweep_at_s) - self.clock.monotonic()
             if self._inbox or is_erasing or delay_s <= 0:
                 await asyncio.sleep(0)
                 continue
@@ -506,6 +514,7 @@ class Dispatcher:
         await self._erasures.save()
         while missing := machine.advance():
             await self._supply([entry.id for entry in missing])
+        await self._holders.update()
         turn = machine.table.take_turn()
         if turn.changed or turn.removed_dead or turn.removed_expired:
             self._committing = turn

@@ -104,6 +104,7 @@ class Stream(Protocol):
     pool: str
     waits: Waits
     idle_attempts: set[Attempt]
+    attached: asyncio.Event
 
     def holds(self, attempt: Attempt) -> bool: ...
     def send(self, attempt: Attempt, report: Report) -> None: ...
@@ -412,6 +413,8 @@ class Attempt:
             case StartStep(frees_space):
                 if not frees_space:
                     await self._check_room()
+                # A dispatcher that cannot connect to this worker may have given the task to another one.
+                await self._stream.attached.wait()
                 self._check_lease()
                 return request.respond(self._journals.clock.wall_ms())
             case Now():

@@ -94,6 +94,7 @@ class Executor:
         self._instance = catalog_pb2.AppInstance()
         """This instance's entry in the catalog."""
         self._weight = settings.weight
+        self._grpc_address = ""
         self._streams: list[DispatcherStream] = []
         self._background: list[asyncio.Task[None]] = []
         self._health = ("healthy", "")
@@ -113,9 +114,9 @@ class Executor:
         self._registration.instance.slots.update({name: slots for name, (slots, _) in pools.items()})
         self._supervisor.start({name: processes for name, (_, processes) in pools.items()})
 
-    def start(self, incarnation: str, gateway_address: str = "", gateway_tls: bool = False) -> None:
+    def start(self, incarnation: str, grpc_address: str, gateway_address: str = "", gateway_tls: bool = False) -> None:
         """Register the app and attach to its dispatchers, in the background."""
-        instance = self._registration.instance
+        instance, self._grpc_address = self._registration.instance, grpc_address
         instance.id, instance.incarnation, instance.app = self._settings.id, incarnation, self._settings.app
         instance.gateway_address, instance.gateway_tls = gateway_address, gateway_tls
         self._background = [
@@ -131,8 +132,12 @@ class Executor:
     async def drain(self) -> None:
         """Take no more tasks, and give running ones `stop_grace_s`. Return the rest without using up an attempt."""
         self._is_stopping = True
-        self._send_status()
-        await self._wait_idle(self._settings.stop_grace_s)
+        until_s = self._clock.monotonic() + self._settings.stop_grace_s
+        # An instance that looks idle may have assignments on their way, and would abandon them.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(max(self._settings.stop_grace_s, ACK_TIMEOUT_S)):
+                await asyncio.gather(*(stream.confirm_status() for stream in self._streams))
+        await self._wait_idle(until_s - self._clock.monotonic())
         for stream in self._streams:
             stream.stop_attempts(task_pb2.ATTEMPT_OUTCOME_RELEASED, "the worker is shutting down")
         await self._wait_idle(CANCEL_GRACE_S + ACK_TIMEOUT_S)
@@ -271,6 +276,7 @@ class Executor:
                 partition=partition,
                 instance_id=instance.id,
                 incarnation=instance.incarnation,
+                address=self._grpc_address,
                 task_names=[task.name for task in tasks],
             )
             status = partial(self._status, process_pool, max(1, (slots + index) // count))

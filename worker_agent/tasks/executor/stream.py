@@ -13,11 +13,12 @@ from typing import Any
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.common.model import Clock
-from coordinator.common.model.errors import CoordinatorError, TimedOut, Unreachable
+from coordinator.common.model.errors import CoordinatorError, NotPrimary, TimedOut, Unreachable
 from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.common.rpc.state.calls import WATCH_S
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
-from coordinator.common.runtime.ticks import until_tick_s
+from coordinator.common.runtime.ticks import next_tick, until_tick_s
 from coordinator.features.tasks import model
 from worker_agent.tasks.executor.attempt import Attempt, Outcome, Report, Services
 from worker_agent.tasks.executor.cycles import Waits
@@ -26,6 +27,9 @@ HEARTBEAT_S_MAX = 2.5
 SILENCE_S_MIN = 1.0
 """Reconnect when the dispatcher has been silent for two heartbeats, but not sooner than this."""
 RECONNECT_S_MAX = 5.0
+HANDOFF_S = 2.0
+"""A stopping instance gives up on a dispatcher that has been away for this long. The whole cluster may be stopping."""
+STATUS_POLL_S = 0.01
 _FIELDS = {
     dispatch_pb2.AttemptTiming: "timings",
     dispatch_pb2.AttemptRef: "emitted",
@@ -62,6 +66,8 @@ class DispatcherStream:
         self._lease_s = lease_s
         self._lease_until_s = -math.inf
         self._heard_at_s = -math.inf
+        self._written_s = self._echoed_s = -math.inf
+        """The last heartbeat that was sent, and the last that was answered."""
         self._backoff = Backoff(0.05, 0.5, random.Random(), jitter=0.5)
         self._outbox: deque[Report] | None = None
         """None while disconnected. The attempts keep what must be sent again."""
@@ -76,6 +82,8 @@ class DispatcherStream:
         self.waits = Waits(self._wake.set)
         self.detached_since_s: float | None = -math.inf
         """None while attached."""
+        self.attached = asyncio.Event()
+        """Set while connected to a dispatcher that has confirmed the held attempts."""
         self.problem = f"not attached to the dispatcher of {hello.partition} yet"
         """Why it was last detached."""
         self.idle = asyncio.Event()
@@ -111,6 +119,16 @@ class DispatcherStream:
         """Include the status and a heartbeat in the next frame."""
         self._is_status_due = True
         self._wake.set()
+
+    async def confirm_status(self) -> None:
+        """Send the status, and wait for the dispatcher's answer, which follows all assignments made before it."""
+        sent_s = self._clock.monotonic()
+        while self._echoed_s <= sent_s:
+            if self.detached_since_s is not None and self._clock.monotonic() > self.detached_since_s + HANDOFF_S:
+                return
+            if self._written_s <= sent_s:
+                self.send_status()
+            await asyncio.sleep(STATUS_POLL_S)
 
     def pause_pool(self, delay_s: float) -> None:
         """Tell the dispatcher that the pool is throttled."""
@@ -162,21 +180,37 @@ class DispatcherStream:
         self._heard_at_s = self._clock.monotonic()
         # If a write fails, the reader gets the call's status.
         writer, reader = asyncio.create_task(self._write(call)), asyncio.create_task(self._read(call, link.address))
+        # A frozen dispatcher ends no stream. An idle instance looks for its successor only after a missed heartbeat.
+        is_urgent = asyncio.Event()
+
+        async def pause() -> None:
+            await is_urgent.wait()
+            await next_tick(WATCH_S)
+
+        moved = asyncio.create_task(self._services.router.until_moved(self._hello.partition, link.address, pause))
         try:
             silent_s = 0.0
-            while not (await asyncio.wait([reader], timeout=(wait_s := until_tick_s(self._silence_check_s))))[0]:
+            while True:
+                wait_s = until_tick_s(self._silence_check_s)
+                if (await asyncio.wait([reader, moved], timeout=wait_s, return_when=asyncio.FIRST_COMPLETED))[0]:
+                    break
                 # Time that this process spent waiting for a CPU does not count, because frames may be waiting too.
                 silent_s = min(silent_s + wait_s, self._clock.monotonic() - self._heard_at_s)
                 if silent_s > max(2 * self._heartbeat_s, SILENCE_S_MIN):
                     raise TimedOut(f"{link.address} sent nothing for {silent_s:.1f} s")
-            reader.result()
+                is_waiting = self.held or self.detached_since_s is not None or silent_s > self._heartbeat_s
+                (is_urgent.set if is_waiting else is_urgent.clear)()
+            (reader if reader.done() else moved).result()
+            raise NotPrimary(f"{link.address} no longer hosts the partition")
         finally:
             link.streams -= 1
             self._outbox = None
+            self.attached.clear()
             writer.cancel()
             reader.cancel()
+            moved.cancel()
             call.cancel()
-            await asyncio.gather(writer, reader, return_exceptions=True)
+            await asyncio.gather(writer, reader, moved, return_exceptions=True)
 
     async def _write(self, call: Any) -> None:
         frame = dispatch_pb2.ExecutorFrame(hello=self._hello)
@@ -188,7 +222,7 @@ class DispatcherStream:
             self._wake.clear()
             if self._is_status_due:
                 self._is_status_due = False
-                frame.heartbeat_s = self._clock.monotonic()
+                frame.heartbeat_s = self._written_s = self._clock.monotonic()
                 frame.status.CopyFrom(self._status())
                 if (spare := self._services.quotas.spare_slots) is not None:
                     allocated = sum(attempt.quotas.is_allocated for attempt in self.held.values())
@@ -221,7 +255,9 @@ class DispatcherStream:
         if frame.lease_s:
             self._lease_s, self.detached_since_s = frame.lease_s, None
             self._backoff.reset()
+            self.attached.set()
         if frame.heartbeat_s:
+            self._echoed_s = frame.heartbeat_s
             self._lease_until_s = max(self._lease_until_s, frame.heartbeat_s + self._lease_s)
         for ref in frame.result_acks:
             self.held.pop((ref.task_id, ref.attempt), None)

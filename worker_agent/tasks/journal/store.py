@@ -38,6 +38,14 @@ def has_ended(head: JournalHead, run_unix_ms: int) -> bool:
     return is_permanent or (bool(head.state) and head.run_unix_ms >= run_unix_ms)
 
 
+def is_superseded(head: JournalHead, assignment: TaskAssignment) -> bool:
+    """Return whether a later attempt has written a journal, as happens to a holder that was wrongly found dead.
+
+    Both orders must agree, because attempt numbers can be rewound and the clock can be set back.
+    """
+    return head.attempt > assignment.attempt and head.claimed_unix_ms >= assignment.claimed_unix_ms
+
+
 class Journals:
     """The journals of a cluster. Methods raise the errors of the state client, and can be repeated."""
 
@@ -98,6 +106,8 @@ class Journals:
         request = WriteRequest(user=address.owner, request_id=new_request_id(), include_hidden=True)
         request.starts_journal = not fence and not new.state
         new.token = new.token or layout.token_prefix(task_id) + secrets.token_hex(8)
+        if assignment is not None and assignment.attempt > 1:
+            new.attempt, new.claimed_unix_ms = assignment.attempt, assignment.claimed_unix_ms
         # First, so that a conflict names the fence rather than a state key that a later attempt has committed.
         head_row = request.mutations.add(key=HEAD + task_id, expected_version=fence)
         layout.add_entries(request, new, entries)
@@ -118,14 +128,15 @@ class Journals:
         return request
 
     async def open(self, assignment: TaskAssignment, may_continue: Callable[[], None]) -> tuple[JournalHead, int]:
-        """Fence earlier attempts, and return the head and the new fence. A journal that has ended is left unchanged.
+        """Fence earlier attempts, and return the head and the new fence. A first attempt creates nothing.
 
-        A first attempt creates nothing. `may_continue` is called before each write, and raises to prevent it.
+        A journal that has ended or `is_superseded` is left unchanged. `may_continue` is called before each write, and
+        raises to prevent it.
         """
         address = Address.of(assignment.task_id, assignment.user)
         while True:
             old, fence = await self.head(address)
-            if has_ended(old, assignment.run_unix_ms):
+            if has_ended(old, assignment.run_unix_ms) or is_superseded(old, assignment):
                 return old, fence
             new = copy(old) if fence else new_head(assignment)
             if not fence and assignment.attempt == 1:

@@ -26,7 +26,7 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.rpc.retry import may_retry
 from worker_agent.tasks.journal.layout import HEAD, LOGS, STEPS, Address
-from worker_agent.tasks.journal.store import Journals, has_ended, new_head
+from worker_agent.tasks.journal.store import Journals, has_ended, is_superseded, new_head
 
 T = TypeVar("T")
 
@@ -116,7 +116,8 @@ class JournalWriter:
 
         async def read_head() -> None:
             head, fence = await self._retry(partial(self._journals.head, self._address))
-            if fence and not head.state and head.run_unix_ms >= self._assignment.run_unix_ms:
+            is_current = head.run_unix_ms >= self._assignment.run_unix_ms and not is_superseded(head, self._assignment)
+            if fence and not head.state and is_current:
                 self.head = self._earlier = head
                 self._fence, self._is_open, self.is_fence_due = fence, True, True
             await self._open()
@@ -262,6 +263,8 @@ class JournalWriter:
             )
             if has_ended(self.head, self._assignment.run_unix_ms):
                 raise AlreadyEnded(self.head)
+            if is_superseded(self.head, self._assignment):
+                raise Fenced(f"attempt {self.head.attempt} has taken over the task's journal")
             self._earlier, self._is_open = self.head, True
 
     async def _write_through(self, count: int) -> None:

@@ -49,6 +49,8 @@ from coordinator.common.rpc.workers import CONNECT_TIMEOUT_S, WorkerLink, Worker
 from coordinator.common.runtime.backoff import Backoff
 
 Response = TypeVar("Response")
+Key = str | int
+"""A user, or the hash of a key."""
 
 WATCH_S = 0.5
 ATTEMPT_S_MIN = 1.0
@@ -257,7 +259,10 @@ class StateCalls:
     async def call_primary(
         self, key_hash: int, attempt: Callable[[WorkerLink, float], Awaitable[Response]], timeout_s: float
     ) -> Response:
-        """Run the idempotent `attempt(link, timeout_s)` on the primary for a key hash, with retries."""
+        """Run the idempotent `attempt(link, timeout_s)` on the primary for a key hash, with retries.
+
+        An attempt is cancelled if it is still unanswered when the primary changes.
+        """
         clock, attempts = self.clock(timeout_s), Attempts(None)
         table = await self.map.table(timeout_s)
         while True:
@@ -267,8 +272,9 @@ class StateCalls:
                 address = attempts.hint or target.address
                 if not address:
                     raise NotPrimary(f"shard {target.shard_id} has no primary at the moment", shard_id=target.shard_id)
-                with translate_rpc_errors(address):
-                    return await attempt(await self.connect(address, clock), clock.attempt_s())
+                link = await self.connect(address, clock)
+                response: Response = await self.watched(attempt(link, clock.attempt_s()), link, [(key_hash, target)])
+                return response
             except CoordinatorError as error:
                 if not attempts.failed(error, address):
                     raise attempts.final() from None
@@ -306,15 +312,15 @@ class StateCalls:
             return self._rng.choice(target.addresses)
         return target.address
 
-    async def watched(self, call: Any, link: WorkerLink, targets: Sequence[tuple[str, Target]]) -> Any:
-        """Await a call, abandoning it if the primary of any of its users changes."""
-        watch = _Watch(call, link.address, targets)
+    async def watched(self, call: Awaitable[Any], link: WorkerLink, targets: Sequence[tuple[Key, Target]]) -> Any:
+        """Await a call, abandoning it if the primary of any of its keys changes."""
+        watch = _Watch(link.address, targets)
         timer = asyncio.get_running_loop().call_later(WATCH_S, self._start_watching, watch)
         with translate_rpc_errors(link.address):
             try:
                 return await call
             except asyncio.CancelledError:
-                if not watch.has_moved:
+                if not watch.has_moved or watch.caller.uncancel() > watch.cancellations:
                     raise
                 raise OutcomeUnknown(f"{link.address} did not answer, and is no longer the primary") from None
             finally:
@@ -333,32 +339,36 @@ class StateCalls:
             with suppress(CoordinatorError):  # Without a newer map, keep waiting for the responses.
                 table = await self.map.poll(WATCH_S * 4)
                 for watch in watches:
-                    watch.check(table)
+                    if watch in self._watches:  # Otherwise its caller has gone on to something else.
+                        watch.check(table)
             await asyncio.sleep(WATCH_S)
 
 
 class _Watch:
-    """Cancels an unanswered call when its primary changes."""
+    """Interrupts the current task, as `asyncio.timeout` does, when the primary that it is calling changes."""
 
-    def __init__(self, call: Any, address: str, targets: Sequence[tuple[str, Target]]) -> None:
-        self._call = call
+    def __init__(self, address: str, targets: Sequence[tuple[Key, Target]]) -> None:
+        caller = asyncio.current_task()
+        assert caller is not None
+        self.caller = caller
+        self.cancellations = caller.cancelling()
         self._address = address
         self._targets = targets
-        self._caught_up: set[str] = set()
-        """The users for whom the masters have confirmed the called worker as primary."""
+        self._caught_up: set[Key] = set()
+        """The keys for which the masters have confirmed the called worker as primary."""
         self.has_moved = False
 
     def check(self, table: ShardTable) -> None:
         """Cancel the call if `table` names another primary."""
-        if any(self._is_elsewhere(table, user, target) for user, target in self._targets):
+        if not self.has_moved and any(self._is_elsewhere(table, key, target) for key, target in self._targets):
             self.has_moved = True
-            self._call.cancel()
+            self.caller.cancel()
 
-    def _is_elsewhere(self, table: ShardTable, user: str, target: Target) -> bool:
+    def _is_elsewhere(self, table: ShardTable, key: Key, target: Target) -> bool:
         """Return whether the masters report a primary other than the called worker."""
-        primary_address = table.locate(user).primary_address
+        primary_address = (table.locate(key) if isinstance(key, str) else table.locate_hash(key)).primary_address
         if primary_address == self._address:
-            self._caught_up.add(user)
+            self._caught_up.add(key)
         # A redirect may be newer than the masters' map, which then still names the previous primary.
-        is_ahead = primary_address == target.primary_address and user not in self._caught_up
+        is_ahead = primary_address == target.primary_address and key not in self._caught_up
         return primary_address not in ("", self._address) and not is_ahead

@@ -119,6 +119,7 @@ def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -
         deadline_unix_ms=task.expires_unix_ms if task.has_deadline else 0,
         signals=task.signals,
         is_resumed=is_resumed,
+        claimed_unix_ms=now_ms,
         generation=task.generation,
     )
 
@@ -166,7 +167,13 @@ def _succeed(task: Task, result: str, now_ms: int) -> None:
 
 
 def end_attempt(
-    task: Task, result: dispatch_pb2.AttemptResult, now_ms: int, settings: TaskSettings, rng: random.Random
+    task: Task,
+    result: dispatch_pb2.AttemptResult,
+    now_ms: int,
+    settings: TaskSettings,
+    rng: random.Random,
+    *,
+    backs_off: bool = True,
 ) -> None:
     """Record the end of the running attempt, and finish, forward or requeue the task."""
     attempt = task.attempts[-1]
@@ -205,7 +212,7 @@ def end_attempt(
         delay_s = backoff_s(task.failures, settings.backoff_s * rng.uniform(1, 1.25), settings.backoff_s_max)
         if result.retry_after_s > 0:
             delay_s = result.retry_after_s
-        elif not is_failure:
+        elif not is_failure or not backs_off:
             delay_s = 0
         task.due_unix_ms = now_ms + math.ceil(round(delay_s * 1000, 3))
         if not task.has_deadline:  # The time to live limits only the time for which it is due but does not run.

@@ -3,8 +3,8 @@
 Invariants:
 - A task has at most one current attempt. A report about any other attempt changes nothing.
 - A task is claimed only for a free slot, so no instance holds work that a more urgent task would have to wait behind.
-- An attempt is given up only when its instance no longer holds it, or has been silent for a lease plus a margin. A new
-  dispatcher counts that from its own start.
+- An attempt is given up only when its instance no longer holds it, is dead, or has been silent for a lease plus a
+  margin. See ../holders.py for what shows a death, and for leases across dispatchers.
 - A task that may have a journal ends without success only after the journal is sealed. An outcome found there wins.
 
 One turn is `begin`, any events, `advance` until it needs no more records, and `table.take_turn`. The caller commits the
@@ -67,6 +67,8 @@ class Instance:
 
     id: str
     incarnation: str = ""
+    address: str = ""
+    """Where this incarnation is known to have accepted a connection."""
     is_connected: bool = False
     task_names: frozenset[str] = frozenset()
     status: dispatch_pb2.InstanceStatus = field(default_factory=dispatch_pb2.InstanceStatus)
@@ -77,6 +79,11 @@ class Instance:
     """The results that its attempts await, by task id and attempt."""
     heard_at_s: float = math.inf
     """When its lease was last renewed. Infinite until a recovered machine's first turn."""
+
+    @property
+    def may_be_dead(self) -> bool:
+        """Whether a refusal at its address would end its attempts."""
+        return bool(self.running and self.address) and not self.is_connected
 
     @property
     def has_free_slot(self) -> bool:
@@ -134,8 +141,8 @@ class DispatchMachine:
         entry = self.table.recover(task)
         if task.state == lifecycle.RUNNING:
             entry.has_output = True  # The record does not tell, and a later output would look like a late first one.
-            holder = task.attempts[-1].instance_id
-            self.instances.setdefault(holder, Instance(holder)).running[entry.id] = entry
+            holder, incarnation = task.attempts[-1].instance_id, task.attempts[-1].incarnation
+            self.instances.setdefault(holder, Instance(holder, incarnation)).running[entry.id] = entry
 
     def begin(self, now_s: float, now_ms: int) -> None:
         """Start a turn at the given monotonic and wall time."""
@@ -388,12 +395,25 @@ class DispatchMachine:
             self._pause_pool(frame.pool_pause_s)
 
     def on_disconnect(self, instance_id: str) -> None:
-        """Stop assigning to an instance. It keeps its attempts until its lease ends."""
+        """Stop assigning to an instance. It keeps its attempts until its lease ends or it is found dead."""
         self.instances[instance_id].is_connected = False
         self._balancer.remove(instance_id)
 
+    def on_reached(self, instance_id: str, incarnation: str, address: str) -> None:
+        """Record that an instance's address has accepted a connection."""
+        if (instance := self.instances.get(instance_id)) and instance.incarnation == incarnation:
+            instance.address = address
+
+    def on_refused(self, instance_id: str, incarnation: str) -> None:
+        """Take back the attempts of an instance whose address has refused a connection, unless it has returned."""
+        if (instance := self.instances.get(instance_id)) and instance.incarnation == incarnation:
+            for entry in list(instance.running.values()) if instance.may_be_dead else ():
+                self._lose(instance, entry, "is dead: it refused a connection")
+
     def _on_hello(self, hello: dispatch_pb2.ExecutorHello) -> None:
         instance = self.instances.setdefault(hello.instance_id, Instance(hello.instance_id))
+        if instance.incarnation != hello.incarnation:
+            instance.address = ""
         instance.incarnation, instance.task_names = hello.incarnation, frozenset(hello.task_names)
         instance.unknown.clear()
         self.table.turn.frames[instance.id].lease_s = self._settings.lease_s
@@ -409,7 +429,7 @@ class DispatchMachine:
             elif entry.task.attempts[-1].incarnation == hello.incarnation:
                 self._give_up(instance, entry, task_pb2.ATTEMPT_OUTCOME_RELEASED, "did not receive the assignment")
             else:
-                self._give_up(instance, entry, task_pb2.ATTEMPT_OUTCOME_LOST, "restarted")
+                self._lose(instance, entry, "restarted")
         instance.is_connected = True
 
     def _check_attempt(self, instance: Instance, report: Report) -> Entry | None:
@@ -449,7 +469,14 @@ class DispatchMachine:
         result = dispatch_pb2.AttemptResult(outcome=outcome, error=f"instance {instance.id} {why}")
         self._end_attempt(instance, entry, result)
 
-    def _end_attempt(self, instance: Instance, entry: Entry, result: dispatch_pb2.AttemptResult) -> None:
+    def _lose(self, instance: Instance, entry: Entry, why: str) -> None:
+        """Retry a dead process's attempt at once. It counts as a failure, because the task may be the cause."""
+        outcome, error = task_pb2.ATTEMPT_OUTCOME_LOST, f"instance {instance.id} {why}"
+        self._end_attempt(instance, entry, dispatch_pb2.AttemptResult(outcome=outcome, error=error), backs_off=False)
+
+    def _end_attempt(
+        self, instance: Instance, entry: Entry, result: dispatch_pb2.AttemptResult, *, backs_off: bool = True
+    ) -> None:
         del instance.running[entry.id]
         if result.HasField("wait") and (refusal := self.table.holdings.wait_refusal(entry.user, result.wait)):
             result.outcome, result.error = task_pb2.ATTEMPT_OUTCOME_REJECTED, refusal
@@ -470,7 +497,7 @@ class DispatchMachine:
             if instance.is_connected:
                 self._balancer.record(instance.id, duration_ms, succeeded, self._now_s, entry.user)
         latency.on_end(entry, result, self._now_ms)
-        lifecycle.end_attempt(entry.task, result, self._now_ms, self._settings, self._rng)
+        lifecycle.end_attempt(entry.task, result, self._now_ms, self._settings, self._rng, backs_off=backs_off)
         if result.throttle or not self.table.throttled.is_empty:
             self.table.throttled.update(entry, entry.task)
         self.table.holdings.shorten_history(entry.task)

@@ -22,7 +22,7 @@ from worker_agent.tasks.dispatcher.host import Dispatchers
 from worker_agent.tasks.dispatcher.rpc import moves, queries, replays
 from worker_agent.tasks.dispatcher.rpc.callers import Caller, Callers
 from worker_agent.tasks.dispatcher.rpc.intake import Intake
-from worker_agent.tasks.dispatcher.rpc.terms import confine_frame
+from worker_agent.tasks.dispatcher.rpc.terms import confine_address, confine_frame
 
 PARSED_HERE_BYTES = 2 << 10
 """A larger signal is checked off the loop that serves shards."""
@@ -277,6 +277,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             raise Forbidden(f"{caller.uri} may not attach as instance {first.hello.instance_id!r}")
         instance_id, terms = first.hello.instance_id, terms_of_caller(context)
         require_pools(instance_id, [first.hello.partition.rpartition(".")[0]], terms)
+        confine_address(first.hello, terms, context.peer())
         confine_frame(first, terms, self._dispatchers.instance_weight(instance_id))
         dispatcher = await self._dispatchers.get(first.hello.partition)
         stream = dispatcher.attach(first)

@@ -2,10 +2,23 @@
 
 from __future__ import annotations
 
-from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
+from urllib.parse import unquote
+
+from coordinator.api.v1.dispatch_pb2 import ExecutorFrame, ExecutorHello
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.waits import CONDITION_BYTES_MAX
+
+
+def confine_address(hello: ExecutorHello, terms: WorkerTerms | None, peer: str) -> None:
+    """Make a stateless instance's address name the host that it calls from, so that it cannot have others probed.
+
+    `peer` is as gRPC reports it, such as "ipv4:10.0.0.7:41234". Raises InvalidRequest if the address has no port.
+    """
+    if hello.address and terms is not None and not terms.holds_shards:
+        host, _ = split_address(unquote(peer).partition(":")[2])
+        hello.address = join_address(host, split_address(hello.address)[1])
 
 
 def confine_frame(frame: ExecutorFrame, terms: WorkerTerms | None, weight: float) -> None:
