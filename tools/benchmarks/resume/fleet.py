@@ -61,7 +61,8 @@ class Fleet:
         status, partitions = await self.client.status(), await self.client.task_router.stats()
         ready = [each for stats in partitions for each in stats.instances if each.slots and not each.excluded_reason]
         is_moving = status.shards_unavailable or status.shards_short_of_replicas or status.moves
-        return len(ready) == len(self.cluster.worker_ids) and not is_moving
+        is_healthy = all(each.metrics.health == "healthy" for each in (await self.client.nodes.list()).nodes)
+        return len(ready) == len(self.cluster.worker_ids) and is_healthy and not is_moving
 
 
 @asynccontextmanager

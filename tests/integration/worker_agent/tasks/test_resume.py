@@ -43,13 +43,15 @@ async def test_a_stopping_instance_runs_the_tasks_that_were_on_their_way(fleet: 
     process = psutil.Process(fleet.cluster.process(worker_id).process_id)
     process.suspend()
     process.terminate()
-    async with asyncio.timeout(WAIT_S):
-        while True:
-            handle = await fleet.client.tasks.submit("turn", user=unique_name("ann"), priority="P3", attempts_max=1)
-            if worker_id in (each.instance_id for each in (await router.get(handle.id)).attempts):
-                break
+    try:
+        async with asyncio.timeout(WAIT_S):
+            while True:
+                handle = await fleet.client.tasks.submit("turn", user=unique_name("ann"), priority="P3", attempts_max=1)
+                if worker_id in (each.instance_id for each in (await router.get(handle.id)).attempts):
+                    break
+    finally:
         process.resume()
-        assert await handle.result() == 1
+    assert await handle.result(timeout_s=WAIT_S) == 1
     await asyncio.to_thread(fleet.cluster.process(worker_id).wait)
 
 
