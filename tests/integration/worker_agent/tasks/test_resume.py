@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster, unique_name
 from tests.support.waiting import WAIT_S
 from tools.benchmarks.resume.faults import fail_holder
@@ -22,7 +23,7 @@ pytestmark = [pytest.mark.full, pytest.mark.skipif(sys.platform == "win32", reas
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     def change(config: ClusterConfig) -> ClusterConfig:
         placement, tasks = replace(config.placement, shards=6), replace(config.tasks, lease_s=3600)
         return configure(replace(config, placement=placement, tasks=tasks))
@@ -32,7 +33,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-async def fleet(cluster: Cluster) -> AsyncIterator[Fleet]:
+async def fleet(cluster: LocalCluster) -> AsyncIterator[Fleet]:
     async with started(cluster) as fleet:
         yield fleet
 
