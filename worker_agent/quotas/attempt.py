@@ -13,8 +13,8 @@ from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.quota_pb2 import ReserveQuota
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.errors import CoordinatorError, QuotaExceeded
+from coordinator.common.model.usage import Usage
 from coordinator.common.rpc.retry import may_retry
-from coordinator.features.quotas.usage import Usage
 from coordinator.features.tasks.model import CLASSES
 from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.quotas.instance import InstanceQuotas
@@ -128,7 +128,7 @@ class AttemptQuotas:
                 JournalEntry(
                     kind="call",
                     name=f"{record.operation} {record.model}",
-                    value=replace(record, **vars(usage)).to_json(),
+                    value=replace(record, usage=usage).to_json(),
                     started_unix_ms=call.started_unix_ms if call else now_ms,
                     finished_unix_ms=now_ms,
                 )
