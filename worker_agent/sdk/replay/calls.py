@@ -61,6 +61,8 @@ from worker_agent.sdk.values import TaskBlobs, is_same_value, store_changes
 
 APPEND_BYTES = 2 << 20
 """Entries beyond this size go into another request."""
+NOTES = "/notes/"
+"""Begins the path of a note. No handler enters this scope, so a note is never reported as unused."""
 UNUSED_NAMES_MAX = 20
 CANCELLATION_MARGIN_S = 1.0
 CONFLICTS_MAX = 10
@@ -91,6 +93,9 @@ class _Scope:
     opaque_callers: dict[str, object] = field(default_factory=dict)
     throttles: list[Throttled] = field(default_factory=list)
     output: list[int] = field(default_factory=list)
+    name_part: Callable[[], str] | None = None
+    """See `Replay.divide`."""
+    parts: dict[str, _Scope] = field(default_factory=dict)
 
     def chain(self) -> Iterator[_Scope]:
         scope: _Scope | None = self
@@ -187,7 +192,14 @@ class Replay:
     @property
     def _scope(self) -> _Scope:
         current = _current.get()
-        return current[1] if current and current[0] is self else self._root
+        scope = current[1] if current and current[0] is self else self._root
+        if not scope.name_part or not (name := scope.name_part()):
+            return scope
+        if name not in scope.parts:
+            path = f"{scope.path}/{digest(name)}"
+            scope.parts[name] = _Scope(scope.owner, scope, scope.name, path, step=path)
+            self._output.restart_step(path)
+        return scope.parts[name]
 
     def attempt(self) -> AbstractContextManager[None]:
         """Return the context manager in which the handler must run."""
@@ -347,6 +359,43 @@ class Replay:
             value = await function()
             self.check()
             return value
+
+    def divide(self, name_part: Callable[[], str], kept_output: list[int]) -> Callable[[str], list[int]]:
+        """Divide the running step, which resumes from its notes, so that skipping a part renumbers no other's calls.
+
+        Args:
+            name_part: Names the part to which the current code belongs, in every attempt, or returns "".
+            kept_output: The output of the parts that earlier attempts have finished.
+
+        Returns:
+            A function that takes the output of the parts whose names have a prefix, to note it when they finish.
+        """
+        scope = self._scope
+        self._output.replay_step(self._position(), kept_output)
+        self._add_output(kept_output)
+        scope.name_part = name_part
+
+        def take_output(prefix: str) -> list[int]:
+            finished = [scope.parts.pop(name) for name in list(scope.parts) if name.startswith(prefix)]
+            return [index for part in finished for index in part.output]
+
+        return take_output
+
+    async def note(self, topic: str, number: int, name: str, text: str) -> None:
+        """Record the progress of a running step, as JSON. Unlike a step's result, no call has to ask for it again."""
+        if is_large(text, ROW_INLINE_BYTES_MAX):
+            text = await self._required(store_value(TaskBlobs(self._runtime), text))
+            self._kept.add_step(text)
+        key, now_ms = f'["{NOTES}{topic}/{number}",false,[]]', time.time_ns() // 1_000_000
+        await self._append([JournalEntry("step", key, name, text, now_ms, now_ms)])
+
+    async def notes(self, topic: str) -> list[str]:
+        """Return the notes of earlier attempts on a topic, which are numbered from 0."""
+        await self._load()
+        texts: list[str] = []
+        while recorded := self._unused.pop(f"{NOTES}{topic}/{len(texts)}", None):
+            texts.append((await self.loaded(recorded.entry)).value)
+        return texts
 
     async def emit(self, value: str) -> None:
         """Append a JSON value to the output, unless it is already there."""
@@ -689,7 +738,7 @@ class Replay:
             path, is_main, output = json.loads(entry.key)
             self._kept.add_step(entry.value)
             self._unused[path] = _Recorded(entry, number, output, self._saved_s)
-            if entry.kind == "step":
+            if entry.kind == "step" and not path.startswith(NOTES):
                 self._last_step = path
             if is_main and path.count("/") == 1:
                 self._last_by_name[entry.name] = number
