@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
+from langchain_core.messages import HumanMessage
 from langchain_core.tools import tool
 from langchain_openai import ChatOpenAI
 from langgraph.config import get_stream_writer
@@ -36,7 +37,8 @@ async def pay(place: str) -> str:
 
 @cache
 def agent() -> Any:
-    model = ChatOpenAI(model="scripted", max_retries=0).bind_tools([work, pay])
+    # LangChain shares its connections within a process, but each test has its own event loop.
+    model = ChatOpenAI(model="scripted", default_headers={"Connection": "close"}).bind_tools([work, pay])
 
     async def think(state: MessagesState) -> dict[str, Any]:
         return {"messages": [await model.ainvoke(state["messages"])]}
@@ -47,7 +49,7 @@ def agent() -> Any:
 
 
 def _ask(message: str) -> dict[str, Any]:
-    return {"messages": [("user", message)]}
+    return {"messages": [HumanMessage(message)]}
 
 
 def _text(mode: str, chunk: Any) -> str:

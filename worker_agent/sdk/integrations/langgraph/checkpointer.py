@@ -93,7 +93,9 @@ class Checkpointer(BaseCheckpointSaver[int]):
             refs = {name: parent.refs[name] for name in same if name in parent.refs and name not in new_versions}
         for name, value in checkpoint["channel_values"].items():
             if isinstance(value, _TranscriptWrite):
-                entries = {VALUE: self._dump(thread, [[each.seq, each.message_id, each.value] for each in value.entries])}
+                entries = {
+                    VALUE: self._dump(thread, [[each.seq, each.message_id, each.value] for each in value.entries])
+                }
                 info = [value.base, value.parent_transcript_id]
                 transcripts.append(Row("transcript", namespace, value.transcript_id, info, entries))
                 refs[name] = self._dump(thread, _TranscriptRef(value.transcript_id, value.head))

@@ -105,7 +105,7 @@ class _Durable(Pregel[Any, Any, Any, Any]):
             return super().astream_events(input, config, **options)
         if options.get("version") == "v3":
             raise InvalidRequest("a durable graph has no version='v3' events, which LangGraph deprecates; use astream")
-        stream = partial(super().astream_events, **_durably(options))
+        stream: Any = partial(super().astream_events, **_durably(options))
 
         async def source(run: Run, input: Any, config: RunnableConfig) -> AsyncGenerator[Any]:
             run_id = config["run_id"] = config.get("run_id") or UUID(run.id)
@@ -156,7 +156,8 @@ class _Durable(Pregel[Any, Any, Any, Any]):
         if step := threads.ctx._replay.step_name:
             raise InvalidRequest(f"step {step!r} calls a durable graph, which records itself; call it outside the step")
         stored = await threads.open(config["configurable"]["thread_id"])
-        run_id = await threads.ctx.step("langgraph input", _new_run_id, stored.id, stored.version, input)
+        shown = _without_message_ids(to_plain(input, converts_keys=True, unknown=lambda each: type(each).__name__))
+        run_id = await threads.ctx.step("langgraph input", _new_run_id, stored.id, stored.version, shown)
         saver = cast(Checkpointer, self._apply_checkpointer_allowlist(cast(Checkpointer, self.checkpointer)))
         return Run(threads, stored, run_id, saver.serde)
 
@@ -166,7 +167,9 @@ class _Durable(Pregel[Any, Any, Any, Any]):
         config = self._addressed(config)
         while True:
             run = await self._begin(config, input)
-            async with aclosing(run.follow(partial(self._continue, source, run, input, config), is_streaming)) as chunks:
+            async with aclosing(
+                run.follow(partial(self._continue, source, run, input, config), is_streaming)
+            ) as chunks:
                 async for chunk in chunks:
                     yield chunk
             if not self.waits or not run.interrupts:
@@ -233,6 +236,16 @@ class _WatchedRuntime(Runtime[Any]):
 
 async def _new_run_id(*_identity: Any) -> str:
     return uuid4().hex
+
+
+def _without_message_ids(value: Any) -> Any:
+    """Leave out the ids that LangChain draws for new messages, which differ in every attempt."""
+    if isinstance(value, list):
+        return [_without_message_ids(each) for each in value]
+    if isinstance(value, dict):
+        is_message = "content" in value and "type" in value
+        return {key: _without_message_ids(each) for key, each in value.items() if not (is_message and key == "id")}
+    return value
 
 
 def _durably(options: dict[str, Any]) -> dict[str, Any]:

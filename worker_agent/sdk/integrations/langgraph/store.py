@@ -83,7 +83,8 @@ def _prefix(namespace: tuple[str, ...]) -> str:
 async def _keys(ctx: Context, prefix: str) -> list[str]:
     if not (run := current_run.get()):
         return await ctx.state.keys(prefix)
-    committed = json.loads(await ctx._replay.request(ReadKeys(prefix)) or "[]")
+    text = await ctx._replay.request(ReadKeys(prefix))
+    committed = json.loads(text or "[]")
     return sorted(key for key in {*committed, *ctx._replay.changes.writes, *run.items} if key.startswith(prefix))
 
 

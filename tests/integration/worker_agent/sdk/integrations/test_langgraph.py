@@ -26,7 +26,8 @@ from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, Send, interrupt
 
 from coordinator.common.model.errors import InvalidRequest, TaskFailed
-from tests.support.apps.frameworks import langgraph_tasks
+from tests.support.apps import frameworks
+from tests.support.apps.frameworks import langgraph_tasks  # noqa: F401 (it adds its tasks)
 from tests.support.cluster import unique_name
 from tests.support.servers.scripted_model import ScriptedModel, call, script
 from tests.support.waiting import WAIT_S
@@ -42,7 +43,7 @@ class Log(TypedDict):
     log: Annotated[list[Any], operator.add]
 
 
-def build(*nodes: Callable[..., Any], state: Any = Log, parallel: bool = False, **options: Any) -> Any:
+def build(*nodes: Any, state: Any = Log, parallel: bool = False, **options: Any) -> Any:
     """Compile a graph whose nodes run in a row, or all at once."""
     builder, previous = StateGraph(state), START
     for index, node in enumerate(nodes):
@@ -100,12 +101,6 @@ async def answer_all(tester: AppTester, task_id: str, answer: Callable[[Any], An
         asked.append(value)
         await tester.signal(task_id, names[0], answer(value))
     return asked
-
-
-@pytest.fixture(autouse=True)
-def new_model_client() -> None:
-    """Each test has its own event loop."""
-    langgraph_tasks.agent.cache_clear()
 
 
 async def test_the_checkpointer_passes_the_conformance_suite() -> None:
@@ -167,7 +162,7 @@ async def test_a_crash_repeats_no_finished_call_or_output(model: ScriptedModel, 
     calls = [call("work", place=f"{job}/{number}") for number in "123"]
     message = {"message": script(job, *([calls] if is_parallel else [[each] for each in calls]), "all is done")}
     model.hold(f"{job}/3")
-    async with AppTester(langgraph_tasks.app) as tester:
+    async with AppTester(frameworks.app) as tester:
 
         async def two_are_recorded() -> None:
             await asyncio.to_thread(model.wait_held, f"{job}/3")
@@ -186,7 +181,7 @@ async def test_half_a_reply_is_retracted(model: ScriptedModel, name: str) -> Non
     job = unique_name("job")
     message = {"message": script(job, [call("work", place=f"{job}/1")], "a b c d e f g h")}
     model.hold(f"{job}/model/1")
-    async with AppTester(langgraph_tasks.app) as tester:
+    async with AppTester(frameworks.app) as tester:
 
         async def half_is_out() -> None:
             while "c " not in tester.output:  # noqa: ASYNC110
@@ -202,7 +197,7 @@ async def test_approvals_repeat_no_output_or_sibling_call(model: ScriptedModel, 
     """Each answer reaches the call that asked, although the calls share a ToolNode."""
     job = unique_name("job")
     calls = [call("pay", place=f"{job}/a"), call("work", place=f"{job}/1"), call("pay", place=f"{job}/b")]
-    async with AppTester(langgraph_tasks.app) as tester:
+    async with AppTester(frameworks.app) as tester:
         task_id = await tester.start(name, {"message": script(job, calls, "done")}, user="ann")
         asked = await answer_all(tester, task_id, lambda value: value["pay"].endswith("b"))
         assert asked == [{"pay": f"{job}/a"}, {"pay": f"{job}/b"}]
@@ -393,7 +388,7 @@ async def test_breakpoints_edits_and_time_travel() -> None:
 @pytest.mark.parametrize("kind", ["delta", "transcript"])
 async def test_incremental_channels_survive_a_prune(kind: str) -> None:
     channel = TranscriptChannel(list) if kind == "transcript" else DeltaChannel(lambda old, new: sum(new, old))
-    state = TypedDict("state", {"log": Annotated[list[Any], channel]})  # type: ignore[misc]  # noqa: UP013
+    state = TypedDict("state", {"log": Annotated[list[Any], channel]})  # noqa: UP013
     graph = durable(build(says("out"), state=state))
 
     async def pruning() -> Any:
@@ -417,7 +412,7 @@ async def test_a_message_of_several_megabytes() -> None:
         await tester.run("turn", user="ann")
         assert await tester.run("turn", user="ann") == ["in", large, "in"]
         await tester.run("delete", user="ann")
-        assert not tester.state["ann"] and not tester.blobs["ann"]
+        assert (tester.state["ann"], tester.blobs["ann"]) == ({}, {})
 
 
 @pytest.mark.parametrize("turns", [20, pytest.param(100, marks=pytest.mark.campaign)])
@@ -425,7 +420,7 @@ async def test_storage_is_proportional_to_the_turns(turns: int) -> None:
     """The state and the journals, with an approval in each turn, and the whole state in a Send and in each chunk."""
     words = random.Random(0)
     builder = StateGraph(MessagesState).add_node("ask", lambda _: {"messages": [("ai", interrupt("ok?"))]})
-    graph = durable(builder.add_conditional_edges(START, lambda state: [Send("ask", state)]).compile())
+    graph: Any = durable(builder.add_conditional_edges(START, lambda state: [Send("ask", state)]).compile())
 
     async def chat(message: str) -> None:
         async for _ in graph.astream({"messages": [("user", message)]}, stream_mode="values"):
