@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 from typing import Any, ClassVar, TypeVar, cast
 from uuid import UUID, uuid4
+from weakref import WeakSet
 
 from langchain_core.runnables import RunnableConfig
 from langgraph._internal._config import ensure_config, patch_configurable
@@ -32,6 +36,7 @@ Graph = TypeVar("Graph", bound=Pregel[Any, Any, Any, Any])
 Source = Callable[[Run, Any, RunnableConfig], AsyncGenerator[Any]]
 
 _NOTHING: Any = object()
+_unlimited_loops = WeakSet[asyncio.AbstractEventLoop]()
 
 
 def durable(graph: Graph, *, waits: bool = True) -> Graph:
@@ -153,6 +158,7 @@ class _Durable(Pregel[Any, Any, Any, Any]):
     async def _begin(self, config: RunnableConfig, input: Any) -> Run:
         """Return the run that an earlier attempt began with the same input and thread, or a new one."""
         threads = Threads()
+        _lift_thread_limit()
         if step := threads.ctx._replay.step_name:
             raise InvalidRequest(f"step {step!r} calls a durable graph, which records itself; call it outside the step")
         stored = await threads.open(config["configurable"]["thread_id"])
@@ -232,6 +238,13 @@ class _WatchedRuntime(Runtime[Any]):
             merged.stream_writer(payload)
 
         return merged.override(stream_writer=write)
+
+
+def _lift_thread_limit() -> None:
+    """Let slots limit concurrency. LangGraph runs plain nodes in asyncio's executor, which has 4 + CPUs threads."""
+    if (loop := asyncio.get_running_loop()) not in _unlimited_loops:
+        _unlimited_loops.add(loop)
+        loop.set_default_executor(ThreadPoolExecutor(sys.maxsize, "node"))
 
 
 async def _new_run_id(*_identity: Any) -> str:

@@ -6,32 +6,40 @@ import asyncio
 import json
 import operator
 import random
+import re
 import subprocess
 import sys
+import threading
+import warnings
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
 from typing import Annotated, Any, TypedDict
 
 import pytest
 from langchain_core.messages import AIMessage
 from langchain_core.tools import tool
+from langchain_openai import ChatOpenAI
 from langgraph.channels.delta import DeltaChannel
 from langgraph.channels.transcript import TranscriptChannel
 from langgraph.checkpoint.conformance import checkpointer_test, validate
-from langgraph.config import get_store
+from langgraph.config import get_store, get_stream_writer
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
-from langgraph.prebuilt import ToolNode
+from langgraph.prebuilt import ToolNode, create_react_agent
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, Send, interrupt
 
 from coordinator.common.model.errors import InvalidRequest, TaskFailed
 from tests.support.apps import frameworks
-from tests.support.apps.frameworks import langgraph_tasks  # noqa: F401 (it adds its tasks)
+from tests.support.apps.frameworks import langgraph_tasks
 from tests.support.cluster import unique_name
 from tests.support.servers.scripted_model import ScriptedModel, call, script
 from tests.support.waiting import WAIT_S
-from worker_agent import App, Context, current_context
+from worker_agent import App, Context, Throttled, current_context
+from worker_agent.examples import langgraph_agent
+from worker_agent.sdk import integrations
 from worker_agent.sdk.errors import NonDeterministic
 from worker_agent.sdk.integrations.langgraph import Checkpointer, durable
 from worker_agent.sdk.testing import AppTester
@@ -458,6 +466,104 @@ async def test_the_store_searches_one_users_items() -> None:
         await tester.run("fill", user="ann")
         assert await tester.run("search", user="ann") == [["=b", "a/1"], ["a/1"], [["notes", "x/y"]]]
         assert await tester.run("search", user="bob") == [[], [], []]
+
+
+async def test_only_the_unfinished_one_of_parallel_nodes_streams_again() -> None:
+    trap, runs = Trap(), Counter[str]()
+
+    def node(name: str) -> Any:
+        async def run(_: Log) -> None:
+            runs[name] += 1
+            for part in range(2):
+                get_stream_writer()(f"{name}{runs[name]}.{part}")
+                await asyncio.sleep(0)
+            if name == "slow":
+                await trap.visit()
+
+        return run
+
+    graph = durable(build(node("slow"), build(node("inner")), node("fast"), parallel=True))
+
+    async def stream(ctx: Context) -> None:
+        async for _, chunk in graph.astream({"log": []}, stream_mode="custom", subgraphs=True):
+            await ctx.emit(chunk)
+
+    async with serve(graph, stream=stream) as tester:
+
+        async def the_others_are_recorded() -> None:  # With the subgraph, and the starts of both graphs.
+            while sum(entry.name == "langgraph write" for entry in tester._tasks["1"].steps) < 5:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+
+        await crash(tester.run("stream", user="ann", task_id="1"), the_others_are_recorded())
+        await tester.run("stream", user="ann", task_id="1")
+        assert sorted(tester.output) == ["fast1.0", "fast1.1", "inner1.0", "inner1.1", "slow2.0", "slow2.1"]
+
+
+async def test_a_throttled_node_resumes_and_a_caught_failure_is_replayed() -> None:
+    calls = Counter[str]()
+
+    def first(_: Log) -> None:
+        calls["first"] += 1
+
+    def second(_: Log) -> None:
+        calls["second"] += 1
+        raise Throttled(1) if calls["second"] == 1 else KeyError("no")
+
+    graph = durable(build(first, second))
+
+    async def survive(ctx: Context) -> Any:
+        with pytest.raises(KeyError):
+            await graph.ainvoke({"log": ["in"]})
+        await ctx.sleep(60)
+        return (await graph.aget_state({"configurable": {"thread_id": "default"}})).next
+
+    async with serve(graph, survive=survive) as tester:
+        with pytest.raises(Throttled):
+            await tester.run("survive", user="ann", task_id="1")
+        assert await tester.run("survive", user="ann", task_id="1") == ["node1"]
+        assert calls == {"first": 1, "second": 2}
+
+
+async def test_plain_nodes_do_not_wait_for_a_thread() -> None:
+    everyone = threading.Barrier(40, timeout=WAIT_S)
+    async with serve(durable(build(lambda _: {"log": [everyone.wait()]}))) as tester:
+        await asyncio.gather(*(tester.run("turn", user=f"user{number}") for number in range(40)))
+
+
+async def test_the_events_of_a_prebuilt_agent_are_replayed(model: ScriptedModel) -> None:
+    job, attempts = unique_name("job"), []
+    chat = ChatOpenAI(model="scripted", default_headers={"Connection": "close"})
+    with warnings.catch_warnings(action="ignore"):  # It has moved to the langchain package.
+        graph: Any = durable(create_react_agent(chat, [langgraph_tasks.pay, langgraph_tasks.work]))
+
+    async def events() -> None:
+        message = script(job, [call("pay", place=f"{job}/a"), call("work", place=f"{job}/1")], "done")
+        attempts.append(seen := list[Any]())
+        async for event in graph.astream_events({"messages": [("user", message)]}, version="v2"):
+            seen.append((event["event"], event["run_id"], {key: type(each) for key, each in event["data"].items()}))
+
+    async with serve(graph, events=events) as tester:
+        task_id = await tester.start("events", user="ann")
+        await answer_all(tester, task_id, lambda _: True)
+        await tester.result(task_id)
+    assert len(attempts) > 1
+    assert all(each == attempts[-1][: len(each)] for each in attempts)
+    assert set(model.visits(job).values()) == {1}
+
+
+async def test_the_example_and_the_guide(model: ScriptedModel, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(langgraph_agent, "ChatOpenAI", partial(ChatOpenAI, default_headers={"Connection": "close"}))
+    async with AppTester(langgraph_agent.app) as tester:
+        task_id = await tester.start("chat", {"message": script("-", [call("refund", order=17)], "ok")}, user="ann")
+        assert await answer_all(tester, task_id, lambda _: True) == ["Refund order 17?"]
+        await tester.result(task_id)
+        assert (tester.output[1:], model.requests[-1]["messages"][-1]["content"]) == (["ok"], "refunded")
+    guide = await asyncio.to_thread((Path(integrations.__file__).parent / "langgraph/README.md").read_text)
+    exec(re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[0], sample := dict[str, Any]())
+    async with AppTester(sample["app"]) as tester:
+        task_id = await tester.start("chat", {"message": "hi"}, user="ann")
+        await answer_all(tester, task_id, lambda _: True)
+        assert await tester.result(task_id) == "Sent."
 
 
 def test_a_missing_extra_gives_the_install_command() -> None:
