@@ -28,6 +28,7 @@ from worker_agent.sdk.errors import Suspended, Throttled
 from worker_agent.sdk.integrations.langgraph.pieces import Ref
 from worker_agent.sdk.integrations.langgraph.storage import Stored, Threads
 from worker_agent.sdk.integrations.langgraph.thread import VALUE, Row, Thread, pack, unpack
+from worker_agent.sdk.replay.files import FileChanges
 
 current_run: ContextVar[Run | None] = ContextVar("graph run", default=None)
 
@@ -76,6 +77,8 @@ class Run:
         self._held: list[Row] = []
         self._unpublished: list[Row] = []
         self._kept_output: list[int] = []
+        self._kept_files: list[Any] = []
+        """What the finished nodes of earlier attempts have changed in an open workspace."""
         self._take_output: Callable[[str], list[int]] = lambda _: []
         self._is_streaming = False
         self._is_between_steps = False
@@ -142,6 +145,7 @@ class Run:
             self.resumed_rows += rows
             self._count, self._notes = note["number"], self._notes + 1
             self._kept_output += note["output"]
+            self._kept_files += note.get("files", ())
             events.append((self._count, rows, None))
             # Unfinished chunks stand only if the handler has gone on to commit what it made of them.
             if not note.get("is_rest") or (text is texts[-1] and self._replay.reads.is_behind):
@@ -167,6 +171,8 @@ class Run:
 
     async def _produce(self, source: Callable[[], AsyncGenerator[Any]]) -> None:
         self._take_output = self._replay.divide(_name_part, self._kept_output)
+        for changes in self._kept_files:
+            await self._replay.files.replay("langgraph node", [changes])
         if self._has_ended:
             return
         if self.stored.is_lost:
@@ -244,6 +250,10 @@ class Run:
             self.hold(rows)
             return
         self._add(rows)
+        files: list[FileChanges] = []
+        if finished and rows[0].kind != "checkpoint":
+            async with self._replay.files.step(files):  # It takes all changes since the last one ended.
+                pass
         if self._is_streaming and finished:
             turns = 0
             while turns < DRAIN_TURNS:
@@ -254,7 +264,8 @@ class Run:
             return
         final = [chunk for chunk in self._chunks if finished in chunk.owners]
         self._chunks = [chunk for chunk in self._chunks if finished not in chunk.owners]
-        await self._note(rows[0].kind, rows, final, self._take_output(finished) if finished else [])
+        output = self._take_output(finished) if finished else []
+        await self._note(rows[0].kind, rows, final, output, files=[list(each) for each in files])
         if self._is_streaming and _is_root_checkpoint(rows[0]):
             await self._queue.join()
             self._is_between_steps = True

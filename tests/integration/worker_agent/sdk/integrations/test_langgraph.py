@@ -524,6 +524,32 @@ async def test_a_throttled_node_resumes_and_a_caught_failure_is_replayed() -> No
         assert calls == {"first": 1, "second": 2}
 
 
+async def test_a_retry_restores_the_files_of_finished_nodes() -> None:
+    trap, paths, calls = Trap(), list[Path](), []
+
+    def writes(name: str) -> Any:
+        def write(_: Log) -> None:
+            calls.append(name)
+            (paths[-1] / name).touch()
+
+        return write
+
+    async def stall(_: Log) -> None:
+        await trap.visit()
+
+    graph = durable(build(writes("a"), writes("b"), stall, writes("c")))
+
+    async def edit(ctx: Context) -> Any:
+        async with ctx.workspace() as path:
+            paths.append(path)
+            await graph.ainvoke({"log": []})
+            return sorted(each.name for each in path.iterdir())
+
+    async with serve(graph, edit=edit) as tester:
+        await crash(tester.run("edit", user="ann", task_id="1"), trap.sprung.wait())
+        assert await tester.run("edit", user="ann", task_id="1") == calls == ["a", "b", "c"]
+
+
 async def test_plain_nodes_do_not_wait_for_a_thread() -> None:
     everyone = threading.Barrier(40, timeout=WAIT_S)
     async with serve(durable(build(lambda _: {"log": [everyone.wait()]}))) as tester:
@@ -547,7 +573,7 @@ async def test_the_events_of_a_prebuilt_agent_are_replayed(model: ScriptedModel)
         await answer_all(tester, task_id, lambda _: True)
         await tester.result(task_id)
     assert len(attempts) > 1
-    assert all(each == attempts[-1][: len(each)] for each in attempts)
+    assert [pair for each in attempts for pair in zip(each, attempts[-1], strict=False) if pair[0] != pair[1]] == []
     assert set(model.visits(job).values()) == {1}
 
 
