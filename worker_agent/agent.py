@@ -101,6 +101,8 @@ STORES_DIRECTORY = "shards"
 HANDOFF_TIMEOUT_S = 1.0
 """How long shutdown waits for primaries to finish their in-flight writes."""
 SHUTDOWN_REASON = "the worker agent is shutting down"
+SAMPLE_INTERVAL_S = 2.0
+"""About as often as an instance reports its load to the dispatchers."""
 STATS_INTERVAL_S = 2.0
 """Interval between shard statistics reports to the leader."""
 REGISTRATION_INTERVAL_S = 5.0
@@ -482,13 +484,14 @@ class WorkerAgent:
     # Background tasks
 
     async def _sample_metrics(self) -> None:
-        """Sample system metrics once per heartbeat."""
+        """Sample system metrics for routing. The first sample is early, so that a new worker shows its load."""
         process = psutil.Process()
         before = read_counters(process)
+        await next_tick(self._heartbeat_s)
         while True:
-            await next_tick(self._heartbeat_s)
             after = read_counters(process)
             self._metrics, before = compute_metrics(before, after, self._reporter.resources), after
+            await next_tick(max(self._heartbeat_s, SAMPLE_INTERVAL_S))
 
     async def _refresh_registration(self, discovery: Discovery) -> None:
         """Keep the shard and job counts in the discovery registration up to date."""

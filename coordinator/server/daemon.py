@@ -59,7 +59,6 @@ from coordinator.server.telemetry import health as health_view
 from coordinator.server.telemetry.event_log import EventLog
 from coordinator.server.telemetry.metrics import MasterMetrics
 
-WATCH_PERIOD_S = 0.1
 """How often the health service and the discovery registration are checked against the Raft status."""
 TRANSFER_TIMEOUT_S = 1.0
 GRACE_S = 0.5
@@ -284,7 +283,10 @@ class Master:
     # Load
 
     async def _log_stalls(self) -> None:
-        with StallMonitor(self._config.raft.election_timeout_s_min / 2, self._raft.sync_s):
+        # A stall can cause an election. For a sole master, it can only delay the workers' leases.
+        is_alone = len(self._config.masters) == 1
+        threshold_s = self._config.session.suspect_s / 3 if is_alone else self._config.raft.election_timeout_s_min / 2
+        with StallMonitor(threshold_s, self._raft.sync_s):
             await self._stopping.wait()
 
     async def _probe_own_port(self) -> None:
@@ -320,11 +322,12 @@ class Master:
     async def _watch(self) -> None:
         """Publish changes of readiness and leadership to the health service and discovery."""
         while True:
+            self._raft.status_changed.clear()
             leader_id = self._master.leader_id
             status = (self._raft.is_ready and bool(leader_id), self._raft.is_leader, leader_id)
             if status != self._published:
                 await self._publish_status(*status)
-            await asyncio.sleep(WATCH_PERIOD_S)
+            await self._raft.status_changed.wait()
 
     async def _publish_status(self, is_ready: bool, is_leader: bool, leader_id: str) -> None:
         before, self._published = self._published, (is_ready, is_leader, leader_id)

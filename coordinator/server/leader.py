@@ -27,6 +27,7 @@ from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.digests import SHARD_MAP
 from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.common.runtime.ticks import next_tick
 from coordinator.core.control import interface
 from coordinator.core.control.batches import batches, results_of
 from coordinator.core.control.leader import LeaderControl
@@ -237,7 +238,7 @@ class LeaderDriver:
             if is_first or healthy != last:
                 is_first, last = False, healthy
                 self.post(interface.DiscoveryReported(healthy))
-            await asyncio.sleep(DISCOVERY_POLL_S)
+            await next_tick(DISCOVERY_POLL_S)
 
     def _schedule_drain(self) -> None:
         if not self._is_drain_scheduled:

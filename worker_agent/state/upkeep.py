@@ -17,6 +17,7 @@ from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import key_hash
 from coordinator.common.model.errors import CoordinatorError, NotPrimary
 from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.common.runtime.ticks import next_tick
 from worker_agent.state.core import StateCore
 from worker_agent.state.interface import HostedShard
 from worker_agent.state.limits import NEAR_SHARE, state_size, used_share
@@ -46,7 +47,7 @@ class Upkeep:
     async def run(self) -> None:
         """Make passes until cancelled."""
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await next_tick(INTERVAL_S)
             try:
                 await self.make_pass()
             except Exception:

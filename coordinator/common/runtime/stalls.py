@@ -35,12 +35,13 @@ class _Times(NamedTuple):
 class StallMonitor:
     """A context manager that warns whenever a timer of the running loop is at least `threshold_s` late.
 
+    The timer's period is also `threshold_s`, so a stall of twice that length is always reported.
     `sync_s` returns the total time that the loop's own thread has spent in fsync.
     """
 
     def __init__(self, threshold_s: float, sync_s: Callable[[], float] = float) -> None:
         self._threshold_s = threshold_s
-        self._period_s = self._delay_s = threshold_s / 2
+        self._delay_s = threshold_s
         self._sync_s = sync_s
         self._gc_s = 0.0
         self._gc_started_s = 0.0
@@ -71,7 +72,7 @@ class StallMonitor:
     def _tick(self) -> None:
         before, self._last_tick = self._last_tick, self._read_times()
         stack, self._stack = self._stack, ""
-        waited_s, self._delay_s = self._delay_s, until_tick_s(self._period_s)
+        waited_s, self._delay_s = self._delay_s, until_tick_s(self._threshold_s)
         self._timer = asyncio.get_running_loop().call_later(self._delay_s, self._tick)
         if self._last_tick.elapsed_s - before.elapsed_s >= waited_s + self._threshold_s:
             spent = _Times(*(max(0.0, end - start) for start, end in zip(before, self._last_tick, strict=True)))
@@ -80,7 +81,7 @@ class StallMonitor:
     def _watch(self, loop_thread: int) -> None:
         wait_s = self._threshold_s
         while not self._stopped.wait(wait_s):
-            wait_s = self._last_tick.elapsed_s + self._threshold_s - time.monotonic()
+            wait_s = self._last_tick.elapsed_s + self._delay_s + 0.75 * self._threshold_s - time.monotonic()
             if wait_s <= 0:
                 self._stack, wait_s = _stack_of(loop_thread), self._threshold_s
 

@@ -128,6 +128,10 @@ class RaftNode:
         self._loop: asyncio.AbstractEventLoop
         self._fatal: asyncio.Future[None]
         self._timer: asyncio.TimerHandle | None = None
+        self._tick_at_s = 0.0
+        self._status: tuple[bool, bool, str | None] = (False, False, None)
+        self.status_changed = asyncio.Event()
+        """Set when `is_ready`, `is_leader` or `leader_id` changes. Its one reader clears it."""
         self._closing: asyncio.Task[None] | None = None
         self._is_step_scheduled = False
         self._is_batching = False
@@ -216,6 +220,7 @@ class RaftNode:
         if self._timer:
             self._timer.cancel()
         self._set_leadership(None)
+        self.status_changed.set()
         self._proposals.halt()
         if consensus:
             consensus.close()
@@ -398,15 +403,20 @@ class RaftNode:
             self._loop.call_soon(self._step)
 
     def _tick(self) -> None:
-        """Run the timers twice per append period, so elections and heartbeats are at most half a period late."""
+        """Run the timers, so that elections and heartbeats are at most half an append period late."""
         if self._consensus is None:
             return
-        self._timer = self._loop.call_later(self._settings.heartbeat_interval_s / 2, self._tick)
+        self._set_timer(self._consensus.tick_delay_s)
         if line := self._consensus.elections.clock_guard.clocks.poll_status_change(now_s()):
             log.warning("%s: %s", self.self_id, line)
         self._transport.check(self._loop.time())
         self._proposals.prune()
         self._schedule_step()
+
+    def _set_timer(self, delay_s: float) -> None:
+        if self._timer:
+            self._timer.cancel()
+        self._timer, self._tick_at_s = self._loop.call_later(delay_s, self._tick), self._loop.time() + delay_s
 
     def _step(self) -> None:
         self._is_step_scheduled = False
@@ -421,6 +431,9 @@ class RaftNode:
             # The step may be partly done, so it is not safe to continue.
             self._fail(error)
             return
+        # A follower that has lost its leader or taken over must not sleep on. The margin is for clock resolution.
+        if self._loop.time() + 1.5 * (delay_s := consensus.tick_delay_s) < self._tick_at_s:
+            self._set_timer(delay_s)
         self._notify_listeners(consensus)
         if consensus.wants_step:
             self._schedule_step()
@@ -438,6 +451,9 @@ class RaftNode:
         else:
             self._proposals.leader_known.set()
         self._set_leadership(term)
+        if (status := (self.is_ready, self.is_leader, self.leader_id)) != self._status:
+            self._status = status
+            self.status_changed.set()
 
     def _set_leadership(self, term: int | None) -> None:
         before, self._leader_term = self._leader_term, term

@@ -57,6 +57,8 @@ BLOCKED_S_MAX = 10.0
 MONITOR_INTERVAL_S = 0.5
 IDLE_MONITOR_INTERVAL_S = 1.0
 METRICS_INTERVAL_S = 1.0
+IDLE_METRICS_TICKS = 5
+"""Without attempts, only the app's background work records metrics, so they are collected this much less often."""
 EXIT_GRACE_S = 1.0
 """Time for `atexit` functions, such as a trace exporter's flush."""
 RETIRE_MEMORY_SHARE = 0.75
@@ -132,6 +134,8 @@ class HandlerProcess:
         self._limits: tuple[float | None, float | None] = (None, None)
         self._is_started = False
         self._log_reader = LogReader()
+        self._has_new_metrics = False
+        """Whether an attempt has run since the metrics were last collected."""
         self._log_ends: dict[int, asyncio.Future[None]] = {}
         self._output = ""
         """The tail of what it wrote outside any attempt, such as the stack trace of a crash."""
@@ -187,6 +191,7 @@ class HandlerProcess:
         number, output_start = next(self._numbers), self._output_chars
         reply = self.call(Run(number, invocation))
         self.attempts[number], self._log_ends[number] = attempt, self._loop.create_future()
+        self._has_new_metrics = True
         self.has_worked = True
         try:
             await asyncio.wait([reply])
@@ -350,9 +355,11 @@ class HandlerProcess:
     async def _poll_metrics(self) -> None:
         try:
             with contextlib.suppress(ChannelClosed):
-                while True:
+                for tick in itertools.count():
                     await next_tick(METRICS_INTERVAL_S)
-                    await self._collect_metrics()
+                    if self._has_new_metrics or tick % IDLE_METRICS_TICKS == 0:
+                        self._has_new_metrics = bool(self.attempts)
+                        await self._collect_metrics()
         finally:
             self._recorded.set_gauges(self, [])
 

@@ -56,6 +56,9 @@ TRANSFER_HOLD_S = 0.05
 
 Apply = Callable[[State, bytes, int, WallMs], Transition]
 
+SOLE_TICK_S = 1.0
+"""A sole master has no heartbeats or elections. Its timers only start snapshots."""
+
 
 class ApplyFailed(Exception):
     """The state machine raised an exception. The entry would fail on every master, so this one stops."""
@@ -205,6 +208,17 @@ class Consensus:
             or is_alone
             or self.applied_index < self.commit_index
         )
+
+    @property
+    def tick_delay_s(self) -> float:
+        """How long the next step can wait if nothing arrives."""
+        period_s = self._settings.heartbeat_interval_s
+        if not self._others and self.is_ready_leader:
+            return SOLE_TICK_S
+        if self.leader_id is None or self.is_raft_leader:
+            return period_s / 2
+        # An append restarts the election timer with at least three periods, so it cannot expire before this delay.
+        return max(period_s / 2, min(2 * period_s, self._engine.election_at_s() - now_s()))
 
     @property
     def has_lease(self) -> bool:

@@ -242,6 +242,10 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
         """Schedule the next heartbeat."""
         self._SyncObj__newAppendEntriesTime = now_s() + seconds
 
+    def election_at_s(self) -> float:
+        """Return when the election timer expires."""
+        return self._SyncObj__raftElectionDeadline
+
     def has_election_due(self) -> bool:
         """Return whether PySyncObj would campaign at its next tick."""
         is_due = self._SyncObj__raftElectionDeadline < now_s()

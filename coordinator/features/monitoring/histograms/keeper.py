@@ -14,6 +14,7 @@ from coordinator.api.v1.metrics_pb2_grpc import MetricsServiceStub
 from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.common.runtime.ticks import next_tick
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
 from coordinator.features.monitoring.aggregator import STALE_REPORTS, STALE_S_MIN
@@ -109,14 +110,14 @@ class Histograms:
     async def watch(self) -> None:
         """Mark the seconds in which the cluster serves."""
         while True:
-            await asyncio.sleep(CHECK_S)
+            await next_tick(CHECK_S)
             state = await self._master.read(CONSISTENCY_STALE, None)
             self._marks.on_check(state, bool(self._master.leader_id), self._master.clock.wall_ms())
 
     async def write(self) -> None:
         """Save new counts until the master stops."""
         while True:
-            await asyncio.sleep(SAVE_S)
+            await next_tick(SAVE_S)
             with suppress(CoordinatorError):  # `Monitor.write_history` reports a file that cannot be used.
                 await self._save()
 
