@@ -78,6 +78,11 @@ def run(emit: Emit, size: Size | None = None) -> None:
                 system.close()
 
 
+def run_default(emit: Emit) -> None:
+    """Run with three faults per case."""
+    run(emit, Size(numbers=5_000, faults=3))
+
+
 def run_quick(emit: Emit) -> None:
     """Run with two faults per case (about two minutes)."""
     run(emit, QUICK)

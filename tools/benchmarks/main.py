@@ -12,6 +12,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from tools.benchmarks import chart
 from tools.benchmarks.result import OURS, Params, Result
 
 
@@ -23,7 +24,7 @@ def benchmarks() -> dict[str, str]:
     return {
         each.name: f"tools.benchmarks.{each.name}{'.benchmark' if each.ispkg else ''}"
         for each in pkgutil.iter_modules([str(Path(__file__).parent)])
-        if each.name not in ("main", "result")
+        if each.name not in ("chart", "main", "result")
     }
 
 
@@ -33,7 +34,10 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="tools/bench", description=__doc__)
     parser.add_argument("name", nargs="?", metavar="NAME", help=f"one of: {', '.join(modules)}")
     parser.add_argument("--json", action="store_true", help="one JSON object per line, as results come")
-    parser.add_argument("--quick", action="store_true", help="a short version, where NAME has one: to see that it runs")
+    length = parser.add_mutually_exclusive_group()
+    length.add_argument("--quick", action="store_true", help="a short version, where NAME has one: to see that it runs")
+    length.add_argument("--full", action="store_true", help="the full size, which can take more than five minutes")
+    parser.add_argument("--record", action="store_true", help="put the results into the README's chart")
     parser.add_argument("--trace", type=Path, metavar="PATH", help="a CSV trace to replay (tasks, quota, scaling)")
     parser.add_argument("--systems", metavar="A,B", help="measure only these systems (turn, waits)")
     options = parser.parse_args(arguments)
@@ -67,7 +71,15 @@ def main(arguments: list[str]) -> int:
             parser.error(f"the {options.name} benchmark does not take --trace")
         module.run_trace(emit, options.trace)
     else:
-        (getattr(module, "run_quick", module.run) if options.quick else module.run)(emit, **selection)
+        # `run` is the full size. A benchmark for which that takes over five minutes also has `run_default`.
+        entry = "run" if options.full else "run_quick" if options.quick else "run_default"
+        getattr(module, entry, module.run)(emit, **selection)
+    if options.record:
+        rows = chart.load()
+        for row in rows:
+            if row.benchmark == options.name and not chart.update(row, results):
+                print(f"tools/bench: this run has no results for {row.label!r}; keeping the old ones", file=sys.stderr)
+        chart.save(rows)
     if not options.json:
         print("\n".join(table(results)))
         print(f"\n{options.name}: {len(results)} results in {time.perf_counter() - begun_s:.0f} s")

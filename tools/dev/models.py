@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import site
 import subprocess
 import sys
 import tempfile
@@ -36,6 +37,15 @@ def environment_with(name: str, *requirements: str) -> Path:
 
     create_once(directory, create)
     return python_of(directory)
+
+
+def add_packages(*pins: str) -> Path:
+    """Make packages importable in this process, after those of its environment, and return their directory."""
+    directory = cache_directory() / "-".join([*pins, sys.implementation.cache_tag]).replace("==", "-")
+    install = ["install", f"--python={sys.executable}", f"--directory={ROOT}", f"--constraint={LOCK_NAME}"]
+    create_once(directory, lambda: run_uv(ROOT, [*install, f"--target={directory}", *pins], f"installing {pins[0]}"))
+    site.addsitedir(str(directory))
+    return directory
 
 
 def _build(name: str, *arguments: str | Path) -> Path:

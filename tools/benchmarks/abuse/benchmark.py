@@ -36,6 +36,11 @@ def run(emit: Emit, duration_s: float = 60) -> None:
     asyncio.run(_run(emit, duration_s))
 
 
+def run_default(emit: Emit) -> None:
+    """Run every attack for 20 s."""
+    run(emit, 20)
+
+
 def run_quick(emit: Emit) -> None:
     """Run every attack for a few seconds."""
     run(emit, 4)

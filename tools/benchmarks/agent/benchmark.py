@@ -10,6 +10,11 @@ def run(emit: Emit, quick: bool = False) -> None:
     browser.run(emit, quick)
 
 
+def run_default(emit: Emit) -> None:
+    """Run every part briefly."""
+    run(emit, quick=True)
+
+
 def run_quick(emit: Emit) -> None:
     """Run every part briefly."""
     run(emit, quick=True)

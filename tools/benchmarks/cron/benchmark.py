@@ -74,6 +74,11 @@ def run(emit: Emit, size: Size | None = None) -> None:
         print(f"tools/bench: Celery is left out: {error}", file=sys.stderr)
 
 
+def run_default(emit: Emit) -> None:
+    """Run the short version."""
+    run(emit, QUICK)
+
+
 def run_quick(emit: Emit) -> None:
     """Run a short version (about four minutes)."""
     run(emit, QUICK)

@@ -96,6 +96,11 @@ def run(emit: Emit, size: Size | None = None) -> None:
         _run_ours(emit, single, writes_per_s, {"moves": 1, **load}, _one_at_a_time, SINGLE_SHARDS)
 
 
+def run_default(emit: Emit) -> None:
+    """Move fewer keys, at one load and one shard count."""
+    run(emit, Size(30_000, (50.0,), before_s=5.0, shards=(DEFAULT_SHARDS,), single_numbers=4_000, cutovers=0))
+
+
 def run_quick(emit: Emit) -> None:
     """Run a short version (about a minute), with too few samples for a meaningful p99."""
     run(emit, QUICK)

@@ -30,12 +30,14 @@ from coordinator.features.quotas.model import OPERATIONS_MAX
 from tools.benchmarks.quota.replay import Replay, Request
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.tasks.systems import Testbed, our_system
-from tools.dev.debian_package import PackageError
+from tools.dev.environment import InstallError
+from tools.dev.models import add_packages
 
 Check = Callable[[str], Awaitable[bool]]
 
 CASES = (("exact", 1, 1), ("exact", 64, 50), ("leased", 1, 1), ("leased", 64, 50), ("leased", 64, 100_000))
 """Kind, concurrent callers and users. The last case leaves many slices to return, which would slow a later one."""
+LIMITS = "limits==5.8.0"
 AMPLE = 10**12
 BUDGET = 1_000
 
@@ -44,10 +46,14 @@ def run(emit: Emit, load_s: float = 3, users: int = 1_000_000) -> None:
     """Measure everything but the trace, in about four minutes."""
     try:
         uvloop.run(_measure_peer(emit, load_s))
-    except (PackageError, ModuleNotFoundError) as error:
-        advice = f"it needs Redis and `uv pip install --python {sys.executable} limits`"
-        print(f"tools/bench: skipped limits: {error}; {advice}", file=sys.stderr)
+    except InstallError as error:
+        print(f"tools/bench: skipped limits: {error}", file=sys.stderr)
     uvloop.run(_measure_ours(emit, load_s, users))
+
+
+def run_default(emit: Emit) -> None:
+    """Measure with fewer users."""
+    run(emit, users=200_000)
 
 
 def run_quick(emit: Emit) -> None:
@@ -77,6 +83,7 @@ def run_trace(emit: Emit, path: Path) -> None:
 
 
 async def _measure_peer(emit: Emit, load_s: float) -> None:
+    add_packages(LIMITS)
     limits = import_module("limits")
     async with Testbed() as testbed:
         url, ample, budget = testbed.start_redis(), limits.parse(f"{AMPLE}/minute"), limits.parse(f"{BUDGET}/day")

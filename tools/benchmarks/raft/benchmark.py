@@ -63,6 +63,11 @@ def run(emit: Emit, size: Size | None = None) -> None:
         asyncio.run(layer.measure(emit, Path(directory), size.latencies, size.load_s))
 
 
+def run_default(emit: Emit) -> None:
+    """Run at about a quarter of the full size."""
+    run(emit, Size(latencies=1_000, load_s=3.0, fill=20_000, faults=5))
+
+
 def run_quick(emit: Emit) -> None:
     """Run a short version (about 90 seconds), with too few samples for a meaningful p99."""
     run(emit, QUICK)

@@ -36,6 +36,16 @@ def run(emit: Emit) -> None:
     uvloop.run(both())
 
 
+def run_default(emit: Emit) -> None:
+    """Measure two clusters of medium size."""
+
+    async def both() -> None:
+        await measure(emit, partial(ProtocolFleet, workers=200, shards=4_096), restart_s=8, kill_interval_s=8)
+        await measure(emit, partial(Instances, workers=12, users=500), restart_s=15, kill_interval_s=12)
+
+    uvloop.run(both())
+
+
 def run_quick(emit: Emit) -> None:
     """Measure two small clusters, to check the benchmark. Kills are too short for a request to time out."""
 

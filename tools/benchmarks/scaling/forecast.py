@@ -10,14 +10,16 @@ import math
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from importlib import import_module
-from importlib.util import find_spec
 
 import numpy as np
 
 from coordinator.features.scaling.autoscaling.forecast.forecaster import NAIVE, Forecaster, relative_error
 from coordinator.features.scaling.autoscaling.forecast.series import Floats, Series, fill_gaps
 from tools.benchmarks.result import OURS, Result
+from tools.dev.environment import InstallError
+from tools.dev.models import add_packages
 
+STATSFORECAST = "statsforecast==2.1.1"
 HORIZON_S = 900
 ORIGIN_STRIDE = 37
 """A prime number of steps, so that the origins do not line up with hourly peaks."""
@@ -45,11 +47,13 @@ def measure(values: Sequence[float] | Floats, step_s: float, trace_name: str) ->
 
 
 def _statsforecast(series: Series) -> dict[str, Callable[[Floats], float]]:
-    """Return MSTL, statsforecast's model for long seasons, if it is installed and has three days to learn from."""
-    if not find_spec("statsforecast"):
-        print(f"skipping statsforecast: run `uv pip install --python {sys.executable} statsforecast`", file=sys.stderr)
-        return {}
+    """Return MSTL, statsforecast's model for long seasons, if it has three days to learn from."""
     if len(series.values) < 6 * series.day_steps:
+        return {}
+    try:
+        add_packages(STATSFORECAST)
+    except InstallError as error:
+        print(f"skipping statsforecast: {error}", file=sys.stderr)
         return {}
     # By default STL fits a regression at every sample, which takes seconds per origin. R interpolates like this.
     jump = max(1, series.day_steps // 10)

@@ -114,6 +114,11 @@ async def _measure_workers(emit: Emit, system: OurSystem, size: Size, params: Pa
         await store.close()
 
 
+def run_default(emit: Emit) -> None:
+    """Measure each case for half as long."""
+    run(emit, Size(numbers=10_000, load_s=4.0))
+
+
 def run_quick(emit: Emit) -> None:
     """Run a short version (about a minute), with too few samples for a meaningful p99."""
     run(emit, QUICK)

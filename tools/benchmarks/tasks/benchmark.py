@@ -40,7 +40,7 @@ from tools.benchmarks.tasks.app import SLOWDOWN
 from tools.benchmarks.tasks.peers import PEERS, PROCESSES
 from tools.benchmarks.tasks.sink import TIMEOUT_S, Run, Sink
 from tools.benchmarks.tasks.systems import System, our_system, peer_system
-from tools.dev.debian_package import PackageError
+from tools.dev.environment import InstallError
 
 BACKENDS = ("redis", "embedded")
 PACED_PER_S = 50
@@ -74,6 +74,11 @@ def run(emit: Emit, size: Size | None = None) -> None:
     _measure_picks(emit)
 
 
+def run_default(emit: Emit) -> None:
+    """Measure with shorter loads and a smaller backlog."""
+    run(emit, Size(load_s=2.0, paced_tasks=150, backlog=20_000))
+
+
 def run_quick(emit: Emit) -> None:
     """Check that everything runs. There are too few samples for a p99."""
     run(emit, Size(slots_per_process=(16,), load_s=0.3, paced_tasks=20, backlog=2_000))
@@ -101,7 +106,7 @@ def run_trace(emit: Emit, path: Path) -> None:
 def _run_or_skip(name: str, measurement: Coroutine[None, None, None]) -> None:
     try:
         uvloop.run(measurement)
-    except PackageError as error:
+    except InstallError as error:
         print(f"tools/bench: skipped {name}: {error}", file=sys.stderr)
 
 

@@ -1,7 +1,7 @@
 """The peers of `tools/bench tasks`. Run as `python -m MODULE PEER URL SLOTS`, this module is a peer's worker.
 
 Every peer stores outcomes and acknowledges after the handler returns. Each class lists its other non-default settings.
-The libraries are optional, so they are imported by name.
+The libraries are installed on first use, so they are imported by name.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ PROCESSES = 2
 class Peer:
     """The client and the worker of one task queue."""
 
-    modules: tuple[str, ...]
-    """What must be installed."""
+    pins: tuple[str, ...] = ()
+    """The packages that it needs beyond the development environment."""
     backend = "redis"
     """Our backend that it is compared with."""
     result_keys: str
@@ -64,7 +64,6 @@ class Celery(Peer):
     Prefetch is unlimited, so that the worker never waits for its own acknowledgements.
     """
 
-    modules = ("celery",)
     result_keys = "celery-task-meta-*"
 
     def configure(self) -> None:
@@ -86,7 +85,7 @@ class Celery(Peer):
 class Dramatiq(Peer):
     """A thread per slot, and a prefetch of 100 per process."""
 
-    modules = ("dramatiq",)
+    pins = ("dramatiq==2.2.1",)
     result_keys = "[0-9a-f]" * 32
 
     def configure(self) -> None:
@@ -109,7 +108,7 @@ class Dramatiq(Peer):
 class Taskiq(Peer):
     """The Redis Streams broker, which is the one with acknowledgements, on uvloop."""
 
-    modules = ("taskiq", "taskiq_redis")
+    pins = ("taskiq==0.13.0", "taskiq-redis==1.2.4")
     result_keys = "result:*"
 
     def configure(self) -> None:
@@ -137,7 +136,7 @@ class Taskiq(Peer):
 class Procrastinate(Peer):
     """Defaults. It keeps each job's final status, but has no store for return values."""
 
-    modules = ("procrastinate", "psycopg_binary")
+    pins = ("procrastinate==3.10.0",)
     backend = "embedded"
 
     def configure(self) -> None:

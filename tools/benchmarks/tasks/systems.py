@@ -11,7 +11,6 @@ import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
-from importlib.util import find_spec
 from pathlib import Path
 
 import psutil
@@ -27,8 +26,9 @@ from tools.benchmarks.state.redis_cluster import REDIS, RedisProcess
 from tools.benchmarks.tasks import peers
 from tools.benchmarks.tasks.sink import SLOTS_VARIABLE, TIMEOUT_S, Sink
 from tools.dev import debian_package
-from tools.dev.debian_package import POSTGRES, PackageError
+from tools.dev.debian_package import POSTGRES
 from tools.dev.environment import ROOT
+from tools.dev.models import add_packages
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,11 +114,11 @@ class Testbed(AsyncExitStack):
 
 @asynccontextmanager
 async def peer_system(name: str, slots: int) -> AsyncIterator[System]:
-    """Run a peer with `slots` per handler process. Raises PackageError if it is not installed."""
+    """Run a peer with `slots` per handler process. Raises InstallError if it cannot be installed."""
     kind = peers.PEERS[name]
-    if not all(map(find_spec, kind.modules)):
-        raise PackageError(f"run `uv pip install --python {sys.executable} {' '.join(kind.modules)}`")
     async with Testbed() as testbed:
+        if kind.pins:
+            os.environ["PYTHONPATH"] += f"{os.pathsep}{add_packages(*kind.pins)}"
         peer = kind(testbed.start_redis() if kind.backend == "redis" else testbed.start_postgres(), slots)
         await testbed.enter_async_context(peer.connected())
         command = (sys.executable, "-m", peers.__name__, name, peer.url, str(slots))

@@ -19,7 +19,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import median
 from subprocess import CalledProcessError
@@ -35,7 +35,7 @@ from tools.benchmarks.turn.uploads import keep_uploading
 from tools.benchmarks.turn.work import CLIENTS
 from tools.dev.environment import InstallError
 
-__all__ = ["SYSTEMS", "run", "run_quick"]
+__all__ = ["SYSTEMS", "run", "run_default", "run_quick"]
 
 SHORT_STEPS = 3
 SECTOR_BYTES = 512
@@ -108,6 +108,11 @@ def run(emit: Emit, systems: Sequence[str] = tuple(SYSTEMS), sizes: Sizes = FULL
     if OURS in installed:
         with reporting_failure(emit, OURS, {"turn": "history"}), scratch() as directory:
             asyncio.run(history.measure(emit, directory, sizes.history_turns))
+
+
+def run_default(emit: Emit, systems: Sequence[str] = tuple(SYSTEMS)) -> None:
+    """Measure short turns in full, and long ones at a tenth of their length."""
+    run(emit, systems, replace(FULL, lengths=(20, 200), steps_total=400, history_turns=300))
 
 
 def run_quick(emit: Emit, systems: Sequence[str] = tuple(SYSTEMS)) -> None:

@@ -24,12 +24,15 @@ from coordinator.dev.ports import free_ports
 from tools.benchmarks.result import OURS
 from tools.benchmarks.tasks.systems import Command, Testbed
 from tools.benchmarks.turn.work import CLIENTS
+from tools.dev import conda_package
 from tools.dev.environment import InstallError, cache_directory, create_once, run
 from tools.dev.models import environment_with
 
 RESTATE_VERSION = "1.8.1"
 RESTATE_SDK = "restate-sdk==1.5.5"
 DBOS = "dbos==3.9.0"
+TEMPORAL = conda_package.CondaPackage("temporalio-cli", "1.7.0", "temporal")
+TEMPORAL_SDK = "temporalio==1.38.0"
 GRANIAN = "granian==2.8.10"
 APPS = "tools.benchmarks.turn"
 NODES = 3
@@ -165,7 +168,27 @@ async def start_dbos(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
     return turn
 
 
-SYSTEMS = {OURS: start_ours, "restate": start_restate, "dbos": start_dbos}
+async def start_temporal(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
+    """Start Temporal's development server, which syncs its only copy to SQLite, and one app process."""
+    binary, granian = conda_package.install(TEMPORAL), _install_granian(TEMPORAL_SDK)
+    port, http_port, metrics_port = free_ports(3)
+    options = ["--headless", "--ip=127.0.0.1", f"--port={port}", f"--http-port={http_port}"]
+    options += [f"--metrics-port={metrics_port}", f"--db-filename={testbed.directory / 'temporal.sqlite'}"]
+    options += ["--sqlite-pragma=journal_mode=WAL", "--sqlite-pragma=synchronous=FULL"]
+    server = Command(testbed.directory / "temporal.log", str(binary), "server", "start-dev", *options)
+    testbed.start("server", server)
+    await when_ready(http.get, f"http://127.0.0.1:{http_port}/api/v1/namespaces/default", server)
+    os.environ["TURN_BENCH_TEMPORAL"] = f"127.0.0.1:{port}"
+    app, url = _serve(testbed, granian, f"{APPS}.temporal_app", "--interface=asginl")
+    await when_ready(http.post, f"{url}/ready", app, server, json={"steps": 0})
+
+    async def turn(node: int, user: str, steps: int | None) -> Any:
+        return await call(http.post, f"{url}/{user}", json={"steps": steps})
+
+    return turn
+
+
+SYSTEMS = {OURS: start_ours, "restate": start_restate, "dbos": start_dbos, "temporal": start_temporal}
 """Each function raises InstallError if its system cannot be installed."""
 
 

@@ -24,7 +24,7 @@ from tools.benchmarks.turn.systems import launch_cluster
 from tools.benchmarks.waits.idle import Fleet
 from tools.benchmarks.waits.signals import APPS, SYSTEMS, Begin
 
-__all__ = ["SYSTEMS", "run", "run_quick"]
+__all__ = ["SYSTEMS", "run", "run_default", "run_quick"]
 
 WARM_UP_SIGNALS = 12
 SETTLE_S = 0.03
@@ -56,6 +56,11 @@ def run(emit: Emit, systems: Sequence[str] = tuple(SYSTEMS), sizes: Sizes = FULL
     if OURS in systems:
         with reporting_failure(emit, OURS, {"stage": "idle"}):
             asyncio.run(hold_idle(emit, sizes))
+
+
+def run_default(emit: Emit, systems: Sequence[str] = tuple(SYSTEMS)) -> None:
+    """Measure with fewer signals and waiting tasks."""
+    run(emit, systems, Sizes(signals=100, idle=5_000, rest_s=10))
 
 
 def run_quick(emit: Emit, systems: Sequence[str] = tuple(SYSTEMS)) -> None:
