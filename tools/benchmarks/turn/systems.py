@@ -175,6 +175,9 @@ async def start_temporal(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
     options = ["--headless", "--ip=127.0.0.1", f"--port={port}", f"--http-port={http_port}"]
     options += [f"--metrics-port={metrics_port}", f"--db-filename={testbed.directory / 'temporal.sqlite'}"]
     options += ["--sqlite-pragma=journal_mode=WAL", "--sqlite-pragma=synchronous=FULL"]
+    # By default the server reads its own queue 20 times a second, which would delay every step.
+    options += ["--dynamic-config-value=history.transferProcessorMaxPollRPS=10000"]
+    options += ["--dynamic-config-value=system.enableActivityEagerExecution=true"]
     server = Command(testbed.directory / "temporal.log", str(binary), "server", "start-dev", *options)
     testbed.start("server", server)
     await when_ready(http.get, f"http://127.0.0.1:{http_port}/api/v1/namespaces/default", server)
