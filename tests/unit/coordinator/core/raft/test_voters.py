@@ -181,8 +181,9 @@ def test_slow_step_does_not_trigger_an_ineligible_campaign(tmp_path: Path, monke
         terms = [net.masters[id].term for id in (lost, voter)]
         net.stop(leader)
         reads = count(1)
-        monkeypatch.setattr("pysyncobj.syncobj.monotonicTime", lambda: net.now_s + 0.02 * next(reads))
-        fleet_.turns(60)
+        with monkeypatch.context() as patch:  # Undone before the fleet puts the real clock back.
+            patch.setattr("pysyncobj.syncobj.monotonicTime", lambda: net.now_s + 0.02 * next(reads))
+            fleet_.turns(60)
         assert [net.masters[id].term for id in (lost, voter)] == terms
 
 
