@@ -10,7 +10,7 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import Generic, Literal, NamedTuple, NewType, Protocol, TypeAlias, TypeVar, cast
 
-from coordinator.features.quotas.usage import Usage
+from coordinator.common.model.usage import Usage
 from coordinator.features.tasks.model import Priority
 from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.sdk.cache.tuning import CacheTuning
