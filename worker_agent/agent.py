@@ -101,6 +101,8 @@ STORES_DIRECTORY = "shards"
 HANDOFF_TIMEOUT_S = 1.0
 """How long shutdown waits for primaries to finish their in-flight writes."""
 SHUTDOWN_REASON = "the worker agent is shutting down"
+SAMPLE_INTERVAL_S = 2.0
+"""About as often as an instance reports its load to the dispatchers."""
 STATS_INTERVAL_S = 2.0
 """Interval between shard statistics reports to the leader."""
 REGISTRATION_INTERVAL_S = 5.0
@@ -277,7 +279,7 @@ class WorkerAgent:
             probing = self._probes.run(local_address(grpc_bound), local_address(http_bound), self._heartbeat_s)
             stack.push_async_callback(_start_tasks(probing))
         if self._executor is not None:
-            self._executor.start(node.incarnation, gateway_address, self._settings.gateway_tls)
+            self._executor.start(node.incarnation, self.grpc_address, gateway_address, self._settings.gateway_tls)
 
     async def _start_gateway(self, credentials: Credentials | None) -> str:
         """Start the HTTP gateway and return its address, or "" if this worker has none."""
@@ -482,13 +484,14 @@ class WorkerAgent:
     # Background tasks
 
     async def _sample_metrics(self) -> None:
-        """Sample system metrics once per heartbeat."""
+        """Sample system metrics for routing. The first sample is early, so that a new worker shows its load."""
         process = psutil.Process()
         before = read_counters(process)
+        await next_tick(self._heartbeat_s)
         while True:
-            await next_tick(self._heartbeat_s)
             after = read_counters(process)
             self._metrics, before = compute_metrics(before, after, self._reporter.resources), after
+            await next_tick(max(self._heartbeat_s, SAMPLE_INTERVAL_S))
 
     async def _refresh_registration(self, discovery: Discovery) -> None:
         """Keep the shard and job counts in the discovery registration up to date."""
