@@ -28,14 +28,15 @@ from worker_agent.sdk.errors import Suspended, Throttled
 from worker_agent.sdk.integrations.langgraph.pieces import Ref
 from worker_agent.sdk.integrations.langgraph.storage import Stored, Threads
 from worker_agent.sdk.integrations.langgraph.thread import VALUE, Row, Thread, pack, unpack
+from worker_agent.sdk.replay.failures import restore_failure, store_failure
 from worker_agent.sdk.replay.files import FileChanges
 
 current_run: ContextVar[Run | None] = ContextVar("graph run", default=None)
 
 DRAIN_TURNS = 24
 """Turns of the event loop within which a chunk passes through the queues of LangGraph and LangChain."""
-_TUPLE = "__tuple__"
-_TUPLE_DEPTH_MAX = 4
+_TUPLE, _EXCEPTION = "__tuple__", "__exception__"
+_MARK_DEPTH_MAX = 4
 
 
 class _Chunk(NamedTuple):
@@ -104,7 +105,7 @@ class Run:
         for _, rows, ref in await self._read_notes():
             if rows is None:
                 self.has_replayed_chunks = True
-                yield _restore_tuples(self.load(ref))
+                yield _restore_types(self.load(ref))
             else:
                 await self._publish(rows)
 
@@ -199,7 +200,7 @@ class Run:
 
     async def _pass_on(self, chunk: Any) -> None:
         try:
-            ref = self.dump(_mark_tuples(chunk))
+            ref = self.dump(_mark_types(chunk))
         except TypeError as error:
             raise InvalidRequest(
                 f"the graph's output cannot be stored for a replay ({error}); use values that a checkpoint can hold"
@@ -251,7 +252,7 @@ class Run:
             return
         self._add(rows)
         files: list[FileChanges] = []
-        if finished and rows[0].kind != "checkpoint":
+        if finished:  # A checkpoint too, or it could overtake the note that holds its files.
             async with self._replay.files.step(files):  # It takes all changes since the last one ended.
                 pass
         if self._is_streaming and finished:
@@ -320,20 +321,24 @@ def _is_root_checkpoint(row: Row) -> bool:
     return row.kind == "checkpoint" and not row.namespace
 
 
-def _mark_tuples(value: Any, depth: int = 0) -> Any:
-    """Keep the tuples in a chunk's outer layers, which LangGraph's serializer would turn into lists."""
-    if depth < _TUPLE_DEPTH_MAX and type(value) in (tuple, list):
-        members = [_mark_tuples(each, depth + 1) for each in value]
+def _mark_types(value: Any, depth: int = 0) -> Any:
+    """Keep the tuples and exceptions in a chunk's outer layers. LangGraph would store them as lists and strings."""
+    if isinstance(value, Exception):
+        return {_EXCEPTION: store_failure(value)}
+    if depth < _MARK_DEPTH_MAX and type(value) in (tuple, list):
+        members = [_mark_types(each, depth + 1) for each in value]
         return {_TUPLE: members} if type(value) is tuple else members
-    if depth < _TUPLE_DEPTH_MAX and type(value) is dict:
-        return {key: _mark_tuples(each, depth + 1) for key, each in value.items()}
+    if depth < _MARK_DEPTH_MAX and type(value) is dict:
+        return {key: _mark_types(each, depth + 1) for key, each in value.items()}
     return value
 
 
-def _restore_tuples(value: Any) -> Any:
+def _restore_types(value: Any) -> Any:
     if type(value) is list:
-        return [_restore_tuples(each) for each in value]
+        return [_restore_types(each) for each in value]
     if type(value) is dict:
-        members = {key: _restore_tuples(each) for key, each in value.items()}
+        if _EXCEPTION in value:
+            return restore_failure(value[_EXCEPTION])
+        members = {key: _restore_types(each) for key, each in value.items()}
         return tuple(members[_TUPLE]) if _TUPLE in members else members
     return value

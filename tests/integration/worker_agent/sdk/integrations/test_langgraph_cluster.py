@@ -8,6 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from coordinator.client import Retraction
+from coordinator.common.model.errors import TaskFinished
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import unique_name
 from tests.support.servers.scripted_model import ScriptedModel, call, script
@@ -49,7 +50,10 @@ def test_five_approvals_out_of_five(cluster: LocalCluster, model: ScriptedModel,
             cluster.kill(worker := cluster.worker_ids[len(asked) % 2])
             cluster.start([worker])
             cluster.wait_ready()
-        task.signal(request["signal"], True)
+        try:
+            task.signal(request["signal"], True)
+        except TaskFinished:
+            pytest.fail(f"the task ended at approval {len(asked)}: {[each.error for each in task.get().attempts]}")
     assert asked == [f"{job}/{number}" for number in range(5)]
     assert task.result(timeout_s=WAIT_S) == [*(f"{place}: True" for place in asked), "paid"]
     assert set(model.visits(job).values()) == {1}
