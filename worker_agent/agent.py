@@ -289,6 +289,7 @@ class WorkerAgent:
             self._settings,
             self._cluster,
             self._tokens,
+            self._executor,
             credentials=credentials,
             clock=self._clock,
             health=lambda: self._health()[1]["status"],

@@ -19,7 +19,7 @@ HISTORY_TOKENS_MAX = 2_000
 app = App()
 
 
-@app.task(pool="gpt", priority="P2", serial=True)
+@app.task(pool="gpt", priority="P2", serial=True, chat=True)
 async def chat(ctx: Context, message: str) -> str:
     """Answer a message, and add both to the user's conversation."""
     await ctx.state.append("conversation", {"role": "user", "content": message})

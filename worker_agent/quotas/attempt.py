@@ -49,7 +49,7 @@ class AttemptQuotas:
         self._calls: dict[str, _OpenCall] = {}
         self._settled = asyncio.Event()
         self._waits = 0
-        self.tokens_charged = self.cost_usd = 0.0
+        self.tokens_charged = self.output_tokens = self.cost_usd = 0.0
         self.unpriced_calls = 0
 
     @property
@@ -118,6 +118,7 @@ class AttemptQuotas:
         if call := self._calls.pop(reservation_id, None):
             self._instance.settle(reservation_id, usage)
             self.tokens_charged += usage.tokens
+            self.output_tokens += usage.output_tokens
             self.cost_usd += usage.cost_usd or 0
             self.unpriced_calls += usage.cost_usd is None
             self._settled.set()

@@ -1,14 +1,16 @@
-"""Declare an application: its tasks, pipelines, pools, hooks and health checks."""
+"""Declare an application: its tasks, pipelines, webhooks, pools, hooks and health checks."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Literal, NamedTuple, TypedDict, TypeVar, Unpack, overload
 
 from coordinator.api.v1.catalog_pb2 import PipelineDefinition, TaskDefinition
 from coordinator.common.model.options import DAY_S, check_id
 from coordinator.features.tasks import model
 from worker_agent.sdk.handler import Handler
+from worker_agent.sdk.webhooks.endpoint import Webhook
+from worker_agent.sdk.webhooks.model import Outcome, Reply, Verifier, WebhookRequest
 
 F = TypeVar("F", bound=Callable[..., Any])
 Hook = Callable[[], Any]
@@ -33,6 +35,8 @@ class TaskOptions(TypedDict, total=False):
     """Time limit of one attempt. Default: `tasks.timeout_s`."""
     cross_user: bool
     """Let it submit and await the tasks of other users, and tasks without a user."""
+    chat: bool
+    """Offer it as a model at /v1/chat/completions. It takes `message` or `messages`, and returns the reply's text."""
 
 
 class Pool(NamedTuple):
@@ -50,6 +54,7 @@ class App:
         self.launches_browser = browser
         self.handlers: dict[str, Handler] = {}
         self.pipelines: dict[str, PipelineDefinition] = {}
+        self.webhooks: dict[str, Webhook] = {}
         self.startup_hooks: list[Hook] = []
         self.shutdown_hooks: list[Hook] = []
         self.health_checks: dict[str, Hook] = {}
@@ -102,6 +107,46 @@ class App:
             pipeline.stages.add(task=handler.definition.name, parameter=parameter, buffer=buffer)
         self.pipelines[name] = pipeline
 
+    def webhook(
+        self,
+        path: str,
+        *,
+        verify: Verifier,
+        reply: Callable[[WebhookRequest, Outcome], Reply | Awaitable[Reply]] | None = None,
+        wait_s: float = 0,
+    ) -> Callable[[F], F]:
+        """Register an async or plain function that turns a signed POST request into a task.
+
+            @app.webhook("/orders", verify=StandardWebhooks(os.environ["ORDERS_SECRET"]))
+            def order(request: WebhookRequest) -> Submit:
+                event = request.json()
+                return Submit(thank, {"item": event["item"]}, user=event["customer"])
+
+        The function returns a `Submit`, or else a `Reply` or None to start no task. It runs again for a redelivery, and
+        must then name the same task and user, so leave all effects to the task.
+
+        Args:
+            path: Where every gateway of this app serves it, such as "/sms".
+            verify: Checks the signature, and identifies the event. Other requests get status 403.
+            reply: Builds the response once the task is durable. Default: status 204.
+            wait_s: How long after the request's arrival `reply` may wait for the task's result.
+
+        Raises:
+            ValueError: The path is invalid or taken, or the sender would not wait for `wait_s`.
+        """
+
+        def add(function: F) -> F:
+            if path in self.webhooks:
+                raise ValueError(f"a webhook at {path!r} already exists; choose another path")
+            self.webhooks[path] = Webhook(path, function, verify, reply, wait_s)
+            return function
+
+        return add
+
+    def submittable(self) -> dict[str, object]:
+        """Return the name of each task with its function, and that of each pipeline with its definition."""
+        return {**self.pipelines, **{name: handler.function for name, handler in self.handlers.items()}}
+
     def pool(self, name: str, *, slots: int = 0, processes: int = 0) -> None:
         """Change a pool's capacity on each instance. Pools work without this call.
 
@@ -153,6 +198,7 @@ class App:
             priority=model.parse_priority(str(options.get("priority", ""))) or model.DEFAULT_PRIORITY,
             serial=options.get("serial", False),
             on_busy=model.parse_on_busy(str(options.get("on_busy", ""))),
+            chat=options.get("chat", False),
             cross_user=options.get("cross_user", False),
             attempts_max=options.get("attempts_max", 0),
             timeout_s=options.get("timeout_s", 0),

@@ -109,6 +109,8 @@ class Handler:
         with contextlib.suppress(pydantic.PydanticUserError):  # The result's schema is only documentation.
             result = pydantic.TypeAdapter(hints.get("return", Any))
             definition.result_schema = json.dumps(result.json_schema(mode="serialization", schema_generator=_Schemas))
+        if definition.chat and not {"message", "messages"} & set(self.parameters):
+            raise TypeError(f"chat task {definition.name!r} needs a parameter `message: str` or `messages: list[dict]`")
         definition.description = inspect.getdoc(function) or ""
 
     def is_cheap(self, arguments: str) -> bool:

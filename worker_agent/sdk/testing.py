@@ -22,7 +22,9 @@ from coordinator.api.v1.task_pb2 import TaskSignal
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import (
     InvalidRequest,
+    PayloadTooLarge,
     TaskCancelled,
+    TaskError,
     TaskFailed,
     TaskFinished,
     TaskNotFound,
@@ -89,6 +91,7 @@ from worker_agent.sdk.runtime import (
     Wakeup,
     WriteBlobPart,
 )
+from worker_agent.sdk.webhooks.model import BODY_BYTES_MAX, Outcome, Reply, WebhookRequest
 
 PAGE_ENTRIES = 100
 REPLAYED_ENTRIES_MAX = 100
@@ -224,6 +227,32 @@ class AppTester:
         self._spawn(name, arguments, user, task_id)
         await self._clock.settle()
         return task_id
+
+    async def webhook(self, url: str, body: bytes = b"", headers: Mapping[str, str] | None = None) -> Reply:
+        """Deliver a request to a webhook, run its task until that waits or ends, and return the reply.
+
+        `url` is the path with any query. Raises Forbidden for a wrong signature, or the error of the webhook's code.
+        """
+        path, _, query = url.partition("?")
+        if (webhook := self._app.webhooks.get(path)) is None:
+            raise InvalidRequest(f"the app has no webhook {path!r}; use {', '.join(self._app.webhooks) or 'none'}")
+        if len(body) > BODY_BYTES_MAX:
+            raise PayloadTooLarge(f"the request body exceeds {BODY_BYTES_MAX} bytes; send less")
+        request = WebhookRequest(path, query, {name.lower(): value for name, value in (headers or {}).items()}, body)
+        request = replace(request, id=await webhook.verify(request))
+        if isinstance(routed := await webhook.route(request, self._app.submittable()), Reply):
+            return routed
+        outcome = Outcome(task_id := digest([routed.name, routed.user, routed.idempotency_key]), "pending")
+        if task_id not in self._items:
+            if handler := self._app.handlers.get(routed.name):
+                handler.decode(routed.arguments)  # A dispatcher refuses invalid arguments at once.
+            await self.start(routed.name, json.loads(routed.arguments), user=routed.user, task_id=task_id)
+        if routed.wait_s and self._child_runs[task_id].done():
+            try:
+                outcome = Outcome(task_id, "succeeded", await self.result(task_id))
+            except TaskError:
+                outcome = Outcome(task_id, "failed")
+        return await webhook.answer(request, outcome)
 
     def now(self) -> datetime:
         """Return the virtual time, which `ctx.now` also shows. It starts at the real time."""

@@ -107,6 +107,7 @@ class TaskDefinition(_message.Message):
     DESCRIPTION_FIELD_NUMBER: _builtins.int
     CROSS_USER_FIELD_NUMBER: _builtins.int
     ON_BUSY_FIELD_NUMBER: _builtins.int
+    CHAT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name that callers submit."""
     pool: _builtins.str
@@ -129,6 +130,8 @@ class TaskDefinition(_message.Message):
     """Its handler may submit and await the tasks of other users."""
     on_busy: Global___OnBusy.ValueType
     """Only for a serial task."""
+    chat: _builtins.bool
+    """Gateways offer it as a model of the OpenAI API."""
     def __init__(
         self,
         *,
@@ -143,10 +146,11 @@ class TaskDefinition(_message.Message):
         description: _builtins.str = ...,
         cross_user: _builtins.bool = ...,
         on_busy: Global___OnBusy.ValueType = ...,
+        chat: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments_schema", b"arguments_schema", "attempts_max", b"attempts_max", "cross_user", b"cross_user", "description", b"description", "name", b"name", "on_busy", b"on_busy", "pool", b"pool", "priority", b"priority", "result_schema", b"result_schema", "serial", b"serial", "timeout_s", b"timeout_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments_schema", b"arguments_schema", "attempts_max", b"attempts_max", "chat", b"chat", "cross_user", b"cross_user", "description", b"description", "name", b"name", "on_busy", b"on_busy", "pool", b"pool", "priority", b"priority", "result_schema", b"result_schema", "serial", b"serial", "timeout_s", b"timeout_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

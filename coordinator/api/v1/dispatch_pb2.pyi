@@ -361,6 +361,7 @@ class AttemptResult(_message.Message):
     TOKENS_FIELD_NUMBER: _builtins.int
     COST_USD_FIELD_NUMBER: _builtins.int
     UNPRICED_CALLS_FIELD_NUMBER: _builtins.int
+    OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
     STEPS_ASIDE_FIELD_NUMBER: _builtins.int
     ISOLATE_FIELD_NUMBER: _builtins.int
     WAIT_FIELD_NUMBER: _builtins.int
@@ -390,6 +391,8 @@ class AttemptResult(_message.Message):
     """Their cost in US dollars, without the unpriced calls."""
     unpriced_calls: _builtins.int
     """Model calls whose price is unknown."""
+    output_tokens: _builtins.float
+    """The part of `tokens` that models generated."""
     steps_aside: _builtins.bool
     """Set with INTERRUPTED if the task goes to the end of its user's line. Otherwise it starts again at once."""
     isolate: _builtins.bool
@@ -424,6 +427,7 @@ class AttemptResult(_message.Message):
         tokens: _builtins.float = ...,
         cost_usd: _builtins.float = ...,
         unpriced_calls: _builtins.int = ...,
+        output_tokens: _builtins.float = ...,
         steps_aside: _builtins.bool = ...,
         isolate: _builtins.bool = ...,
         wait: _task_pb2.WakeCondition | None = ...,
@@ -432,7 +436,7 @@ class AttemptResult(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "attempt", b"attempt", "consumed_signals", b"consumed_signals", "cost_usd", b"cost_usd", "error", b"error", "generation", b"generation", "isolate", b"isolate", "outcome", b"outcome", "outputs", b"outputs", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls", "unused_steps", b"unused_steps", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "attempt", b"attempt", "consumed_signals", b"consumed_signals", "cost_usd", b"cost_usd", "error", b"error", "generation", b"generation", "isolate", b"isolate", "outcome", b"outcome", "output_tokens", b"output_tokens", "outputs", b"outputs", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls", "unused_steps", b"unused_steps", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015

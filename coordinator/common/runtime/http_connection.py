@@ -130,6 +130,10 @@ class HttpConnection(asyncio.Protocol):
         if request.body_exists:
             self._allow_body(request, request.client_max_size)
 
+    def allow_anonymous_body(self, request: web.Request, bytes_max: int) -> None:
+        """Pass on more of the body than `begin` does, without counting the request as authenticated."""
+        self._allow_body(request, bytes_max)
+
     def extend_body(self, request: web.Request, consumed_bytes: int) -> None:
         """Pass on more of a streamed body, and restart its deadline. The handler has consumed this much of it."""
         allowed_bytes = consumed_bytes + request.client_max_size

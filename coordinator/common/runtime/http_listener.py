@@ -17,7 +17,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from coordinator.common.config.addresses import join_address, split_address
-from coordinator.common.model.errors import Overloaded
+from coordinator.common.model.errors import InvalidRequest, Overloaded, PayloadTooLarge
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.http_connection import PROGRESS_BYTES, HttpConnection
 from coordinator.common.runtime.loop_budget import LoopBudget
@@ -239,6 +239,31 @@ def admit_caller(request: web.Request, caller: str) -> None:
         Overloaded: The caller already holds its share of the port's connections or memory.
     """
     request.app[_LISTENER]._admit(request, caller)
+
+
+async def read_anonymous_body(request: web.Request, bytes_max: int) -> bytes:
+    """Return a body that is needed to identify its caller. The request keeps the limits of an anonymous one.
+
+    Raises:
+        InvalidRequest: The body is chunked or too large.
+        ConnectionError: The caller has gone, or was too slow.
+    """
+    listener = request.app[_LISTENER]
+    if (connection := listener._connections.get(request.protocol)) is None:
+        raise ConnectionResetError
+    if not request.body_exists:
+        return b""
+    if request.content_length is None:
+        raise InvalidRequest("the request body is chunked; send it with a Content-Length")
+    if request.content_length > bytes_max:
+        raise PayloadTooLarge(f"the request body exceeds {bytes_max} bytes; send less")
+    connection.allow_anonymous_body(request, bytes_max)
+    try:
+        body = await request.read()
+    except web.RequestPayloadError:
+        raise InvalidRequest("the request body is malformed or incomplete; send it again") from None
+    await listener._budget.wait()
+    return body
 
 
 async def stream_body(request: web.Request) -> AsyncIterator[bytes]:

@@ -38,6 +38,17 @@ def require_cross_user_caller(name: str, stages: Iterable[TaskDefinition], pool:
         )
 
 
+def require_webhooks(instance_id: str, terms: WorkerTerms | None, settings: TaskSettings) -> None:
+    """Raise Forbidden unless an instance may name any user, as it could in a cross_user task of one of its pools."""
+    if not terms or not any(pool.cross_user_instances and allows_pool(terms, pool.name) for pool in settings.pools):
+        pool_name = terms.pools[0] if terms and terms.pools else "NAME"
+        raise Forbidden(
+            f"stateless instance {instance_id} may not submit the tasks of webhooks, which can be for any user; serve "
+            f"them on shard workers, or set tasks.pools.{pool_name}.cross_user_instances = true and restart the "
+            "masters and shard workers"
+        )
+
+
 def require_stages(app: RegisterAppRequest, known: Tasks, settings: TaskSettings) -> None:
     """Raise Forbidden if an instance defines a pipeline that would start a cross_user task for it."""
     tasks = {**known, **{task.name: task for task in app.tasks}}

@@ -248,6 +248,7 @@ class Attempt:
             result.wait.CopyFrom(self.pause.condition)
             result.wait.steps = self._journal.head.steps
         result.tokens, result.generation = self.quotas.tokens_charged, self._assignment.generation
+        result.output_tokens = self.quotas.output_tokens
         result.cost_usd, result.unpriced_calls = self.quotas.cost_usd, self.quotas.unpriced_calls
         self._result = result
         self._stream.send(self, self._timing)

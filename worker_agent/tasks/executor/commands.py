@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runtime import Changes, Invocation, Request
+from worker_agent.sdk.webhooks.endpoint import Routed
+from worker_agent.sdk.webhooks.model import Reply
 
 
 @dataclass(frozen=True)
@@ -103,6 +105,47 @@ class Close(Request[None]):
     """Run the shutdown hooks."""
 
 
+@dataclass(frozen=True)
+class ListWebhooks(Request[list[str]]):
+    """Return the paths of the app's webhooks."""
+
+
+@dataclass(frozen=True)
+class RawRequest:
+    """A `WebhookRequest` that has a JSON form."""
+
+    path: str
+    query_string: str
+    headers: dict[str, str]
+    body_base64: str
+    id: str = ""
+
+
+@dataclass(frozen=True)
+class VerifyWebhook(Request[str]):
+    """Return a request's id. Raises Forbidden if it is not genuine."""
+
+    request: RawRequest
+
+
+@dataclass(frozen=True)
+class RouteWebhook(Request[tuple[Routed | None, Reply | None]]):
+    """Return either the task of a verified request, or its reply."""
+
+    request: RawRequest
+
+
+@dataclass(frozen=True)
+class AnswerWebhook(Request[Reply]):
+    """Return the reply to a request whose task is durable. `result` is JSON."""
+
+    request: RawRequest
+    task_id: str
+    state: Literal["pending", "succeeded", "failed"]
+    result: str = "null"
+
+
+WebhookCommand: TypeAlias = VerifyWebhook | RouteWebhook | AnswerWebhook
 Command: TypeAlias = (
     Load
     | Start
@@ -115,4 +158,6 @@ Command: TypeAlias = (
     | Ping
     | CheckDependencies
     | Close
+    | ListWebhooks
+    | WebhookCommand
 )

@@ -24,13 +24,15 @@ def describe(target: str) -> dict[str, object]:
 
     add_app_directory(target)
     try:
-        handlers = load_app(target).handlers
+        app = load_app(target)
     except ConfigError as error:
         return {"error": str(error)}
+    handlers = app.handlers
     pools = sorted({each.definition.pool for each in handlers.values()})
+    crosses_users = app.webhooks or any(each.definition.cross_user for each in handlers.values())
     return {
         "tasks": {name: json.loads(each.definition.arguments_schema) for name, each in handlers.items()},
-        "cross_user_pools": pools if any(each.definition.cross_user for each in handlers.values()) else [],
+        "cross_user_pools": pools if crosses_users else [],
     }
 
 

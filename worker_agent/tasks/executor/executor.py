@@ -36,9 +36,9 @@ from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.commands import CheckDependencies, Ping
 from worker_agent.tasks.executor.full_users import FullUsers
-from worker_agent.tasks.executor.process import CANCEL_GRACE_S
+from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess
 from worker_agent.tasks.executor.stream import DispatcherStream
-from worker_agent.tasks.executor.supervisor import Supervisor
+from worker_agent.tasks.executor.supervisor import WEBHOOKS, Supervisor
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.telemetry.recorded import RecordedMetrics
 
@@ -112,6 +112,16 @@ class Executor:
                 )
         self._registration.instance.slots.update({name: slots for name, (slots, _) in pools.items()})
         self._supervisor.start({name: processes for name, (_, processes) in pools.items()})
+
+    def start_webhooks(self) -> list[str]:
+        """Start a process for the app's webhooks if it has any, and return their paths. Call it once, after `load`."""
+        if paths := self._supervisor.webhook_paths:
+            self._supervisor.start({WEBHOOKS: 1})
+        return paths
+
+    async def pick_webhook_process(self) -> HandlerProcess:
+        """Return the process that serves webhooks. Raises ConfigError."""
+        return await self._supervisor.pick(WEBHOOKS)
 
     def start(self, incarnation: str, gateway_address: str = "", gateway_tls: bool = False) -> None:
         """Register the app and attach to its dispatchers, in the background."""

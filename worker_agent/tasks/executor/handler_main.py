@@ -35,6 +35,7 @@ from worker_agent.sdk.temporary import private_paths, redirect_tempfile
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, RequestDecoder
 from worker_agent.tasks.executor.commands import (
     AnnounceMessage,
+    AnswerWebhook,
     Cancel,
     CheckDependencies,
     Close,
@@ -43,14 +44,18 @@ from worker_agent.tasks.executor.commands import (
     Command,
     ForgetUser,
     HandlerResult,
+    ListWebhooks,
     Load,
     Ping,
+    RouteWebhook,
     Run,
     RunResult,
     Start,
+    VerifyWebhook,
 )
 from worker_agent.tasks.executor.log_pipe import LogWriter
 from worker_agent.tasks.executor.shared_loop import new_shared_loop, run_to_end
+from worker_agent.tasks.executor.webhooks import serve_webhook
 
 DELAY_S_MAX = 1e9
 """Beyond every delay that the dispatcher accepts, and small enough for any arithmetic."""
@@ -112,15 +117,23 @@ class _Service:
                 return command.respond(None)
             case CheckDependencies(timeout_s):
                 return command.respond(await self._runner.check_dependencies(timeout_s))
+            case ListWebhooks():
+                return command.respond(list(self._loaded_app().webhooks))
+            case VerifyWebhook() | RouteWebhook() | AnswerWebhook():
+                return await serve_webhook(self._loaded_app(), command)
             case Close():
                 await self._close()
                 return command.respond(None)
             case _:
                 assert_never(command)
 
+    def _loaded_app(self) -> App:
+        if isinstance(self._app, ConfigError):
+            raise self._app
+        return self._app
+
     def _load(self, settings: SdkSettings) -> tuple[str, dict[str, tuple[int, int]]]:
-        if isinstance(app := self._app, ConfigError):
-            raise app
+        app = self._loaded_app()
         self._runner = Runner(app, settings)
         tasks = [handler.definition for handler in app.handlers.values()]
         self._pools = {task.name: task.pool for task in tasks}

@@ -41,6 +41,7 @@ from worker_agent.tasks.executor.commands import (
     Close,
     CollectLatencies,
     CollectMetrics,
+    ListWebhooks,
     Load,
     Ping,
     Run,
@@ -140,6 +141,7 @@ class HandlerProcess:
         self.retired = asyncio.Event()
         self.has_worked = False
         """Whether it has been given any attempt."""
+        self.serves_webhooks = False
         self.exit_reason = ""
         self.ended = asyncio.create_task(self._live())
 
@@ -151,6 +153,10 @@ class HandlerProcess:
             self.kill(f"the import took over {IMPORT_TIMEOUT_S:g} s; move slow work to @app.on_startup")
         definitions, pools = await self._set_up(Load(self._sdk))
         return catalog_pb2.RegisterAppRequest.FromString(bytes.fromhex(definitions)), pools
+
+    async def list_webhooks(self) -> list[str]:
+        """Return the paths of the loaded app's webhooks. Raises ConfigError."""
+        return await self._set_up(ListWebhooks())
 
     async def start(self) -> None:
         """Wait for the import and run the startup hooks. Raises ConfigError."""
@@ -383,7 +389,7 @@ class HandlerProcess:
                 elif used_bytes - initial_bytes > RETIRE_MEMORY_SHARE * (bytes_max - initial_bytes):
                     self.retire(f"it uses {used_bytes} bytes, close to worker.handler_memory_bytes_max")
                 elif ping is None or ping.done():
-                    ping, blocked_s = self.call(Ping()) if self.attempts else None, 0.0
+                    ping, blocked_s = self.call(Ping()) if self.attempts or self.serves_webhooks else None, 0.0
                 elif (blocked_s := blocked_s + MONITOR_INTERVAL_S) >= BLOCKED_S_MAX:
                     self.retire(f"its event loop has been blocked for {blocked_s:g} s")
                 await next_tick(MONITOR_INTERVAL_S if self.attempts else IDLE_MONITOR_INTERVAL_S)

@@ -27,6 +27,8 @@ from worker_agent.telemetry.recorded import RecordedMetrics
 
 SHARED = ""
 """The process group of the pools that have no processes of their own."""
+WEBHOOKS = "/webhooks"
+"""The process group that serves webhooks and runs no tasks. No pool can have this name."""
 ISOLATED_MAX = 4
 """Processes that run one attempt each. Those whose attempt waits do not count, which prevents a deadlock."""
 ISOLATED_POLL_S = 0.05
@@ -63,6 +65,7 @@ class Supervisor:
         self._problems: dict[str, str] = {}
         self._keepers: list[asyncio.Task[None]] = []
         self._isolated: list[HandlerProcess] = []
+        self.webhook_paths: list[str] = []
         self._isolating = asyncio.Lock()
         self._isolating_users: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
@@ -73,7 +76,9 @@ class Supervisor:
             identities = await in_thread(self._confinement.identities)
             self._keepers.append(asyncio.create_task(self._keep_covered(identities)))
         self._first = self._spawn()
-        return await self._first.load()
+        loaded = await self._first.load()
+        self.webhook_paths = await self._first.list_webhooks()
+        return loaded
 
     def start(self, processes_by_pool: Mapping[str, int]) -> None:
         """Start the processes of these pools in the background."""
@@ -226,11 +231,12 @@ class Supervisor:
                 await asyncio.sleep(backoff.next_s())
                 continue
             self._problems.pop(group, None)
+            process.serves_webhooks = group == WEBHOOKS
             self._groups[group].append(process)
             self._notify()
             await process.retired.wait()
             self._groups[group].remove(process)
-            if process.has_worked:
+            if process.has_worked or process.serves_webhooks:
                 backoff.reset()
             else:  # No task caused this, so the next process may well do the same.
                 await asyncio.sleep(backoff.next_s())

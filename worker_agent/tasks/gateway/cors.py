@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 
 from aiohttp import web
@@ -11,11 +12,12 @@ from coordinator.common.model.errors import Forbidden
 
 _PREFLIGHT = {
     "Access-Control-Allow-Methods": "GET, POST, PUT, DELETE",
-    "Access-Control-Allow-Headers": "Authorization, Cache-Control, Content-Type, Idempotency-Key, Last-Event-ID, "
-    "traceparent, tracestate, baggage",
     "Access-Control-Max-Age": "7200",
 }
-_EXPOSED = "Location, Retry-After, WWW-Authenticate, X-Instance-Id"
+_ALLOWED = (
+    "Authorization, Cache-Control, Content-Type, Idempotency-Key, Last-Event-ID, traceparent, tracestate, baggage"
+)
+_EXPOSED = "Location, Retry-After, WWW-Authenticate, X-Ignored-Parameters, X-Instance-Id, X-Request-Id, X-Should-Retry"
 
 
 def allow_origins(application: web.Application, origins: Collection[str]) -> None:
@@ -27,7 +29,10 @@ def allow_origins(application: web.Application, origins: Collection[str]) -> Non
             return await handler(request)
         if (origin := request.headers["Origin"]) not in origins:
             raise Forbidden(f"origin {origin[:100]!r} is not allowed; add it to worker.gateway_origins")
-        return web.Response(status=204, headers=_PREFLIGHT)
+        # The OpenAI clients describe themselves in headers that vary by version.
+        asked = re.findall("x-stainless-[a-z-]+", request.headers.get("Access-Control-Request-Headers", "").lower())
+        allowed = ", ".join([_ALLOWED, *asked])
+        return web.Response(status=204, headers=_PREFLIGHT | {"Access-Control-Allow-Headers": allowed})
 
     async def add_headers(request: web.Request, response: web.StreamResponse) -> None:
         response.headers["Vary"] = "Origin"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Any
 
 from pydantic import TypeAdapter
@@ -13,6 +14,8 @@ from coordinator.common.model.scope import Scope
 from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks.model import find_definition
 from worker_agent.tasks.gateway import schema
+from worker_agent.tasks.gateway.chat import replies
+from worker_agent.tasks.gateway.chat.request import ChatRequest
 
 Json = dict[str, Any]
 
@@ -30,7 +33,7 @@ _EVENT = {
 _EVENTS = {"text/event-stream": {"schema": _EVENT}}
 
 
-def openapi_document(catalog: Catalog, scope: Scope) -> Json:
+def openapi_document(catalog: Catalog, scope: Scope, webhook_paths: Sequence[str] = ()) -> Json:
     """Describe the gateway's API, with only the tasks in a token's scope."""
     bodies = TypeAdapter(
         tuple[
@@ -47,6 +50,8 @@ def openapi_document(catalog: Catalog, scope: Scope) -> Json:
     schemas = bodies.json_schema(ref_template=_SCHEMAS + "{model}")["$defs"]
     schedules = TypeAdapter(tuple[schema.ScheduleList, schema.ScheduleCount])
     schemas |= schedules.json_schema(ref_template=_SCHEMAS + "{model}")["$defs"]
+    chat = TypeAdapter(tuple[ChatRequest, replies.ChatCompletion, replies.ModelList, replies.ChatError])
+    schemas |= chat.json_schema(ref_template=_SCHEMAS + "{model}")["$defs"]
     options = [*_query(schema.SubmitQuery), _header("Idempotency-Key", "Repeated submissions return the same task.")]
     paths = {}
     for name in sorted(filter(scope.lists, [*catalog.tasks, *catalog.pipelines])):
@@ -63,6 +68,7 @@ def openapi_document(catalog: Catalog, scope: Scope) -> Json:
         operation["requestBody"] = {"content": _content(arguments)}
         operation["responses"]["202"] = _response(schema.Accepted)
         paths[f"/v1/tasks/{name}"] = {"post": operation}
+    paths |= _chat_paths() | {path: _webhook_path(path) for path in webhook_paths}
     return {
         "openapi": "3.1.0",
         "info": {"title": "Fleet Coordinator tasks", "version": __version__},
@@ -99,6 +105,32 @@ def _common_paths() -> Json:
         "/v1/tasks/{id}/logs": {"get": _operation("get_task_logs", "Get a page of its log.", page, lines)},
         "/v1/tasks/{id}/events": {"get": _operation("stream_task", "Stream its output.", [task_id, resume], events)},
     }
+
+
+def _chat_paths() -> Json:
+    name = {"name": "name", "in": "path", "required": True, "schema": {"type": "string"}}
+    key = _header("Idempotency-Key", "Repeated requests with the same key and body are one turn.")
+    chunks = {"type": "object", "description": "An event whose data is a chat.completion.chunk, an error or [DONE]."}
+    reply = _response(replies.ChatCompletion)
+    reply["content"]["text/event-stream"] = {"schema": chunks}
+    complete = _operation(
+        "create_chat_completion", "Run one turn as the token's user.", [key], reply, replies.ChatError
+    )
+    complete["requestBody"] = {"required": True, "content": _content(_ref("ChatRequest"))}
+    listing = _operation("list_models", "List the chat tasks.", [], _response(replies.ModelList), replies.ChatError)
+    one = _operation("get_model", "Get a chat task.", [name], _response(replies.Model), replies.ChatError)
+    return {
+        "/v1/models": {"get": listing},
+        "/v1/models/{name}": {"get": one},
+        "/v1/chat/completions": {"post": complete},
+    }
+
+
+def _webhook_path(path: str) -> Json:
+    description = "A webhook of this gateway's app. The sender's signature takes the place of a token."
+    operation = _operation(f"webhook{path}", description, [], {"description": "The app's reply."})
+    operation["responses"]["204"] = {"description": "The task is durable, or the app has ignored the event."}
+    return {"post": operation | {"security": [], "requestBody": {"content": {"*/*": {}}}}}
 
 
 def _schedule_paths() -> Json:
@@ -158,8 +190,8 @@ def _embed(schemas: Json, name: str, text: str) -> Json:
     return _ref(name)
 
 
-def _operation(name: str, description: str, parameters: list[Json], success: Json) -> Json:
-    responses = {"200": success, "default": _response(schema.Error)}
+def _operation(name: str, description: str, parameters: list[Json], success: Json, error: type = schema.Error) -> Json:
+    responses = {"200": success, "default": _response(error)}
     return {"operationId": name, "description": description, "parameters": parameters, "responses": responses}
 
 

@@ -56,6 +56,13 @@ def describe_error(error: Exception) -> tuple[int, schema.Error]:
     return status, schema.Error(type(error).__name__, str(error), error.DEFINITE)
 
 
+def error_headers(error: Exception, status: int) -> dict[str, str]:
+    """Return the headers that go with an error."""
+    if isinstance(error, QuotaExceeded):
+        return {"Retry-After": str(math.ceil(error.retry_after_s))}
+    return _ERROR_HEADERS.get(status, {})
+
+
 @web.middleware
 async def report_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Turn exceptions into JSON errors."""
@@ -69,6 +76,4 @@ async def report_errors(request: web.Request, handler: Handler) -> web.StreamRes
         raise  # The caller is gone.
     except Exception as error:
         status, body = describe_error(error)
-        if isinstance(error, QuotaExceeded):
-            return json_response(body, status, {"Retry-After": str(math.ceil(error.retry_after_s))})
-        return json_response(body, status, _ERROR_HEADERS.get(status))
+        return json_response(body, status, error_headers(error, status))

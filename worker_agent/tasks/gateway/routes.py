@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -63,8 +63,14 @@ class TaskRoutes:
     """Translates HTTP requests to router calls."""
 
     def __init__(
-        self, router: TaskRouter, verifier: TokenVerifier, schedules: AsyncSchedulesClient, payload_bytes_max: int
+        self,
+        router: TaskRouter,
+        verifier: TokenVerifier,
+        schedules: AsyncSchedulesClient,
+        payload_bytes_max: int,
+        webhook_paths: Sequence[str] = (),
     ) -> None:
+        self._webhook_paths = webhook_paths
         self._unrestricted_schedules = schedules
         self._payload_bytes_max = payload_bytes_max
         self._unrestricted_router = router
@@ -103,18 +109,18 @@ class TaskRoutes:
         self._released.cancel()
 
     async def _openapi(self, request: web.Request) -> web.Response:
-        token, router = await self._authorize(request, "ListTasks")
-        return json_response(openapi_document(await router.catalog.get(), token.scope))
+        token, router = await self.authorize(request, "ListTasks")
+        return json_response(openapi_document(await router.catalog.get(), token.scope, self._webhook_paths))
 
     async def _mint(self, request: web.Request) -> web.Response:
-        token, _ = await self._authorize(request, "SubmitTasks")
+        token, _ = await self.authorize(request, "SubmitTasks")
         query = _parse_query(request, schema.MintQuery)
         if request.body_exists:  # Ignoring limits that were sent in the body would issue too wide a token.
             raise InvalidRequest("this request takes no body; pass the options as query parameters")
         wanted = Scope.parse(
             query.user, query.tasks.split(",") if query.tasks is not None else None, query.priority_max
         )
-        with _audited(request, "MintToken", token):
+        with audited(request, "MintToken", token):
             if not (secret := _secret(request)).startswith(SECRET_PREFIX):
                 raise Forbidden("a user token cannot create tokens; use a service token")
             for name in sorted(wanted.tasks or [""]):
@@ -125,10 +131,10 @@ class TaskRoutes:
         return json_response(schema.UserToken(minted))
 
     async def _list(self, request: web.Request) -> web.Response:
-        token, router = await self._authorize(request, "ListTasks")
+        token, router = await self.authorize(request, "ListTasks")
         query = _parse_query(request, schema.ListQuery)
         if query.user:
-            with _audited(request, "ListTasks", token):
+            with audited(request, "ListTasks", token):
                 token.scope.check(query.user)
         states = [task_pb2.TaskState.Value(f"TASK_STATE_{query.state.upper()}")] if query.state else []
         filters = task_pb2.ListTasksRequest(states=states, **query.model_dump(exclude={"state", "since", "until"}))
@@ -139,10 +145,10 @@ class TaskRoutes:
         return json_response(schema.TaskList([schema.Task.from_proto(task) for task in page.tasks], page.is_truncated))
 
     async def _submit(self, request: web.Request) -> web.StreamResponse:
-        token, router = await self._authorize(request, "SubmitTasks")
+        token, router = await self.authorize(request, "SubmitTasks")
         query, name = _parse_query(request, schema.SubmitQuery), request.match_info["name"]
         query.user = query.user or token.scope.user or ""
-        with _audited(request, "SubmitTasks", token):
+        with audited(request, "SubmitTasks", token):
             token.scope.check(query.user, name)
         try:
             submission = _parse_submission(request, query)
@@ -159,22 +165,22 @@ class TaskRoutes:
             return await self._stream(request, router, outcome.id, encode_event("accepted", schema.encode(accepted)))
         # The task exists now. An error response would make the caller submit it again.
         with suppress(CoordinatorError):
-            if task := await self._wait(router, outcome.id, query.wait_s):
+            if task := await self.wait(router, outcome.id, query.wait_s):
                 return await _respond(request, router, schema.Task.from_proto(task))
         return json_response(accepted, 202, {"Location": f"/v1/tasks/{outcome.id}"})
 
     async def _get(self, request: web.Request) -> web.StreamResponse:
-        _, router = await self._authorize(request, "GetTask")
+        _, router = await self.authorize(request, "GetTask")
         task_id, query = request.match_info["id"], _parse_query(request, schema.WaitQuery)
-        task = await self._wait(router, task_id, query.wait_s) or await router.get(task_id)
+        task = await self.wait(router, task_id, query.wait_s) or await router.get(task_id)
         return await _respond(request, router, schema.Task.from_proto(task))
 
     async def _cancel(self, request: web.Request) -> web.StreamResponse:
-        _, router = await self._authorize(request, "CancelTask")
+        _, router = await self.authorize(request, "CancelTask")
         return await _respond(request, router, schema.Task.from_proto(await router.cancel(request.match_info["id"])))
 
     async def _signal(self, request: web.Request) -> web.Response:
-        _, router = await self._authorize(request, "SignalTask")
+        _, router = await self.authorize(request, "SignalTask")
         _parse_query(request, schema.Query)
         task_id, name = request.match_info["id"], request.match_info["name"]
         try:
@@ -187,13 +193,13 @@ class TaskRoutes:
         return json_response(schema.SignalAccepted(task_id, name))
 
     async def _steps(self, request: web.Request) -> web.StreamResponse:
-        _, router = await self._authorize(request, "ReadJournal")
+        _, router = await self.authorize(request, "ReadJournal")
         stage, entries, end = await self._read_page(request, router, "steps")
         steps = [schema.step_with_placeholder(Step.from_entry(stage, entry)) for entry in entries]
         return await _respond(request, router, schema.StepPage(steps, end))
 
     async def _logs(self, request: web.Request) -> web.Response:
-        _, router = await self._authorize(request, "ReadJournal")
+        _, router = await self.authorize(request, "ReadJournal")
         stage, entries, end = await self._read_page(request, router, "lines")
         return json_response(schema.LogPage([LogLine.from_entry(stage, entry) for entry in entries], end))
 
@@ -209,7 +215,7 @@ class TaskRoutes:
         return stage, [], after
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
-        _, router = await self._authorize(request, "StreamTask")
+        _, router = await self.authorize(request, "StreamTask")
         after = _parse_event_id(request.headers.get("Last-Event-ID", ""))
         task = await router.get(request.match_info["id"])  # Report an unknown id before sending status 200.
         return await self._stream(request, router, task.id, b": connected\n\n", after)
@@ -217,12 +223,12 @@ class TaskRoutes:
     async def _authorize_user(
         self, request: web.Request, kind: type[UserQuery]
     ) -> tuple[AsyncSchedulesClient, UserQuery, Scope]:
-        token, _ = await self._authorize(request, "SubmitTasks")
+        token, _ = await self.authorize(request, "SubmitTasks")
         query = _parse_query(request, kind)
         query.user = query.user or token.scope.user or ""
         if not query.user:
             raise InvalidRequest("query parameter 'user' is missing; add it, or use a user's token")
-        with _audited(request, "Schedules", token):
+        with audited(request, "Schedules", token):
             token.scope.check(query.user, getattr(query, "task", ""))
         return self._unrestricted_schedules.on_behalf_of(_secret(request)), query, token.scope
 
@@ -283,38 +289,38 @@ class TaskRoutes:
 
     async def _authorize_blobs(self, request: web.Request, kind: type[BlobQuery]) -> tuple[RemoteBlobs, BlobQuery]:
         """Return the blobs of the request's user, and its query."""
-        token, router = await self._authorize(request, "SubmitTasks")
+        token, router = await self.authorize(request, "SubmitTasks")
         query = _parse_query(request, kind)
         if not (user := query.user or token.scope.user):
             raise InvalidRequest("query parameter 'user' is missing; add it")
-        with _audited(request, "Blobs", token):
+        with audited(request, "Blobs", token):
             token.scope.check(user)
             check_may_name(token.scope)
         if name := request.match_info.get("name"):
             name_key(name)
         return router.blobs(user), query
 
-    async def _authorize(self, request: web.Request, method: str) -> tuple[Token, TaskRouter]:
+    async def authorize(self, request: web.Request, method: str) -> tuple[Token, TaskRouter]:
         """Return the caller's token, and a router that has only its authority."""
-        with _audited(request, method):
+        with audited(request, method):
             token = await self._verifier.authorize(_secret(request), f"/coordinator.api.v1.TaskService/{method}")
         # The user tokens of one service share its name, but not its share of the port.
         admit_caller(request, f"{token.name}/{token.scope.user}" if token.scope.user else token.name)
         credential = task_pb2.TaskCredential(token=_secret(request))
         return token, self._unrestricted_router.on_behalf_of(lambda: credential)
 
-    async def _wait(self, router: TaskRouter, task_id: str, wait_s: float) -> task_pb2.Task | None:
+    async def wait(self, router: TaskRouter, task_id: str, wait_s: float) -> task_pb2.Task | None:
         """Return the final record, or None if the task does not finish in time."""
         if not wait_s:
             return None
         waiter = asyncio.create_task(router.wait(task_id))
         try:
-            await self._wait_or_release(waiter, wait_s)
+            await self.wait_or_release(waiter, wait_s)
             return waiter.result() if waiter.done() else None
         finally:
             waiter.cancel()
 
-    async def _wait_or_release(self, work: asyncio.Future[Any], timeout_s: float) -> bool:
+    async def wait_or_release(self, work: asyncio.Future[Any], timeout_s: float) -> bool:
         """Wait until `work` ends or waiters are released. Return False on timeout."""
         done, _ = await asyncio.wait([work, self._released], timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         return bool(done)
@@ -333,8 +339,8 @@ class TaskRoutes:
         sender = asyncio.create_task(self._send_events(router, response, task_id, after))
         try:
             try:
-                while not await self._wait_or_release(sender, KEEPALIVE_S):
-                    await self._authorize(request, "StreamTask")
+                while not await self.wait_or_release(sender, KEEPALIVE_S):
+                    await self.authorize(request, "StreamTask")
                     await response.write(b": keepalive\n\n")
                 if sender.done() and (task := sender.result()):
                     await _send_large_result(request, response, router, task)
@@ -382,13 +388,24 @@ async def _respond(request: web.Request, router: TaskRouter, body: schema.Task |
     return await blobs.respond(request, router.blobs(user), blobs.split_pieces(text), headers)
 
 
+def trace_context(request: web.Request) -> dict[str, str]:
+    """Return a request's W3C trace headers. Raises InvalidRequest."""
+    headers = {name: request.headers[name] for name in TRACE_HEADERS if name in request.headers}
+    try:
+        "".join(headers.values()).encode()
+    except UnicodeError:
+        raise InvalidRequest("a header contains invalid characters; encode it as UTF-8") from None
+    return headers
+
+
 def _secret(request: web.Request) -> str:
     scheme, _, secret = request.headers.get("Authorization", "").partition(" ")
     return secret.strip() if scheme.lower() == "bearer" and secret.isascii() else ""
 
 
 @contextmanager
-def _audited(request: web.Request, method: str, token: Token | None = None) -> Iterator[None]:
+def audited(request: web.Request, method: str, token: Token | None = None) -> Iterator[None]:
+    """Write a refusal in the block to the audit log."""
     try:
         yield
     except (Forbidden, Unauthenticated) as error:
@@ -415,7 +432,7 @@ def _parse_submission(request: web.Request, query: schema.SubmitQuery) -> task_p
             priority=parse_priority(query.priority),
             on_busy=parse_on_busy(query.on_busy or ""),
             idempotency_key=request.headers.get("Idempotency-Key", ""),
-            trace_context={name: request.headers[name] for name in TRACE_HEADERS if name in request.headers},
+            trace_context=trace_context(request),
             **query.model_dump(exclude={"wait_s", "priority", "on_busy"}),
         )
     except UnicodeError:

@@ -23,9 +23,12 @@ from coordinator.common.tls import audit
 from coordinator.common.tls.credentials import Credentials
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
+from worker_agent.tasks.executor.executor import Executor
+from worker_agent.tasks.gateway.chat.routes import ChatRoutes
 from worker_agent.tasks.gateway.cors import allow_origins
 from worker_agent.tasks.gateway.responses import json_response, report_errors
 from worker_agent.tasks.gateway.routes import TaskRoutes
+from worker_agent.tasks.gateway.webhooks import WebhookRoutes
 
 LINGER_S = 3.0
 """How long a stopping gateway keeps listening. The rendered proxy configurations need up to two 1 s probes to react."""
@@ -41,6 +44,7 @@ class Gateway:
         settings: WorkerSettings,
         cluster: AsyncClusterClient,
         verifier: TokenVerifier,
+        executor: Executor | None,
         *,
         credentials: Credentials | None,
         clock: Clock,
@@ -52,12 +56,17 @@ class Gateway:
         self._health = health
         self._catalog = cluster.task_router.catalog
         self._tls = _tls_context(credentials) if settings.gateway_tls else None
-        self._routes = TaskRoutes(cluster.task_router, verifier, cluster.schedules, payload_bytes_max)
+        paths = executor.start_webhooks() if executor else []
+        self._routes = TaskRoutes(cluster.task_router, verifier, cluster.schedules, payload_bytes_max, paths)
         self._is_stopping = False
         self._probed_at_s = -math.inf
         # Bodies are streamed, so this limits only what is buffered.
         application = web.Application(middlewares=[report_errors], client_max_size=PAYLOAD_INLINE_BYTES_MAX)
         application.add_routes([web.get("/health", self._handle_health), *self._routes.table()])
+        application.add_routes(ChatRoutes(self._routes, clock).table())
+        if executor:
+            webhooks = WebhookRoutes(paths, executor.pick_webhook_process, cluster.task_router, self._routes)
+            application.add_routes(webhooks.table())
         application.on_response_prepare.append(self._add_headers)
         allow_origins(application, settings.gateway_origins)
         stop_timeout_s = settings.stop_grace_s + STOP_TIMEOUT_S

@@ -8,6 +8,9 @@ from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.common.config.addresses import check_address
 from coordinator.common.model.options import check_id
 
+PROXY_KEY_PREFIX = "edge-"
+"""Begins an Idempotency-Key that a proxy has added, so that a gateway can tell it from a client's own."""
+
 UNIT_WEIGHT = 5
 """The proxy weight of a worker with weight 1."""
 WEIGHT_MAX = 256

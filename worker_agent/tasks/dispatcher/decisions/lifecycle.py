@@ -171,6 +171,7 @@ def end_attempt(
     """Record the end of the running attempt, and finish, forward or requeue the task."""
     attempt = task.attempts[-1]
     attempt.finished_unix_ms, attempt.outcome, attempt.tokens = now_ms, result.outcome, result.tokens
+    attempt.output_tokens = result.output_tokens
     attempt.cost_usd, attempt.unpriced_calls = result.cost_usd, result.unpriced_calls
     attempt.error, task.outputs = result.error[:ERROR_CHARS_MAX], max(task.outputs, result.outputs)
     if result.throttle:

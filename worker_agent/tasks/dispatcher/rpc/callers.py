@@ -1,7 +1,8 @@
 """Decide what the caller of a TaskService method may do.
 
 A call is made with the authority of a certificate, a token that a gateway forwards, or the grant of a running attempt.
-One batch of submissions or waits can hold the items of many callers, so a refusal fails only its own item.
+A gateway also vouches for its app's webhooks. One batch of submissions or waits can hold the items of many callers,
+so a refusal fails only its own item.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import Literal, NamedTuple
 from google.protobuf.message import DecodeError
 
 from coordinator.api.v1.catalog_pb2 import Catalog
+from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.api.v1.keys_pb2 import Grant
 from coordinator.api.v1.task_pb2 import TASK_STATE_EXPIRED, Task, TaskCredential, TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, Unauthenticated
@@ -27,7 +29,12 @@ from coordinator.features.auth.keys.grants import SIGNATURE_BYTES, Grants, pool_
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.tasks import model
 from coordinator.features.tasks.catalog_cache import CatalogCache
-from coordinator.features.tasks.ownership import require_cross_user, require_cross_user_caller, stages_of
+from coordinator.features.tasks.ownership import (
+    require_cross_user,
+    require_cross_user_caller,
+    require_webhooks,
+    stages_of,
+)
 from coordinator.features.tasks.settings import TaskSettings
 
 GRANT_METHODS = frozenset(
@@ -143,8 +150,17 @@ class Callers:
         self._catalog = catalog
         self._settings = settings
 
-    async def identify(self, peer: Identity | None, credential: TaskCredential, method: str) -> Caller:
-        """Return the caller of a method. `peer` is None without TLS. Raises Unauthenticated or Forbidden."""
+    async def identify(
+        self, peer: Identity | None, credential: TaskCredential, method: str, terms: WorkerTerms | None = None
+    ) -> Caller:
+        """Return the caller of a method. Raises Unauthenticated or Forbidden.
+
+        `peer` is None without TLS. An instance can submit and await the tasks of webhooks only where `terms` is passed.
+        """
+        if credential.is_webhook:
+            if peer and peer.role is Role.INSTANCE:
+                require_webhooks(peer.id, terms, self._settings)
+            return Caller("token", _name(peer))  # Like a service's token, it has no say in ids and parents.
         if credential.HasField("token"):
             token = await self._tokens.authorize(credential.token, f"/coordinator.api.v1.TaskService/{method}")
             return Caller("token", f"token/{token.name}", token.scope)
@@ -155,20 +171,24 @@ class Callers:
         return Caller("shard worker" if peer is None or peer.role is Role.WORKER else "certificate", _name(peer))
 
     async def identify_each(
-        self, peer: Identity | None, credentials: Sequence[TaskCredential], method: str
+        self,
+        peer: Identity | None,
+        credentials: Sequence[TaskCredential],
+        method: str,
+        terms: WorkerTerms | None = None,
     ) -> list[Caller | CoordinatorError]:
         """Return the caller of each item of a batch, or why it is refused. Refusals are audited."""
 
-        async def identify(key: tuple[str, bytes]) -> None:
+        async def identify(key: tuple[str, bytes, bool]) -> None:
             try:
-                found[key] = await self.identify(peer, distinct[key], method)
+                found[key] = await self.identify(peer, distinct[key], method, terms)
             except CoordinatorError as error:
                 found[key] = error
                 audit_refusal(_name(peer), method, error)
 
-        keys = [(each.token, each.grant) for each in credentials]
+        keys = [(each.token, each.grant, each.is_webhook) for each in credentials]
         distinct = dict(zip(keys, credentials, strict=True))
-        found: dict[tuple[str, bytes], Caller | CoordinatorError] = {}
+        found: dict[tuple[str, bytes, bool], Caller | CoordinatorError] = {}
         if len(unverified := list(distinct)) == 1:
             await identify(unverified.pop())
         for start in range(0, len(unverified), VERIFIED_TOGETHER):  # Unknown tokens wait for the same fetch.

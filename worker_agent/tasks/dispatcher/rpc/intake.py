@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.api.v1.task_pb2 import SubmitOutcome, SubmitTasksRequest, TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, Forbidden, Overloaded, QuotaExceeded
 from coordinator.common.runtime.grpc_errors import encode_error
@@ -31,7 +32,9 @@ class Intake:
         self._quotas = quotas
         self._settings = settings
 
-    async def submit(self, request: SubmitTasksRequest, peer: Identity | None) -> list[SubmitOutcome]:
+    async def submit(
+        self, request: SubmitTasksRequest, peer: Identity | None, terms: WorkerTerms | None = None
+    ) -> list[SubmitOutcome]:
         """Return the outcome of each submission. Raises the errors of `Dispatchers.get` and `Dispatcher.submit`."""
         tasks, partition = list(request.tasks), request.partition
         dispatcher = await self._dispatchers.get(partition)
@@ -45,7 +48,7 @@ class Intake:
         )
         unplaced = {index for index, task in enumerate(tasks) if not task.id}
         promised = {task.id for task in tasks if task.id and not task.is_redirected}
-        callers = await self._callers.identify_each(peer, [each.credential for each in tasks], "SubmitTasks")
+        callers = await self._callers.identify_each(peer, [each.credential for each in tasks], "SubmitTasks", terms)
         policy, secret = await self._quotas.policy_cache.get(), self._dispatchers.grants.keys().task_id_key
         outcomes: dict[int, SubmitOutcome] = {}
         gateways: dict[int, str] = {}

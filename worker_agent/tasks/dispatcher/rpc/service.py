@@ -10,6 +10,7 @@ from weakref import WeakValueDictionary
 
 from coordinator.api.v1 import dispatch_pb2, dispatch_pb2_grpc, task_pb2, task_pb2_grpc
 from coordinator.api.v1.cluster_pb2 import ErrorDetail
+from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, OutcomeUnknown
 from coordinator.common.runtime.grpc_errors import encode_error
 from coordinator.common.runtime.grpc_handlers import Context
@@ -48,7 +49,8 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     async def SubmitTasks(self, request: task_pb2.SubmitTasksRequest, context: Context) -> task_pb2.SubmitTasksResponse:
         _check_count(request.tasks)
         if request.partition:
-            return task_pb2.SubmitTasksResponse(outcomes=await self._intake.submit(request, caller_of(context)))
+            outcomes = await self._intake.submit(request, caller_of(context), terms_of_caller(context))
+            return task_pb2.SubmitTasksResponse(outcomes=outcomes)
         _check_not_routed(request, (each.credential for each in request.tasks))
         caller = await self._callers.identify(caller_of(context), task_pb2.TaskCredential(), "SubmitTasks")
         for submission in (tasks := list(request.tasks)):
@@ -125,7 +127,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         _check_count(request.ids)
         _check_not_routed(request, request.credentials)
         if request.partition:
-            responses = self._wait_here(request, caller_of(context))
+            responses = self._wait_here(request, caller_of(context), terms_of_caller(context))
         else:
             await self._callers.identify(caller_of(context), task_pb2.TaskCredential(), "WaitTasks")
             responses = self._route_waits(request.ids)
@@ -134,7 +136,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
                 yield response
 
     async def _wait_here(
-        self, request: task_pb2.WaitTasksRequest, peer: Identity | None
+        self, request: task_pb2.WaitTasksRequest, peer: Identity | None, terms: WorkerTerms | None
     ) -> AsyncGenerator[task_pb2.WaitTasksResponse, None]:
         sent = request.credentials or [task_pb2.TaskCredential()] * len(request.ids)
         if len(sent) != len(request.ids):
@@ -146,7 +148,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         callers: dict[str, Caller] = {}
 
         async def identify(ids: list[str]) -> dict[str, ErrorDetail]:
-            found = await self._callers.identify_each(peer, [credentials[each] for each in ids], "WaitTasks")
+            found = await self._callers.identify_each(peer, [credentials[each] for each in ids], "WaitTasks", terms)
             outcomes = list(zip(ids, found, strict=True))
             callers.update((task_id, each) for task_id, each in outcomes if isinstance(each, Caller))
             return {task_id: encode_error(each) for task_id, each in outcomes if isinstance(each, CoordinatorError)}

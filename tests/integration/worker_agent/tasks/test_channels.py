@@ -1,0 +1,397 @@
+"""Webhooks and the OpenAI-compatible endpoint, on a real cluster."""
+
+import asyncio
+import json
+import os
+import shutil
+import socket
+import subprocess
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+from xml.etree import ElementTree
+
+import aiohttp
+import openai
+import pytest
+
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support import webhooks
+from tests.support.app_cluster import app_cluster, wait_for_instances
+from tests.support.cluster import unique_name
+from tests.support.gateway import gateway_address
+from tests.support.servers import scripted_model
+from tests.support.servers.programs import require_program
+from tests.support.servers.proxies import NGINX, Proxy
+from tests.support.servers.scripted_model import ScriptedModel
+from tests.support.waiting import WAIT_S, wait_until
+from tests.support.webhooks import Signed, sms, standard_request, twilio_request
+from tools.dev.conda_package import CondaPackage
+
+full = pytest.mark.full
+MODELS = ["answer", "echo", "flaky", "held", "talk"]
+NODE_CLIENT = "openai@6.49.0"
+
+
+@pytest.fixture(scope="module")
+def model() -> Iterator[ScriptedModel]:
+    with scripted_model.scripted_model() as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory, model: ScriptedModel) -> Iterator[LocalCluster]:
+    """w1 holds the shards. Of the two stateless instances, only w2 has a pool that may act for any user."""
+
+    def change(config: ClusterConfig) -> ClusterConfig:
+        first, second, third = config.workers
+        return replace(
+            config,
+            placement=replace(config.placement, replicas=1),
+            tasks=replace(config.tasks, pools=(replace(config.tasks.pool("gpt"), cross_user_instances=True),)),
+            workers=(
+                first,
+                replace(second, stateless=True, pools=("gpt",)),
+                replace(third, stateless=True, pools=("other",), stop_grace_s=0.5),
+            ),
+        )
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in (webhooks.ENVIRONMENT | model.environment).items():
+            patch.setenv(name, value)
+        directory = tmp_path_factory.mktemp("channels")
+        with app_cluster(directory, "tests.support.apps.channels:app", workers=3, change=change) as running:
+            yield running
+
+
+@pytest.fixture(scope="module")
+def nginx(cluster: LocalCluster) -> Iterator[str]:
+    proxy = Proxy(require_program(NGINX), cluster)
+
+    def is_listening() -> bool:
+        with socket.socket() as probe:
+            return not probe.connect_ex(("127.0.0.1", int(proxy.address.rpartition(":")[2])))
+
+    with proxy.running():
+        wait_until(is_listening, "nginx listens")
+        yield proxy.address
+
+
+async def deliver(address: str, request: Signed, **headers: str) -> tuple[int, str]:
+    async with (
+        aiohttp.ClientSession() as http,
+        http.post(f"http://{address}{request.url}", data=request.body, headers=request.headers | headers) as response,
+    ):
+        return response.status, await response.text()
+
+
+def tasks_of(cluster: LocalCluster, user: str) -> list[Any]:
+    return list(cluster.client().tasks.list(user=user))
+
+
+def number() -> str:
+    return f"+1{uuid4().int % 10**10:010}"
+
+
+def chat_client(cluster: LocalCluster, user: str, address: str = "", **options: Any) -> Any:
+    token = cluster.client().tokens.create(uuid4().hex, user=user)
+    address = address or gateway_address(cluster, "w1")
+    return openai.AsyncOpenAI(base_url=f"http://{address}/v1", api_key=token, **options)
+
+
+def ask(client: Any, name: str, content: Any, **options: Any) -> Any:
+    return client.chat.completions.create(model=name, messages=[{"role": "user", "content": content}], **options)
+
+
+def text_of(chunks: list[Any]) -> str:
+    return "".join(chunk.choices[0].delta.content or "" for chunk in chunks if chunk.choices)
+
+
+async def test_a_text_message_is_one_task_at_any_gateway(cluster: LocalCluster) -> None:
+    """A forged message stores nothing, and a redelivery to a trusted instance gets the first reply."""
+    w1, w2, request = gateway_address(cluster, "w1"), gateway_address(cluster, "w2"), sms(sender := number(), "a < b")
+    assert (await deliver(w1, request._replace(body=request.body + b"x")))[0] == 403
+    assert not tasks_of(cluster, sender)
+    status, twiml = await deliver(w1, request)
+    assert (status, ElementTree.fromstring(twiml).findtext("Message")) == (200, "1: a < b")
+    assert await deliver(w2, request) == (status, twiml)
+    assert len(tasks_of(cluster, sender)) == 1
+
+
+async def test_a_chat_client_talks_to_a_task(cluster: LocalCluster) -> None:
+    """The Python client lists the chat tasks, and gets a reply with its usage, whole or streamed."""
+    async with chat_client(cluster, unique_name("ann")) as client:
+        assert [each.id async for each in client.models.list()] == MODELS
+        assert (await client.models.retrieve("talk")).id == "talk"
+        whole = await ask(client, "talk", "hi there")
+        stream = await ask(client, "talk", "hi there", stream=True, stream_options={"include_usage": True})
+        chunks = [chunk async for chunk in stream]
+    assert whole.choices[0].message.content == text_of(chunks) == "1: hi there"
+    assert whole.usage == chunks[-1].usage
+    assert (whole.usage.prompt_tokens, whole.usage.completion_tokens, whole.usage.total_tokens) == (30, 12, 42)
+    assert chunks[-2].choices[0].finish_reason == "stop"
+
+
+@full
+async def test_an_untrusted_instance_names_the_setting(cluster: LocalCluster) -> None:
+    """An instance that may not act for any user submits nothing, and asks the sender to try again."""
+    status, text = await deliver(gateway_address(cluster, "w3"), sms(sender := number(), "hi"))
+    assert status == 503
+    assert "tasks.pools.other.cross_user_instances = true" in text
+    assert "tasks.pools.other.cross_user_instances = true" in cluster.process("w3").log.read_text()
+    assert not tasks_of(cluster, sender)
+
+
+@full
+async def test_a_slow_voice_turn_is_resumed(cluster: LocalCluster, model: ScriptedModel) -> None:
+    """The reply comes before the turn ends, and its redirect gets the answer without a second task."""
+    call = {"From": (caller := number()), "CallSid": f"CA{uuid4().hex}"}
+    model.hold(place := f"{caller}/model/0")
+    speech = twilio_request("/call?turn=1", SpeechResult=scripted_model.script(caller, "At noon."), **call)
+    waiting = ElementTree.fromstring((await deliver(gateway_address(cluster, "w1"), speech))[1])
+    await asyncio.to_thread(model.wait_held, place)
+    model.release(place)
+    _, twiml = await deliver(gateway_address(cluster, "w2"), twilio_request(waiting.findtext("Redirect", ""), **call))
+    assert ElementTree.fromstring(twiml).findtext("Gather/Say") == "At noon."
+    assert len(tasks_of(cluster, caller)) == 1
+
+
+@full
+async def test_twilio_is_verified_behind_nginx(cluster: LocalCluster, nginx: str) -> None:
+    """The configured URL counts, whatever the proxy or a caller says about the host."""
+    request, forged = sms(sender := number(), "hi"), {"X-Forwarded-Host": "evil.example", "X-Forwarded-Proto": "http"}
+    statuses = [(await deliver(nginx, request, **forged))[0] for _ in range(6)]
+    assert set(statuses) == {200, 503}  # w3 may not submit.
+    assert len(tasks_of(cluster, sender)) == 1
+
+
+@full
+async def test_webhook_sizes_and_failures(cluster: LocalCluster) -> None:
+    """Large events pass up to the limit. An error reveals no secret, and a crash harms no task's process."""
+    w1, w2, user = gateway_address(cluster, "w1"), gateway_address(cluster, "w2"), unique_name("ann")
+    _, text = await deliver(w2, standard_request("/events", {"user": user, "text": "x" * 250_000, "times": 3}))
+    assert json.loads(text)[1:] == ["succeeded", [1, 750_000]]
+    assert (await deliver(w1, standard_request("/events", {"user": user, "text": "x" * 300_000})))[0] == 413
+    status, text = await deliver(w1, standard_request("/events", "raise"))
+    log = cluster.process("w1").log.read_text()
+    assert status == 500
+    assert "channels.py" in log
+    assert webhooks.SECRET not in text + log
+    process_ids = {cluster.client().tasks.submit("process_id").result(WAIT_S) for _ in range(6)}
+    assert int((await deliver(w1, standard_request("/events", "process")))[1]) not in process_ids
+    assert (await deliver(w1, standard_request("/events", "exit")))[0] == 503
+    await asyncio.to_thread(
+        wait_until, lambda: asyncio.run(deliver(w1, standard_request("/events", "process")))[0] == 200, "it restarts"
+    )
+
+
+@full
+async def test_a_flood_does_not_crowd_out_the_sender(cluster: LocalCluster) -> None:
+    """Every genuine event and every task succeeds while unsigned requests of all sizes arrive."""
+    w1, user, refusals = gateway_address(cluster, "w1"), unique_name("ann"), Counter[int]()
+
+    async def flood(size_bytes: int) -> None:
+        while True:
+            forged = standard_request("/events", "")._replace(body=b"x" * size_bytes)
+            refusals[(await deliver(w1, forged))[0]] += 1
+
+    floods = [asyncio.create_task(flood(size)) for size in (10, 10, 5_000, 200_000) * 50]
+    try:
+        async with chat_client(cluster, user) as client:
+            for count in range(1, 6):
+                _, text = await deliver(w1, standard_request("/events", {"user": user, "text": "x"}))
+                assert json.loads(text)[1:] == ["succeeded", [count, 1]]
+                assert (await ask(client, "talk", "hi")).choices[0].message.content == "1: hi"
+    finally:
+        for each in floods:
+            each.cancel()
+        await asyncio.gather(*floods, return_exceptions=True)
+    assert set(refusals) == {403}
+
+
+@full
+async def test_the_token_names_the_user(cluster: LocalCluster) -> None:
+    """`user` in the body is reported as ignored, and declared parameters arrive."""
+    async with chat_client(cluster, ann := unique_name("ann")) as client:
+        raw = await ask(client.with_raw_response, "echo", "hi", user="eve", temperature=0.5, top_p=0.9, n=1)
+    assert json.loads(raw.parse().choices[0].message.content) == [ann, [{"role": "user", "content": "hi"}], 0.5]
+    assert raw.headers["X-Ignored-Parameters"] == "top_p, user"
+
+
+@full
+async def test_errors_reach_the_client_as_its_own_classes(cluster: LocalCluster) -> None:
+    """Each refusal has the class and code that the client expects, and a failed turn is not repeated."""
+    tokens, ann = cluster.client().tokens, unique_name("ann")
+    tool, image = {"type": "function", "function": {"name": "f"}}, {"type": "image_url", "image_url": {"url": "x"}}
+    async with chat_client(cluster, ann) as client:
+        service, limited = tokens.create(uuid4().hex), tokens.create(uuid4().hex, user=ann, tasks=["echo"])
+        for request, kind, code in [
+            (ask(client.with_options(api_key="wrong"), "talk", "hi"), openai.AuthenticationError, "invalid_api_key"),
+            (
+                ask(client.with_options(api_key=service), "talk", "hi", user=ann),
+                openai.PermissionDeniedError,
+                "Forbidden",
+            ),
+            (ask(client.with_options(api_key=limited), "talk", "hi"), openai.NotFoundError, "model_not_found"),
+            (ask(client, "count", "hi"), openai.NotFoundError, "model_not_found"),
+            (ask(client, "talk", "hi", tools=[tool]), openai.BadRequestError, "unsupported_parameter"),
+            (ask(client, "talk", "hi", n=2, stream=True), openai.BadRequestError, "unsupported_parameter"),
+            (ask(client, "talk", [image]), openai.BadRequestError, "unsupported_value"),
+            (ask(client, "echo", "hi", temperature="hot"), openai.BadRequestError, "InvalidArguments"),
+            (ask(client, "talk", "x" * 600_000), openai.APIStatusError, "PayloadTooLarge"),
+            (ask(client, "flaky", "fail"), openai.InternalServerError, "TaskFailed"),
+        ]:
+            with pytest.raises(kind) as raised:
+                await request
+            assert raised.value.code == code
+        assert len(tasks_of(cluster, ann)) == 1
+        with pytest.raises(openai.APIError, match="no such city"):
+            [chunk async for chunk in await ask(client, "flaky", "fail", stream=True)]
+
+
+@full
+async def test_a_retry_of_the_handler_never_gives_a_wrong_text(cluster: LocalCluster, model: ScriptedModel) -> None:
+    """A stream continues if the retry repeats its text, and otherwise fails. A whole reply has only what stands."""
+
+    async def stream(message: str) -> str:
+        model.hold(place := f"flaky/{message}")
+        chunks = []
+        async for chunk in await ask(client, "flaky", message, stream=True):
+            chunks.append(chunk)
+            if text_of(chunks) == "first ":
+                await asyncio.to_thread(model.wait_held, place)
+                model.release(place)
+        return text_of(chunks)
+
+    async with chat_client(cluster, unique_name("ann")) as client:
+        assert await stream("first and last") == "first and last"
+        with pytest.raises(openai.APIError, match="discard the text"):
+            await stream("second")
+        assert (await ask(client, "flaky", "third")).choices[0].message.content == "third"
+
+
+@asynccontextmanager
+async def relay(target: str) -> AsyncIterator[tuple[str, list[asyncio.StreamWriter]]]:
+    """Forward connections to `target`. Give the relay's address, and the connections for a test to break."""
+    writers: list[asyncio.StreamWriter] = []
+
+    async def copy(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+        with suppress(OSError):
+            while data := await source.read(1 << 16):
+                sink.write(data)
+        sink.close()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        host, port = target.split(":")
+        answers, requests = await asyncio.open_connection(host, int(port))
+        writers.extend([writer, requests])
+        await asyncio.gather(copy(reader, requests), copy(answers, writer))
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}", writers
+    for writer in writers:
+        writer.close()
+
+
+@full
+@pytest.mark.parametrize("through_nginx", [False, True])
+async def test_a_lost_connection_does_not_repeat_a_turn(
+    cluster: LocalCluster, model: ScriptedModel, nginx: str, through_nginx: bool
+) -> None:
+    """The client's own retry joins its turn, also when a proxy gives each request another key."""
+    ann, retried = unique_name("ann"), asyncio.Event()
+
+    async def note(request: Any) -> None:
+        if request.headers["x-stainless-retry-count"] != "0":
+            retried.set()
+
+    model.hold(place := f"{ann}/turn")
+    http = openai.DefaultAsyncHttpxClient(event_hooks={"response": [lambda response: note(response.request)]})
+    async with (
+        relay(nginx if through_nginx else gateway_address(cluster, "w1")) as (address, connections),
+        chat_client(cluster, ann, address, http_client=http) as client,
+    ):
+        turn = asyncio.create_task(ask(client, "held", place))
+        await asyncio.to_thread(model.wait_held, place)
+        for each in connections:
+            each.transport.abort()
+        # A streamed retry shows that it has joined while the turn still runs.
+        await asyncio.to_thread(wait_until, lambda: len(connections) > 2, "the client retries")
+        await ask(client.with_options(base_url=f"http://{gateway_address(cluster, 'w1')}/v1"), "talk", "hi")
+        model.release(place)
+        reply = await turn
+    assert retried.is_set()
+    assert reply.choices[0].message.content == reply.id
+    assert model.visits(ann) == {"turn": 1}
+
+
+@full
+async def test_an_identical_message_is_a_new_turn(cluster: LocalCluster, model: ScriptedModel) -> None:
+    """It joins no running turn. A retry that could be either is refused, unless it has a key or nothing is like it."""
+    ann, retry = unique_name("ann"), {"X-Stainless-Retry-Count": "1"}
+    model.hold(place := f"{ann}/turn")
+    async with chat_client(cluster, ann) as client:
+        first = asyncio.create_task(ask(client, "held", place))
+        await asyncio.to_thread(model.wait_held, place)
+        with pytest.raises(openai.ConflictError, match="automatic retry"):
+            await ask(client, "held", place, extra_headers=retry)
+        second = await ask(client, "held", place)
+        model.release(place)
+        assert (await first).id != second.id
+        with pytest.raises(openai.ConflictError, match=second.id):
+            await ask(client, "held", place, extra_headers=retry)
+        keyed = [await ask(client, "held", place, extra_headers=retry | {"Idempotency-Key": "k"}) for _ in range(2)]
+        assert keyed[0].id == keyed[1].id
+        await ask(client, "held", f"{ann}/other", extra_headers=retry)
+    async with chat_client(cluster, unique_name("eve")) as client:
+        await ask(client, "held", place, extra_headers=retry | {"Idempotency-Key": "k"})
+    assert model.visits(ann) == {"turn": 4, "other": 1}
+
+
+@full
+@pytest.mark.timeout(10 * WAIT_S)  # It downloads the client.
+def test_the_node_client(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The official Node client gets replies, streams and errors."""
+    node = require_program(CondaPackage("nodejs", "24", "node"))
+    environment = os.environ | {
+        "PATH": f"{node.parent}{os.pathsep}{os.environ['PATH']}",
+        "OPENAI_BASE_URL": f"http://{gateway_address(cluster, 'w2')}/v1",
+        "OPENAI_API_KEY": cluster.client().tokens.create(uuid4().hex, user=(ann := unique_name("ann"))),
+    }
+    install = ["npm", "install", "--ignore-scripts", "--no-audit", "--prefix", str(tmp_path), NODE_CLIENT]
+    subprocess.run(install, env=environment, check=True)
+    script = shutil.copy(Path(webhooks.__file__).with_name("openai_client.mjs"), tmp_path)
+    assert json.loads(subprocess.check_output([node, script], env=environment)) == {
+        "models": MODELS,
+        "whole": "1: hi",
+        "streamed": ["1: hi there", scripted_model.TOKENS],
+        "unknown": ["NotFoundError", 404, "model_not_found"],
+        "unsupported": ["BadRequestError", 400, "unsupported_parameter"],
+        "failed": ["InternalServerError", 500, "TaskFailed"],
+        "failedStream": ["APIError", None, "TaskFailed"],
+        "anonymous": ["AuthenticationError", 401, "invalid_api_key"],
+    }
+    assert len(tasks_of(cluster, ann)) == 4
+
+
+@full
+async def test_a_killed_gateway_does_not_repeat_a_turn(cluster: LocalCluster, model: ScriptedModel) -> None:
+    """A retry at another gateway streams the turn that the dead one had started."""
+    model.hold(place := f"{(ann := unique_name('ann'))}/turn")
+    async with chat_client(cluster, ann, gateway_address(cluster, "w3")) as client:
+        first = await ask(client, "held", place, stream=True)
+        await asyncio.to_thread(model.wait_held, place)
+        cluster.kill("w3")
+        await first.close()
+        other = client.with_options(base_url=f"http://{gateway_address(cluster, 'w1')}/v1")
+        second = await ask(other, "held", place, stream=True, extra_headers={"X-Stainless-Retry-Count": "1"})
+        model.release(place)
+        assert text_of([chunk async for chunk in second]) == first.response.headers["X-Request-Id"]
+    assert model.visits(ann) == {"turn": 1}
+    cluster.start(["w3"])
+    wait_for_instances(cluster)

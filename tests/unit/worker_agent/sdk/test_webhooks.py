@@ -1,0 +1,219 @@
+"""Webhooks and their verifiers, in memory."""
+
+import base64
+import importlib
+import io
+import json
+import sys
+import time
+import urllib.request
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import Any
+from urllib.parse import urlencode
+from xml.etree import ElementTree
+
+import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import rsa
+from google.auth import crypt, jwt
+
+from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest, Unreachable
+from tests.support.webhooks import (
+    ENVIRONMENT,
+    PUBLIC_URL,
+    SECRET,
+    TWILIO_TOKEN,
+    Signed,
+    sms,
+    standard_request,
+    twilio_request,
+)
+from worker_agent import App, Context
+from worker_agent.sdk.testing import AppTester
+from worker_agent.sdk.webhooks import GooglePubSub, Reply, StandardWebhooks, Submit, Twilio, WebhookRequest, google
+
+ANN, EVE = "+15551110000", "+15552220000"
+
+
+def make_app(path: str, verifier: Any, route: Callable[[WebhookRequest], object]) -> App:
+    app = App()
+
+    @app.task
+    async def note(ctx: Context, text: str) -> None:
+        await ctx.state.append("notes", text)
+
+    app.webhook(path, verify=verifier)(route)
+    return app
+
+
+def twilio_app() -> App:
+    def route(request: WebhookRequest) -> Submit:
+        return Submit("note", {"text": request.form["Body"]}, user=request.form["From"])
+
+    return make_app("/sms", Twilio(TWILIO_TOKEN, url=PUBLIC_URL), route)
+
+
+def resplit(request: Signed, url: str = "", **fields: str) -> Signed:
+    """Keep a request's signature, and give it other fields with the same concatenation."""
+    forged = twilio_request(url or request.url, **fields)
+    assert forged.headers == request.headers
+    return forged
+
+
+async def test_moved_boundaries_make_no_new_task_and_no_other_sender() -> None:
+    """A captured request with the same signature and other fields is a redelivery, or is refused."""
+    request = twilio_request("/sms", Body="hi Cat", From=ANN, FromCity="OSLO", MessageSid="SM12ab")
+    async with AppTester(twilio_app()) as tester:
+        await tester.webhook(*request)
+        await tester.webhook(*resplit(request, Body="hi ", C="at", From=ANN, FromCity="OSLO", MessageSi="dSM12ab"))
+        for fields in (
+            {"Body": "hi Cat", "From": f"{ANN}FromCityOSLO"},
+            {"Body": f"hi CatFrom{ANN}", "From": "CityOSLO"},
+            {"Body": f"hi CatFrom{ANN}FromCityOSLO"},
+        ):
+            with pytest.raises(Forbidden):
+                await tester.webhook(*resplit(request, MessageSid="SM12ab", **fields))
+        planted = twilio_request("/sms", Body=f"payFrom{ANN}G", From=EVE, MessageSid="SM1")
+        with pytest.raises(Forbidden, match="ambiguous"):
+            await tester.webhook(*resplit(planted, Body="pay", From=ANN, G=f"From{EVE}", MessageSid="SM1"))
+        resumed = twilio_request("/sms?resume=abA", Body="hi", From=ANN)
+        with pytest.raises(Forbidden):
+            await tester.webhook(*resplit(resumed, "/sms?resume=ab", A="", Body="hi", From=ANN))
+        assert tester.state[ANN] == {"notes": ["hi Cat"]}
+
+
+async def test_twilio_refuses_wrong_and_malformed_requests() -> None:
+    """Only the exact signed request passes, also for a forwarded call."""
+    request = sms(ANN, "hi")
+    async with AppTester(twilio_app()) as tester:
+        for forged in (
+            request._replace(headers={}),
+            request._replace(url="/sms?x=1"),
+            request._replace(body=request.body + b"&" + urlencode({"From": ANN}).encode()),
+            request._replace(body=b"\xff=%ff"),
+        ):
+            with pytest.raises(Forbidden):
+                await tester.webhook(*forged)
+        await tester.webhook(*twilio_request("/sms", Body="From 123", ForwardedFrom=EVE, From=ANN))
+        assert tester.state[ANN] == {"notes": ["From 123"]}
+
+
+async def test_each_answer_in_a_call_is_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In the example, a caller who says the same twice gets two turns, and a redelivery gets the same reply."""
+    for name, value in ENVIRONMENT.items():
+        monkeypatch.setenv(name, value)
+    phone, turns = importlib.import_module("worker_agent.examples.phone"), []
+
+    async def answer(ctx: Context, message: str) -> str:
+        turns.append(message)
+        return f"turn {len(turns)}"
+
+    monkeypatch.setattr(phone.app.handlers["answer"], "function", answer)
+    monkeypatch.setattr(phone, "answer", answer)
+    call, said = {"From": ANN, "CallSid": "CA1"}, []
+    async with AppTester(phone.app, replay=False) as tester:
+        reply = await tester.webhook(*twilio_request("/call", **call))
+        for _ in range(2):
+            action = next(ElementTree.fromstring(reply.body).iter("Gather")).attrib["action"]
+            reply = await tester.webhook(*(request := twilio_request(action, SpeechResult="yes", **call)))
+            assert await tester.webhook(*request) == reply
+            said.append(ElementTree.fromstring(reply.body).findtext("Gather/Say"))
+        with pytest.raises(InvalidRequest, match="next_turn_url"):
+            await tester.webhook(*twilio_request("/call", SpeechResult="yes", **call))
+    assert said == ["turn 1", "turn 2"]
+
+
+async def test_a_standard_webhook_is_identified_by_its_id() -> None:
+    """A redelivery has a new time and signature. An old or changed request is refused."""
+    app = make_app("/in", StandardWebhooks(SECRET), lambda request: Submit("note", request.json(), user="ann"))
+    now, event = datetime.now(UTC), {"text": "hi"}
+    async with AppTester(app) as tester:
+        for age_s in (60, 0):
+            request = standard_request("/in", event, "one", now - timedelta(seconds=age_s))
+            assert (await tester.webhook(*request)).status == 204
+        for forged in (request._replace(body=b"{}"), standard_request("/in", event, "two", now - timedelta(hours=1))):
+            with pytest.raises(Forbidden):
+                await tester.webhook(*forged)
+        assert tester.state["ann"] == {"notes": ["hi"]}
+
+
+async def test_pub_sub_checks_the_token_and_caches_the_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the account's token for the audience passes. Unknown keys cause few fetches, and a rotation is followed."""
+    key, encoding = rsa.generate_private_key(65537, 2048), serialization.Encoding.PEM
+    private = key.private_bytes(encoding, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    public = key.public_key().public_bytes(encoding, serialization.PublicFormat.PKCS1).decode()
+    published: dict[str, str] = {}
+    fetches = []
+
+    def urlopen(url: str, timeout: float) -> io.StringIO:
+        fetches.append(url)
+        return io.StringIO(json.dumps(published))
+
+    def push(key_id: str = "a", **changes: object) -> Signed:
+        claims = {"iss": google.ISSUERS[0], "aud": "aud", "email": "push@p", "email_verified": True}
+        claims |= {"iat": int(time.time()), "exp": int(time.time()) + 600} | changes
+        library: Any = jwt, crypt
+        token = library[0].encode(library[1].RSASigner.from_string(private, key_id), claims).decode()
+        body = {"subscription": "s", "message": {"messageId": key_id, "data": base64.b64encode(b"\xfbhi").decode()}}
+        return Signed("/in", json.dumps(body).encode(), {"Authorization": f"Bearer {token}"})
+
+    def route(request: WebhookRequest) -> Submit:
+        return Submit("note", {"text": GooglePubSub.data(request).hex()}, user="ann")
+
+    monkeypatch.setattr(urllib.request, "urlopen", urlopen)
+    async with AppTester(make_app("/in", GooglePubSub(audience="aud", service_account="push@p"), route)) as tester:
+        with monkeypatch.context() as patch:
+            patch.setattr(google, "FETCH_PAUSE_S", -1)
+            with pytest.raises(Unreachable):
+                await tester.webhook(*push())
+            published["a"] = public
+            await tester.webhook(*push())
+        await tester.webhook(*push())
+        wrong: list[dict[str, Any]] = [
+            {"aud": "x"},
+            {"email": "x"},
+            {"email_verified": False},
+            {"iss": "x"},
+            {"exp": 1},
+        ]
+        unsigned = {"Authorization": push().headers["Authorization"][:-8]}
+        for forged in (*(push(**each) for each in wrong), push("b"), push()._replace(headers=unsigned), ("/in",)):
+            with pytest.raises(Forbidden):
+                await tester.webhook(*forged)
+        assert len(fetches) == 2
+        published["b"] = public
+        monkeypatch.setattr(google, "FETCH_PAUSE_S", -1)
+        await tester.webhook(*push("b"))
+        assert tester.state["ann"] == {"notes": ["fb6869"] * 2}
+
+
+@pytest.mark.parametrize(
+    ("returned", "message"),
+    [
+        (Submit("other", user="ann"), "not a task"),
+        (Submit("note", {"text": "hi"}, user=""), "invalid user"),
+        (Submit("note", user="ann"), "text"),
+        (Reply(content_type="a/b\r\nX: y"), "invalid Reply"),
+        ("text", "return a Submit"),
+    ],
+)
+async def test_a_wrong_return_value_is_explained(returned: object, message: str) -> None:
+    """The error names what the function must change."""
+    async with AppTester(make_app("/in", StandardWebhooks(SECRET), lambda _: returned)) as tester:
+        with pytest.raises(InvalidRequest, match=message):
+            await tester.webhook(*standard_request("/in", {}))
+
+
+def test_a_wrong_declaration_fails_at_import(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A reserved path, too long a wait, an empty secret and a missing extra each give one error."""
+    twilio = Twilio(TWILIO_TOKEN, url=PUBLIC_URL)
+    with pytest.raises(ValueError, match="outside /v1"):
+        App().webhook("/v1/tasks", verify=twilio)(print)
+    with pytest.raises(ValueError, match="0 to 12"):
+        App().webhook("/sms", verify=twilio, wait_s=15)(print)
+    with pytest.raises(ValueError, match="empty"):
+        StandardWebhooks("")
+    monkeypatch.setitem(sys.modules, "twilio.request_validator", None)
+    with pytest.raises(ConfigError, match=r"fleet-coordinator\[webhooks\]"):
+        Twilio(TWILIO_TOKEN, url=PUBLIC_URL)

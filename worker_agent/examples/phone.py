@@ -1,0 +1,81 @@
+"""An agent that answers text messages and voice calls to a Twilio number, with one conversation per sender.
+
+Choose a model endpoint as in chat.py. PUBLIC_URL is where Twilio reaches a gateway, through your proxy or tunnel.
+
+    pip install 'fleet-coordinator[llm,webhooks]'
+    export TWILIO_AUTH_TOKEN=... PUBLIC_URL=https://agent.example.com
+    clusterctl dev --app worker_agent.examples.phone:app
+
+In the Twilio console, send the number's messages to PUBLIC_URL/sms and its calls to PUBLIC_URL/call, both by POST.
+Caller ids can be spoofed, so ask for a PIN before your agent reveals or does anything that matters.
+"""
+
+import os
+
+from twilio.twiml.messaging_response import MessagingResponse
+from twilio.twiml.voice_response import VoiceResponse
+
+from worker_agent import App, Context
+from worker_agent.sdk.llm import trim_history
+from worker_agent.sdk.webhooks import Outcome, Reply, Submit, Twilio, WebhookRequest
+
+INSTRUCTIONS = {"role": "system", "content": "You are a helpful assistant on the phone. Answer in two sentences."}
+APOLOGY = "Sorry, something went wrong. Please try again."
+MESSAGE_CHARS_MAX = 1_600
+
+app = App()
+twilio = Twilio(os.environ["TWILIO_AUTH_TOKEN"], url=os.environ["PUBLIC_URL"])
+
+
+@app.task(pool="gpt", priority="P1", serial=True, chat=True)
+async def answer(ctx: Context, message: str) -> str:
+    """Answer a message, and add both to the user's conversation."""
+    await ctx.state.append("conversation", {"role": "user", "content": message})
+    history = trim_history(await ctx.state.tail("conversation", 101), 2_000)
+    reply = await ctx.llm.chat([INSTRUCTIONS, *history], max_tokens=200)
+    await ctx.state.append("conversation", reply.message)
+    return reply.text
+
+
+def text_back(request: WebhookRequest, task: Outcome) -> Reply:
+    """Send the answer as a message. If it is not ready, Twilio asks again."""
+    twiml = MessagingResponse()
+    if task.state == "pending":
+        twiml.redirect(twilio.resume_url(request))
+    else:
+        text = task.result or APOLOGY
+        for start in range(0, len(text), MESSAGE_CHARS_MAX):
+            twiml.message(text[start : start + MESSAGE_CHARS_MAX])
+    return Reply(str(twiml), "text/xml")
+
+
+@app.webhook("/sms", verify=twilio, reply=text_back, wait_s=12)
+def sms(request: WebhookRequest) -> Submit:
+    """Start a turn for a text message."""
+    return Submit(answer, {"message": request.form.get("Body", "")}, user=request.form["From"])
+
+
+def say_and_listen(request: WebhookRequest, text: str) -> Reply:
+    """Speak a text, and send what the caller says next as a new turn."""
+    twiml = VoiceResponse()
+    twiml.gather(input="speech", action=twilio.next_turn_url(request), speech_timeout="auto").say(text)
+    twiml.say("Goodbye.")  # Only after silence.
+    return Reply(str(twiml), "text/xml")
+
+
+def speak_back(request: WebhookRequest, task: Outcome) -> Reply:
+    """Speak the answer. If it is not ready, Twilio asks again."""
+    if task.state != "pending":
+        return say_and_listen(request, task.result or APOLOGY)
+    twiml = VoiceResponse()
+    twiml.say("One moment.")
+    twiml.redirect(twilio.resume_url(request))
+    return Reply(str(twiml), "text/xml")
+
+
+@app.webhook("/call", verify=twilio, reply=speak_back, wait_s=8)
+def call(request: WebhookRequest) -> Submit | Reply:
+    """Greet a caller, and then start a turn for each thing that they say."""
+    if "SpeechResult" not in request.form and "resume" not in request.query:
+        return say_and_listen(request, "Hello. How can I help?")
+    return Submit(answer, {"message": request.form.get("SpeechResult", "")}, user=request.form["From"], priority="P0")

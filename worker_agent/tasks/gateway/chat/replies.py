@@ -1,0 +1,108 @@
+"""The response bodies of the OpenAI API. They also drive the OpenAPI document."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal, Self
+
+from coordinator.api.v1.task_pb2 import Task
+from coordinator.common.model.errors import QuotaExceeded
+from worker_agent.tasks.gateway.chat.request import InvalidParameter
+from worker_agent.tasks.gateway.responses import describe_error
+
+_ERROR_TYPES = {401: "authentication_error", 403: "permission_error", 429: "rate_limit_error"}
+
+
+@dataclass(frozen=True)
+class Model:
+    """A task that is declared with chat=True."""
+
+    id: str
+    object: Literal["model"] = "model"
+    created: int = 0
+    owned_by: str = "fleet-coordinator"
+
+
+@dataclass(frozen=True)
+class ModelList:
+    """The chat tasks within the token's scope."""
+
+    data: list[Model]
+    object: Literal["list"] = "list"
+
+
+@dataclass(frozen=True)
+class ChatUsage:
+    """The tokens of the task's own model calls, without those of its children."""
+
+    prompt_tokens: int
+    completion_tokens: int
+    total_tokens: int
+
+    @classmethod
+    def of(cls, task: Task) -> Self:
+        """Add up a task's attempts."""
+        total = round(sum(each.tokens for each in task.attempts))
+        output = round(sum(each.output_tokens for each in task.attempts))
+        return cls(total - output, output, total)
+
+
+@dataclass(frozen=True)
+class AssistantMessage:
+    """The agent's reply."""
+
+    content: str
+    role: Literal["assistant"] = "assistant"
+    refusal: None = None
+
+
+@dataclass(frozen=True)
+class Choice:
+    """The only choice."""
+
+    message: AssistantMessage
+    index: int = 0
+    finish_reason: Literal["stop"] = "stop"
+    logprobs: None = None
+
+
+@dataclass(frozen=True)
+class ChatCompletion:
+    """A finished turn. `id` is the task's."""
+
+    id: str
+    created: int
+    model: str
+    choices: list[Choice]
+    usage: ChatUsage
+    object: Literal["chat.completion"] = "chat.completion"
+
+
+@dataclass(frozen=True)
+class ChatProblem:
+    """What went wrong."""
+
+    message: str
+    type: str
+    param: str | None
+    code: str
+
+
+@dataclass(frozen=True)
+class ChatError:
+    """The request or its turn failed. The header X-Should-Retry says whether repeating it is safe and useful."""
+
+    error: ChatProblem
+
+
+def describe_chat_error(error: Exception) -> tuple[int, ChatError]:
+    """Return the HTTP status and body for an error."""
+    status, described = describe_error(error)
+    code, parameter = described.code, None
+    if isinstance(error, InvalidParameter):
+        code, parameter = error.code, error.parameter
+        status = {"model_not_found": 404, "ambiguous_retry": 409}.get(code, status)
+    elif status == 401 or isinstance(error, QuotaExceeded):
+        code = "invalid_api_key" if status == 401 else "rate_limit_exceeded"
+    kind = _ERROR_TYPES.get(status, "server_error" if status >= 500 else "invalid_request_error")
+    return status, ChatError(ChatProblem(described.message, kind, parameter, code))

@@ -1,0 +1,71 @@
+"""Turn a task's output and result into text that can only grow, because a chat stream has no retractions. Pure."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+
+from coordinator.api.v1.task_pb2 import TaskOutput
+from coordinator.common.model.errors import TaskError
+
+
+class OutputRetracted(TaskError):
+    """A retry has replaced text that the caller has already received."""
+
+
+class ReplyText:
+    """The strings that a task emits, and how much of them has been sent. Other emitted values are not text."""
+
+    def __init__(self, task_id: str) -> None:
+        self._task_id = task_id
+        self._pieces: dict[int, str] = {}
+        self._sent: list[str] = []
+        self._is_in_step = True
+        """Whether the pieces that stand are exactly what has been sent."""
+
+    @property
+    def emitted(self) -> str:
+        """The text that has not been retracted."""
+        return "".join(self._pieces.values())
+
+    def add(self, outputs: Iterable[TaskOutput]) -> str:
+        """Take output, and return the text that it adds unless something was retracted."""
+        new = []
+        for output in outputs:
+            for index in output.retracted:
+                self._is_in_step &= not self._pieces.pop(index, "")
+            if output.value.startswith('"'):
+                self._pieces[output.index] = piece = json.loads(output.value)
+                new.append(piece)
+        return "".join(new)
+
+    def advance(self, outputs: Iterable[TaskOutput]) -> str:
+        """Take output, and return the text to send. A retry that repeats what was sent continues the stream.
+
+        Raises:
+            OutputRetracted: A retry says something else.
+        """
+        new = self.add(outputs)
+        if not self._is_in_step:
+            sent, emitted = "".join(self._sent), self.emitted
+            self._is_in_step = emitted.startswith(sent)
+            if not self._is_in_step and not sent.startswith(emitted):
+                raise self._retracted()
+            new = emitted[len(sent) :]
+        self._sent.append(new)
+        return new
+
+    def finish(self, result: str | None) -> str:
+        """Return what must still be sent so that the stream ends with the result. Raises OutputRetracted."""
+        sent = "".join(self._sent)
+        if result is not None and result.startswith(sent):
+            return result[len(sent) :]
+        if not self._is_in_step:
+            raise self._retracted()
+        return "" if result is None or sent.rstrip().endswith(result.strip()) else f"\n\n{result}"
+
+    def _retracted(self) -> OutputRetracted:
+        return OutputRetracted(
+            "the agent was interrupted and is giving another reply; discard the text so far, "
+            f"and get the reply from /v1/tasks/{self._task_id}"
+        )

@@ -1,0 +1,255 @@
+"""Serve /v1/models and /v1/chat/completions, so that a chat client can talk to a task."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing
+from functools import partial
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
+from coordinator.common.model import Clock
+from coordinator.common.model.errors import Forbidden, InvalidRequest, PayloadTooLarge, TaskFailed, Unreachable
+from coordinator.common.model.scope import Scope
+from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference
+from coordinator.features.blobs.transfer import load_value, store_value
+from coordinator.features.tasks.router import TaskRouter, task_result
+from worker_agent.tasks.gateway import blobs, schema
+from worker_agent.tasks.gateway.chat import replies
+from worker_agent.tasks.gateway.chat.request import InvalidParameter, make_turn, parse_request
+from worker_agent.tasks.gateway.chat.text import ReplyText
+from worker_agent.tasks.gateway.chat.turns import Turns, has_own_key
+from worker_agent.tasks.gateway.responses import error_headers, json_response
+from worker_agent.tasks.gateway.routes import EVENT_STREAM, KEEPALIVE_S, TaskRoutes, audited, trace_context
+
+QUIET_S = schema.WAIT_S_MAX
+"""After this long, a reply that is not streamed begins with white space, so that proxies keep the connection."""
+REPLY_BYTES_MAX = 4 << 20
+"""A reply is held and encoded as a whole, on the worker's event loop."""
+
+
+class _Stopping(Unreachable):
+    """The gateway is shutting down. The turn continues, and a retry joins it at another one."""
+
+
+class ChatRoutes:
+    """Translates the OpenAI API to router calls."""
+
+    def __init__(self, tasks: TaskRoutes, clock: Clock) -> None:
+        self._tasks = tasks
+        self._clock = clock
+        self._turns = Turns(clock)
+
+    def table(self) -> list[web.RouteDef]:
+        """Return the routes to register."""
+        return [
+            web.get("/v1/models", partial(_report_errors, self._list_models)),
+            web.get("/v1/models/{name}", partial(_report_errors, self._get_model)),
+            web.post("/v1/chat/completions", partial(_report_errors, self._complete)),
+        ]
+
+    async def _list_models(self, request: web.Request) -> web.Response:
+        token, router = await self._tasks.authorize(request, "ListTasks")
+        names = list_models(await router.catalog.get(), token.scope)
+        return json_response(replies.ModelList([replies.Model(name) for name in names]))
+
+    async def _get_model(self, request: web.Request) -> web.Response:
+        token, router = await self._tasks.authorize(request, "ListTasks")
+        return json_response(replies.Model((await _find_model(router, token.scope, request.match_info["name"])).name))
+
+    async def _complete(self, request: web.Request) -> web.StreamResponse:
+        token, router = await self._tasks.authorize(request, "SubmitTasks")
+        with audited(request, "SubmitTasks", token):
+            if not (user := token.scope.user):
+                raise Forbidden(
+                    f"token {token.name!r} has no user; use one from `clusterctl tokens create NAME --user USER` "
+                    "or from POST /v1/tokens"
+                )
+        chat = parse_request(await _read_body(request))
+        turn = make_turn(chat, await _find_model(router, token.scope, chat.model))
+        submission = task_pb2.TaskSubmission(
+            name=chat.model,
+            user=user,
+            arguments=await store_value(router.blobs(user), turn.arguments, PAYLOAD_INLINE_BYTES_MAX),
+            trace_context=trace_context(request),
+        )
+        async with self._turns.attend(router, submission, turn.digest, request.headers) as task_id:
+            # The Python client also obeys X-Should-Retry when a body is cut off.
+            headers = {"X-Request-Id": task_id, "X-Should-Retry": "false", "X-Accel-Buffering": "no"}
+            if turn.ignored:
+                headers["X-Ignored-Parameters"] = ", ".join(turn.ignored)
+            response = web.StreamResponse(headers=headers)
+            reply = _Reply(router, task_id, chat.model, self._clock.wall_ms() // 1000, response)
+            if chat.stream:
+                await self._stream(request, reply, bool(chat.stream_options and chat.stream_options.include_usage))
+            else:
+                await self._respond(request, reply)
+            return response
+
+    async def _respond(self, request: web.Request, reply: _Reply) -> None:
+        response, quiet_until_s = reply.response, self._clock.monotonic() + QUIET_S
+        response.content_type = "application/json"
+
+        async def keep_alive() -> None:
+            if self._clock.monotonic() >= quiet_until_s:
+                await response.prepare(request)
+                await response.write(b" ")
+
+        try:
+            body = await self._supervise(request, reply.whole(), keep_alive)
+        except Exception as error:
+            if not response.prepared or isinstance(error, ConnectionError):
+                raise
+            # The status is already 200. Clients would take a complete body for a reply, so it must be cut off.
+            await response.write(schema.encode(replies.describe_chat_error(error)[1]).encode())
+            blobs.abort(request)
+            return
+        if not response.prepared:
+            response.content_length = len(body)
+            await response.prepare(request)
+        await response.write(body)
+
+    async def _stream(self, request: web.Request, reply: _Reply, include_usage: bool) -> None:
+        response = reply.response
+        response.content_type = EVENT_STREAM
+        await response.prepare(request)
+        try:
+            end = await self._supervise(request, reply.stream(include_usage), partial(response.write, b": waiting\n\n"))
+        except ConnectionError:
+            raise
+        except Exception as error:
+            end = _event(replies.describe_chat_error(error)[1])
+        await response.write(end)
+
+    async def _supervise(
+        self, request: web.Request, work: Awaitable[bytes], keep_alive: Callable[[], Awaitable[None]]
+    ) -> bytes:
+        """Return the result of `work`, unless the token is revoked or the gateway stops first."""
+        running = asyncio.ensure_future(work)
+        try:
+            while not await self._tasks.wait_or_release(running, KEEPALIVE_S):
+                await self._tasks.authorize(request, "StreamTask")
+                await keep_alive()
+            if not running.done():
+                raise _Stopping("the gateway is stopping, and the turn continues; its id is that of the reply")
+            return running.result()
+        finally:
+            running.cancel()
+
+
+class _Reply:
+    """Follows one task, and encodes its reply."""
+
+    def __init__(
+        self, router: TaskRouter, task_id: str, model: str, created: int, response: web.StreamResponse
+    ) -> None:
+        self.response = response
+        self._router = router
+        self._task_id = task_id
+        self._model = model
+        self._created = created
+        self._text = ReplyText(task_id)
+
+    async def whole(self) -> bytes:
+        """Return the body of a reply that is not streamed."""
+
+        async def collect(outputs: list[task_pb2.TaskOutput]) -> None:
+            self._text.add(outputs)
+
+        task = await self._router.wait(self._task_id)
+        if (content := await self._result(task)) is None:
+            await self._follow(collect)
+            content = self._text.emitted
+        choices = [replies.Choice(replies.AssistantMessage(content))]
+        usage = replies.ChatUsage.of(task)
+        return schema.encode(replies.ChatCompletion(self._task_id, self._created, self._model, choices, usage)).encode()
+
+    async def stream(self, include_usage: bool) -> bytes:
+        """Send the text as it arrives, and return the last events."""
+
+        async def send(outputs: list[task_pb2.TaskOutput]) -> None:
+            if text := self._text.advance(outputs):
+                await self.response.write(self._delta({"content": text}))
+
+        await self.response.write(self._delta({"role": "assistant", "content": ""}))
+        task = await self._follow(send)
+        rest = self._text.finish(await self._result(task))
+        events = [self._delta({"content": rest})] if rest else []
+        events.append(self._delta({}, "stop"))
+        if include_usage:
+            events.append(self._chunk([], usage=replies.ChatUsage.of(task)))
+        return b"".join([*events, b"data: [DONE]\n\n"])
+
+    async def _follow(self, take: Callable[[list[task_pb2.TaskOutput]], Awaitable[None]]) -> task_pb2.Task:
+        """Pass on the task's output, and return its final record."""
+        size_bytes = 0
+        async with aclosing(self._router.stream(self._task_id)) as updates:
+            async for update in updates:
+                self._check_size(size_bytes := size_bytes + sum(len(each.value) for each in update.output))
+                await take(list(update.output))
+        return update.task
+
+    async def _result(self, task: task_pb2.Task) -> str | None:
+        """Return the result of a finished task. Raises TaskError."""
+        if large := parse_reference(stored := task_result(task)):
+            self._check_size(large.size_bytes)
+        text = await load_value(self._router.blobs(task.user), stored)
+        if text != "null" and not text.startswith('"'):
+            raise TaskFailed(f"task {task.id} ({task.name}) did not return text; return a str or None")
+        result: str | None = json.loads(text)
+        return result
+
+    def _check_size(self, size_bytes: int) -> None:
+        if size_bytes > REPLY_BYTES_MAX:
+            raise TaskFailed(f"the reply exceeds {REPLY_BYTES_MAX} bytes; get it from /v1/tasks/{self._task_id}")
+
+    def _delta(self, delta: dict[str, str], finish_reason: str | None = None) -> bytes:
+        return self._chunk([{"index": 0, "delta": delta, "finish_reason": finish_reason}])
+
+    def _chunk(self, choices: list[object], **fields: object) -> bytes:
+        head = {"id": self._task_id, "object": "chat.completion.chunk", "created": self._created, "model": self._model}
+        return _event({**head, "choices": choices, **fields})
+
+
+def list_models(catalog: Catalog, scope: Scope) -> list[str]:
+    """Return the names of the chat tasks that a token may use."""
+    return sorted(name for name, task in catalog.tasks.items() if task.chat and scope.lists(name))
+
+
+async def _find_model(router: TaskRouter, scope: Scope, name: str) -> TaskDefinition:
+    catalog = await router.catalog.get(lambda catalog: name in catalog.tasks)
+    if name not in (names := list_models(catalog, scope)):
+        advice = f"use {', '.join(names[:20])}" if names else "declare a task with @app.task(chat=True)"
+        raise InvalidParameter(f"unknown model {name[:100]!r}; {advice}", "model", "model_not_found")
+    return catalog.tasks[name]
+
+
+async def _read_body(request: web.Request) -> bytes:
+    try:
+        return await request.read()
+    except web.HTTPRequestEntityTooLarge:
+        raise PayloadTooLarge(f"the request exceeds {request.client_max_size} bytes; send fewer messages") from None
+    except web.RequestPayloadError:
+        raise InvalidRequest("cannot read the request body; send uncompressed JSON") from None
+
+
+async def _report_errors(handler: Handler, request: web.Request) -> web.StreamResponse:
+    try:
+        return await handler(request)
+    except ConnectionError:
+        raise
+    except Exception as error:
+        status, body = replies.describe_chat_error(error)
+        # Without a key, the retry of a refused request could be taken for that of an earlier, identical one.
+        is_safe = request.method == "GET" or has_own_key(request.headers) or isinstance(error, _Stopping)
+        should_retry = is_safe and status in (429, 503, 504)
+        return json_response(body, status, error_headers(error, status) | {"X-Should-Retry": json.dumps(should_retry)})
+
+
+def _event(body: object) -> bytes:
+    return f"data: {schema.encode(body)}\n\n".encode()

@@ -1,0 +1,143 @@
+"""Receive the app's webhooks: verify a request, make its task durable, and only then reply.
+
+The app's code runs in a handler process that has no tasks, so a flood of requests does not slow anyone's handler. A
+request stays anonymous until it is verified. It then counts against the port's limits for such connections, which drop
+the oldest, so there is no queue of our own for a flood to fill.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from aiohttp import web
+from cachetools import TTLCache
+
+from coordinator.api.v1 import task_pb2
+from coordinator.common.model.errors import ConfigError, CoordinatorError, Forbidden, PayloadTooLarge, Unreachable
+from coordinator.common.runtime.http_listener import admit_caller, read_anonymous_body
+from coordinator.common.tls import audit
+from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference
+from coordinator.features.blobs.transfer import load_value, store_value
+from coordinator.features.tasks.model import parse_priority
+from coordinator.features.tasks.router import TaskRouter
+from worker_agent.sdk.runtime import R, Request
+from worker_agent.sdk.webhooks.endpoint import Routed
+from worker_agent.sdk.webhooks.model import BODY_BYTES_MAX, Reply
+from worker_agent.tasks.executor.channel import ChannelClosed
+from worker_agent.tasks.executor.commands import AnswerWebhook, RawRequest, RouteWebhook, VerifyWebhook
+from worker_agent.tasks.executor.process import HandlerProcess
+from worker_agent.tasks.gateway.routes import TaskRoutes
+
+SMALL_BYTES_MAX = 8 << 10
+SMALL_CHECKS_MAX = 32
+"""Verifications in progress per webhook. Larger requests go one at a time, so that they cannot delay the usual ones."""
+CALL_TIMEOUT_S = 10.0
+RESULT_BYTES_MAX = 4 << 20
+REPEAT_LOG_S = 10.0
+
+_CREDENTIAL = task_pb2.TaskCredential(is_webhook=True)
+_log = logging.getLogger(__name__)
+
+
+class WebhookRoutes:
+    """One POST route per webhook. `pick_process` returns the handler process that serves them."""
+
+    def __init__(
+        self,
+        paths: Iterable[str],
+        pick_process: Callable[[], Awaitable[HandlerProcess]],
+        router: TaskRouter,
+        tasks: TaskRoutes,
+    ) -> None:
+        self._checks = {path: (asyncio.Semaphore(SMALL_CHECKS_MAX), asyncio.Semaphore(1)) for path in paths}
+        self._pick_process = pick_process
+        self._router = router.on_behalf_of(lambda: _CREDENTIAL)
+        self._tasks = tasks
+        self._logged: TTLCache[tuple[str, type], None] = TTLCache(1_000, REPEAT_LOG_S)
+
+    def table(self) -> list[web.RouteDef]:
+        """Return the routes to register."""
+        return [web.post(path, partial(self._receive, path)) for path in self._checks]
+
+    async def _receive(self, path: str, request: web.Request) -> web.Response:
+        started_s = asyncio.get_running_loop().time()
+        body = await read_anonymous_body(request, BODY_BYTES_MAX)
+        try:
+            raw = await self._verify(path, request, body)
+            admit_caller(request, f"webhook {path}")
+            routed, reply = await self._call(RouteWebhook(raw))
+            if routed is not None:
+                reply = await self._run(raw, routed, started_s + routed.wait_s)
+        except Forbidden as error:
+            audit.refused("anonymous", f"HTTP/Webhook {path}", str(error), request.remote or "")
+            raise
+        except CoordinatorError as error:
+            if (path, type(error)) not in self._logged:  # Senders rarely show a response to anyone.
+                self._logged[path, type(error)] = None
+                _log.warning("webhook %s failed: %s", path, error)
+            if type(error) is CoordinatorError:
+                raise CoordinatorError(f"webhook {path} failed; see the worker's log") from None
+            raise
+        assert reply is not None
+        return web.Response(
+            body=reply.body.encode(errors="replace"),
+            status=reply.status,
+            content_type=reply.content_type,
+            charset="utf-8",
+        )
+
+    async def _verify(self, path: str, request: web.Request, body: bytes) -> RawRequest:
+        size_bytes = len(body) + len(request.raw_path) + sum(len(name + value) for name, value in request.raw_headers)
+        async with self._checks[path][size_bytes > SMALL_BYTES_MAX]:
+            headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in request.raw_headers}
+            query = request.raw_path.partition("?")[2].encode(errors="replace").decode()
+            raw = RawRequest(path, query, headers, base64.b64encode(body).decode())
+            check = asyncio.ensure_future(self._call(VerifyWebhook(raw)))
+            try:
+                return replace(raw, id=await asyncio.shield(check))
+            except asyncio.CancelledError:  # Keep the place, or callers that hang up could pile up work.
+                with suppress(CoordinatorError):
+                    await check
+                raise
+
+    async def _run(self, raw: RawRequest, routed: Routed, deadline_s: float) -> Reply:
+        blobs = self._router.blobs(routed.user)
+        try:
+            accepted = await self._router.submit(
+                task_pb2.TaskSubmission(
+                    name=routed.name,
+                    arguments=await store_value(blobs, routed.arguments, PAYLOAD_INLINE_BYTES_MAX),
+                    user=routed.user,
+                    priority=parse_priority(routed.priority),
+                    idempotency_key=routed.idempotency_key,
+                )
+            )
+        except Forbidden as error:  # The fault is not the sender's, who should try again.
+            raise Unreachable(str(error)) from None
+        answer, task = AnswerWebhook(raw, accepted.id, "pending"), None
+        with suppress(CoordinatorError):  # The task exists, and an error could make the sender give up.
+            task = await self._tasks.wait(
+                self._router, accepted.id, max(0, deadline_s - asyncio.get_running_loop().time())
+            )
+        if task is not None and task.state == task_pb2.TASK_STATE_SUCCEEDED:
+            if (large := parse_reference(task.result)) and large.size_bytes > RESULT_BYTES_MAX:
+                raise PayloadTooLarge(f"the result of task {task.id} exceeds {RESULT_BYTES_MAX} bytes; return less")
+            answer = replace(answer, state="succeeded", result=await load_value(blobs, task.result or "null"))
+        elif task is not None:
+            answer = replace(answer, state="failed")
+        return await self._call(answer)
+
+    async def _call(self, command: Request[R]) -> R:
+        try:
+            async with asyncio.timeout(CALL_TIMEOUT_S):
+                return await (await self._pick_process()).call(command)
+        except (ChannelClosed, ConfigError):
+            raise Unreachable("the app's webhook process is not running; try again") from None
+        except TimeoutError:
+            raise Unreachable(f"the app's webhook code did not return within {CALL_TIMEOUT_S:g} s") from None
