@@ -121,7 +121,9 @@ class Executor:
 
     async def pick_webhook_process(self) -> HandlerProcess:
         """Return the process that serves webhooks. Raises ConfigError."""
-        return await self._supervisor.pick(WEBHOOKS)
+        process = await self._supervisor.pick(WEBHOOKS)
+        process.has_worked = True
+        return process
 
     def start(self, incarnation: str, gateway_address: str = "", gateway_tls: bool = False) -> None:
         """Register the app and attach to its dispatchers, in the background."""

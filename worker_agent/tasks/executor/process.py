@@ -140,7 +140,7 @@ class HandlerProcess:
         self.attempts: dict[int, RunningAttempt] = {}
         self.retired = asyncio.Event()
         self.has_worked = False
-        """Whether it has been given any attempt."""
+        """Whether it has been given any attempt or webhook."""
         self.serves_webhooks = False
         self.exit_reason = ""
         self.ended = asyncio.create_task(self._live())

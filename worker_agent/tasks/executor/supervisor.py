@@ -236,7 +236,7 @@ class Supervisor:
             self._notify()
             await process.retired.wait()
             self._groups[group].remove(process)
-            if process.has_worked or process.serves_webhooks:
+            if process.has_worked:
                 backoff.reset()
             else:  # No task caused this, so the next process may well do the same.
                 await asyncio.sleep(backoff.next_s())

@@ -24,7 +24,7 @@ from coordinator.common.tls.credentials import Credentials
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from worker_agent.tasks.executor.executor import Executor
-from worker_agent.tasks.gateway.chat.routes import ChatRoutes
+from worker_agent.tasks.gateway.completions import ChatRoutes
 from worker_agent.tasks.gateway.cors import allow_origins
 from worker_agent.tasks.gateway.responses import json_response, report_errors
 from worker_agent.tasks.gateway.routes import TaskRoutes

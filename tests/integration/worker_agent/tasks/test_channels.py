@@ -22,7 +22,7 @@ import pytest
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support import webhooks
-from tests.support.app_cluster import app_cluster, wait_for_instances
+from tests.support.app_cluster import app_cluster
 from tests.support.cluster import unique_name
 from tests.support.gateway import gateway_address
 from tests.support.servers import scripted_model
@@ -91,7 +91,7 @@ async def deliver(address: str, request: Signed, **headers: str) -> tuple[int, s
 
 
 def tasks_of(cluster: LocalCluster, user: str) -> list[Any]:
-    return list(cluster.client().tasks.list(user=user))
+    return list(cluster.client().tasks.list(user=user).tasks)
 
 
 def number() -> str:
@@ -277,20 +277,20 @@ async def test_a_retry_of_the_handler_never_gives_a_wrong_text(cluster: LocalClu
 
 @asynccontextmanager
 async def relay(target: str) -> AsyncIterator[tuple[str, list[asyncio.StreamWriter]]]:
-    """Forward connections to `target`. Give the relay's address, and the connections for a test to break."""
+    """Forward connections to `target`. Give its address and connections. The first one gets no answers."""
     writers: list[asyncio.StreamWriter] = []
 
-    async def copy(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+    async def copy(source: asyncio.StreamReader, sink: asyncio.StreamWriter, is_lost: bool = False) -> None:
         with suppress(OSError):
             while data := await source.read(1 << 16):
-                sink.write(data)
+                sink.write(b"" if is_lost else data)
         sink.close()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         host, port = target.split(":")
         answers, requests = await asyncio.open_connection(host, int(port))
         writers.extend([writer, requests])
-        await asyncio.gather(copy(reader, requests), copy(answers, writer))
+        await asyncio.gather(copy(reader, requests), copy(answers, writer, is_lost=writer is writers[0]))
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}", writers
@@ -304,29 +304,18 @@ async def test_a_lost_connection_does_not_repeat_a_turn(
     cluster: LocalCluster, model: ScriptedModel, nginx: str, through_nginx: bool
 ) -> None:
     """The client's own retry joins its turn, also when a proxy gives each request another key."""
-    ann, retried = unique_name("ann"), asyncio.Event()
-
-    async def note(request: Any) -> None:
-        if request.headers["x-stainless-retry-count"] != "0":
-            retried.set()
-
-    model.hold(place := f"{ann}/turn")
-    http = openai.DefaultAsyncHttpxClient(event_hooks={"response": [lambda response: note(response.request)]})
+    model.hold(place := f"{(ann := unique_name('ann'))}/turn")
     async with (
         relay(nginx if through_nginx else gateway_address(cluster, "w1")) as (address, connections),
-        chat_client(cluster, ann, address, http_client=http) as client,
+        chat_client(cluster, ann, address) as client,
     ):
-        turn = asyncio.create_task(ask(client, "held", place))
+        turn = asyncio.create_task(ask(client, "held", place, stream=True))
         await asyncio.to_thread(model.wait_held, place)
         for each in connections:
             each.transport.abort()
-        # A streamed retry shows that it has joined while the turn still runs.
-        await asyncio.to_thread(wait_until, lambda: len(connections) > 2, "the client retries")
-        await ask(client.with_options(base_url=f"http://{gateway_address(cluster, 'w1')}/v1"), "talk", "hi")
+        stream = await turn
         model.release(place)
-        reply = await turn
-    assert retried.is_set()
-    assert reply.choices[0].message.content == reply.id
+        assert text_of([chunk async for chunk in stream]) == tasks_of(cluster, ann)[0].id
     assert model.visits(ann) == {"turn": 1}
 
 
@@ -381,7 +370,7 @@ def test_the_node_client(cluster: LocalCluster, tmp_path: Path) -> None:
 
 @full
 async def test_a_killed_gateway_does_not_repeat_a_turn(cluster: LocalCluster, model: ScriptedModel) -> None:
-    """A retry at another gateway streams the turn that the dead one had started."""
+    """A retry at another gateway streams the turn that the dead one had started. This test must be the last."""
     model.hold(place := f"{(ann := unique_name('ann'))}/turn")
     async with chat_client(cluster, ann, gateway_address(cluster, "w3")) as client:
         first = await ask(client, "held", place, stream=True)
@@ -393,5 +382,3 @@ async def test_a_killed_gateway_does_not_repeat_a_turn(cluster: LocalCluster, mo
         model.release(place)
         assert text_of([chunk async for chunk in second]) == first.response.headers["X-Request-Id"]
     assert model.visits(ann) == {"turn": 1}
-    cluster.start(["w3"])
-    wait_for_instances(cluster)

@@ -178,7 +178,12 @@ async def test_pub_sub_checks_the_token_and_caches_the_keys(monkeypatch: pytest.
             {"exp": 1},
         ]
         unsigned = {"Authorization": push().headers["Authorization"][:-8]}
-        for forged in (*(push(**each) for each in wrong), push("b"), push()._replace(headers=unsigned), ("/in",)):
+        for forged in (
+            *(push(**each) for each in wrong),
+            push("b"),
+            push()._replace(headers=unsigned),
+            Signed("/in", b"", {}),
+        ):
             with pytest.raises(Forbidden):
                 await tester.webhook(*forged)
         assert len(fetches) == 2

@@ -1,1 +1,1 @@
-"""The OpenAI-compatible endpoints."""
+"""The formats and rules of the OpenAI-compatible endpoint. Its routes are in ../completions.py."""
