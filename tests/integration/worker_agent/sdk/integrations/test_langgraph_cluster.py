@@ -8,7 +8,6 @@ from collections.abc import Callable
 import pytest
 
 from coordinator.client import Retraction
-from coordinator.common.model.errors import TaskFinished
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import unique_name
 from tests.support.servers.scripted_model import ScriptedModel, call, script
@@ -47,13 +46,12 @@ def test_five_approvals_out_of_five(cluster: LocalCluster, model: ScriptedModel,
     for request in task.stream():
         asked.append(request["interrupt"]["pay"])
         if is_moved:
+            # Killing a task that is still in memory uses up one of its three attempts.
+            wait_until(lambda: task.get().HasField("wait"), "the task has left memory")
             cluster.kill(worker := cluster.worker_ids[len(asked) % 2])
             cluster.start([worker])
             cluster.wait_ready()
-        try:
-            task.signal(request["signal"], True)
-        except TaskFinished:
-            pytest.fail(f"the task ended at approval {len(asked)}: {[each.error for each in task.get().attempts]}")
+        task.signal(request["signal"], True)
     assert asked == [f"{job}/{number}" for number in range(5)]
     assert task.result(timeout_s=WAIT_S) == [*(f"{place}: True" for place in asked), "paid"]
     assert set(model.visits(job).values()) == {1}
