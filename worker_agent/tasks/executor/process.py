@@ -41,6 +41,7 @@ from worker_agent.tasks.executor.commands import (
     Close,
     CollectLatencies,
     CollectMetrics,
+    ListWebhooks,
     Load,
     Ping,
     Run,
@@ -57,6 +58,8 @@ BLOCKED_S_MAX = 10.0
 MONITOR_INTERVAL_S = 0.5
 IDLE_MONITOR_INTERVAL_S = 1.0
 METRICS_INTERVAL_S = 1.0
+IDLE_METRICS_TICKS = 5
+"""Without attempts, only the app's background work records metrics, so they are collected this much less often."""
 EXIT_GRACE_S = 1.0
 """Time for `atexit` functions, such as a trace exporter's flush."""
 RETIRE_MEMORY_SHARE = 0.75
@@ -132,6 +135,8 @@ class HandlerProcess:
         self._limits: tuple[float | None, float | None] = (None, None)
         self._is_started = False
         self._log_reader = LogReader()
+        self._has_new_metrics = False
+        """Whether an attempt has run since the metrics were last collected."""
         self._log_ends: dict[int, asyncio.Future[None]] = {}
         self._output = ""
         """The tail of what it wrote outside any attempt, such as the stack trace of a crash."""
@@ -139,7 +144,8 @@ class HandlerProcess:
         self.attempts: dict[int, RunningAttempt] = {}
         self.retired = asyncio.Event()
         self.has_worked = False
-        """Whether it has been given any attempt."""
+        """Whether it has been given any attempt or webhook."""
+        self.serves_webhooks = False
         self.exit_reason = ""
         self.ended = asyncio.create_task(self._live())
 
@@ -151,6 +157,10 @@ class HandlerProcess:
             self.kill(f"the import took over {IMPORT_TIMEOUT_S:g} s; move slow work to @app.on_startup")
         definitions, pools = await self._set_up(Load(self._sdk))
         return catalog_pb2.RegisterAppRequest.FromString(bytes.fromhex(definitions)), pools
+
+    async def list_webhooks(self) -> list[str]:
+        """Return the paths of the loaded app's webhooks. Raises ConfigError."""
+        return await self._set_up(ListWebhooks())
 
     async def start(self) -> None:
         """Wait for the import and run the startup hooks. Raises ConfigError."""
@@ -187,6 +197,7 @@ class HandlerProcess:
         number, output_start = next(self._numbers), self._output_chars
         reply = self.call(Run(number, invocation))
         self.attempts[number], self._log_ends[number] = attempt, self._loop.create_future()
+        self._has_new_metrics = True
         self.has_worked = True
         try:
             await asyncio.wait([reply])
@@ -350,9 +361,11 @@ class HandlerProcess:
     async def _poll_metrics(self) -> None:
         try:
             with contextlib.suppress(ChannelClosed):
-                while True:
+                for tick in itertools.count():
                     await next_tick(METRICS_INTERVAL_S)
-                    await self._collect_metrics()
+                    if self._has_new_metrics or tick % IDLE_METRICS_TICKS == 0:
+                        self._has_new_metrics = bool(self.attempts)
+                        await self._collect_metrics()
         finally:
             self._recorded.set_gauges(self, [])
 
@@ -383,7 +396,7 @@ class HandlerProcess:
                 elif used_bytes - initial_bytes > RETIRE_MEMORY_SHARE * (bytes_max - initial_bytes):
                     self.retire(f"it uses {used_bytes} bytes, close to worker.handler_memory_bytes_max")
                 elif ping is None or ping.done():
-                    ping, blocked_s = self.call(Ping()) if self.attempts else None, 0.0
+                    ping, blocked_s = self.call(Ping()) if self.attempts or self.serves_webhooks else None, 0.0
                 elif (blocked_s := blocked_s + MONITOR_INTERVAL_S) >= BLOCKED_S_MAX:
                     self.retire(f"its event loop has been blocked for {blocked_s:g} s")
                 await next_tick(MONITOR_INTERVAL_S if self.attempts else IDLE_MONITOR_INTERVAL_S)
