@@ -13,8 +13,8 @@ from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.quota_pb2 import ReserveQuota
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.errors import CoordinatorError, QuotaExceeded
+from coordinator.common.model.usage import Usage
 from coordinator.common.rpc.retry import may_retry
-from coordinator.features.quotas.usage import Usage
 from coordinator.features.tasks.model import CLASSES
 from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.quotas.instance import InstanceQuotas
@@ -49,7 +49,7 @@ class AttemptQuotas:
         self._calls: dict[str, _OpenCall] = {}
         self._settled = asyncio.Event()
         self._waits = 0
-        self.tokens_charged = self.cost_usd = 0.0
+        self.tokens_charged = self.output_tokens = self.cost_usd = 0.0
         self.unpriced_calls = 0
 
     @property
@@ -118,6 +118,7 @@ class AttemptQuotas:
         if call := self._calls.pop(reservation_id, None):
             self._instance.settle(reservation_id, usage)
             self.tokens_charged += usage.tokens
+            self.output_tokens += usage.output_tokens
             self.cost_usd += usage.cost_usd or 0
             self.unpriced_calls += usage.cost_usd is None
             self._settled.set()
@@ -128,7 +129,7 @@ class AttemptQuotas:
                 JournalEntry(
                     kind="call",
                     name=f"{record.operation} {record.model}",
-                    value=replace(record, **vars(usage)).to_json(),
+                    value=replace(record, usage=usage).to_json(),
                     started_unix_ms=call.started_unix_ms if call else now_ms,
                     finished_unix_ms=now_ms,
                 )

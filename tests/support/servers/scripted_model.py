@@ -32,6 +32,9 @@ INPUT_TOKENS = 30
 OUTPUT_TOKENS = 12
 TOKENS = INPUT_TOKENS + OUTPUT_TOKENS
 
+_CLOSE = {"Connection": "close"}
+"""Frameworks keep one HTTP client for the process, whose idle connections would outlive a test's event loop."""
+
 Json = dict[str, Any]
 Reply = str | list[Json]
 
@@ -65,6 +68,7 @@ class ScriptedModel:
         self._visits: Counter[str] = Counter()
         self._holds: set[str] = set()
         self._held: set[str] = set()
+        self._disconnected: set[str] = set()
 
     def visits(self, name: str) -> dict[str, int]:
         """Return how often each place under `name`/ was visited, without that prefix."""
@@ -82,6 +86,11 @@ class ScriptedModel:
     def release(self, place: str) -> None:
         """Let the held visitor continue."""
         self._held.discard(place)
+
+    def disconnect(self, place: str) -> None:
+        """Break off the streamed reply that is held at a place."""
+        self._disconnected.add(place)
+        self.release(place)
 
     async def _pause(self, place: str) -> None:
         if place in self._holds:
@@ -104,11 +113,16 @@ class ScriptedModel:
         whole, events = (_response if request.path == "/v1/responses" else _completion)(body["model"], reply)
         if not body.get("stream"):
             await self._pause(place)
-            return web.json_response(whole)
-        await (response := web.StreamResponse(headers={"Content-Type": "text/event-stream"})).prepare(request)
+            return web.json_response(whole, headers=_CLOSE)
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream", **_CLOSE})
+        await response.prepare(request)
         for index, event in enumerate(events):
             if index == len(events) // 2:
                 await self._pause(place)
+                if place in self._disconnected and request.transport:
+                    self._disconnected.remove(place)
+                    request.transport.close()
+                    return response
             await response.write(f"data: {json.dumps(event)}\n\n".encode())
         await response.write(b"data: [DONE]\n\n")
         return response

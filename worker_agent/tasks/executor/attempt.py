@@ -105,6 +105,7 @@ class Stream(Protocol):
     pool: str
     waits: Waits
     idle_attempts: set[Attempt]
+    attached: asyncio.Event
 
     def holds(self, attempt: Attempt) -> bool: ...
     def send(self, attempt: Attempt, report: Report) -> None: ...
@@ -251,6 +252,7 @@ class Attempt:
             result.wait.CopyFrom(self.pause.condition)
             result.wait.steps = self._journal.head.steps
         result.tokens, result.generation = self.quotas.tokens_charged, self._assignment.generation
+        result.output_tokens = self.quotas.output_tokens
         result.cost_usd, result.unpriced_calls = self.quotas.cost_usd, self.quotas.unpriced_calls
         self._result = result
         self._stream.send(self, self._timing)
@@ -418,6 +420,8 @@ class Attempt:
             case StartStep(frees_space):
                 if not frees_space:
                     await self._check_room()
+                # A dispatcher that cannot connect to this worker may have given the task to another one.
+                await self._stream.attached.wait()
                 self._check_lease()
                 return request.respond(self._journals.clock.wall_ms())
             case Now():

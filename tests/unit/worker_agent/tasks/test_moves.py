@@ -61,7 +61,7 @@ class Worker:
         host.get, host.task_id_key = AsyncMock(return_value=self.dispatcher), lambda: grants.keys().task_id_key
         host.arguments.screen = AsyncMock(side_effect=lambda tasks, *_: [None] * len(tasks))
         callers, quotas = AsyncMock(), AsyncMock()
-        callers.identify_each.side_effect = lambda _, sent, __: [Caller("shard worker", "test")] * len(sent)
+        callers.identify_each.side_effect = lambda _, sent, *__: [Caller("shard worker", "test")] * len(sent)
         quotas.policy_cache.get.return_value = SimpleNamespace(is_limited=lambda *_: False)
         self._service = service.TaskService(host, callers, intake.Intake(host, callers, quotas, shard.config.tasks))
 
@@ -120,6 +120,7 @@ class Fleet:
 @pytest.fixture
 async def fleet(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Fleet]:
     monkeypatch.setattr(service, "caller_of", lambda _: None)
+    monkeypatch.setattr(service, "terms_of_caller", lambda _: None)
     monkeypatch.setattr(catalog_cache, "FETCH_PAUSE_S", 0)
     fleet = Fleet()
     async with AsyncExitStack() as stack:
