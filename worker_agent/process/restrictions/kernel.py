@@ -19,7 +19,7 @@ _MOUNT_SETATTR, _LANDLOCK_CREATE_RULESET, _LANDLOCK_ADD_RULE, _LANDLOCK_RESTRICT
 _AT_FDCWD, _AT_RECURSIVE, _MOUNT_ATTR_RDONLY = -100, 0x8000, 1
 _LANDLOCK_CREATE_RULESET_VERSION = _LANDLOCK_RULE_PATH_BENEATH = 1
 _PR_SET_DUMPABLE, _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS = 4, 22, 38
-_SECCOMP_MODE_FILTER = 2
+_SECCOMP_MODE_FILTER, _SECCOMP_SET_MODE_FILTER, _SECCOMP_FILTER_FLAG_NEW_LISTENER = 2, 1, 8
 _CAPABILITY_VERSION_3 = 0x20080522
 
 _libc = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
@@ -74,6 +74,27 @@ def add_seccomp_filter(instructions: list[bytes]) -> None:
     code = ctypes.create_string_buffer(b"".join(instructions))
     program = struct.pack("HP", len(instructions), ctypes.addressof(code))
     _call("prctl", _PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, program, 0, 0, what="seccomp")
+
+
+def add_seccomp_listener(seccomp_number: int, instructions: list[bytes]) -> int:
+    """Like `add_seccomp_filter`, but return a descriptor from which a supervisor can read the calls."""
+    code = ctypes.create_string_buffer(b"".join(instructions))
+    program = struct.pack("HP", len(instructions), ctypes.addressof(code))
+    flags = _SECCOMP_FILTER_FLAG_NEW_LISTENER
+    return _call("syscall", seccomp_number, _SECCOMP_SET_MODE_FILTER, flags, program, what="seccomp")
+
+
+def read_memory(thread: int, address: int, size_bytes: int) -> bytes:
+    """Read another process's memory, up to the first page that is not mapped."""
+    buffer = ctypes.create_string_buffer(size_bytes)
+    local, remote = struct.pack("PN", ctypes.addressof(buffer), size_bytes), struct.pack("PN", address, size_bytes)
+    count = _call("process_vm_readv", thread, local, 1, remote, 1, 0)
+    return buffer.raw[:count]
+
+
+def set_times(path: str, times: bytes | None) -> None:
+    """Call utimensat(2). Unlike `os.utime`, it can leave one of the two times unchanged."""
+    _call("utimensat", _AT_FDCWD, os.fsencode(path), times, 0)
 
 
 def set_undumpable() -> None:
