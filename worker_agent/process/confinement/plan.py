@@ -19,7 +19,7 @@ from worker_agent.process import exec_limited
 from worker_agent.process.bytecode import BYTECODE_VARIABLE, KEY_VARIABLE
 from worker_agent.process.confinement import policy
 from worker_agent.process.confinement.memory import CONFINED_VARIABLE
-from worker_agent.process.confinement.private import SHARED_VARIABLE, claim_prefix
+from worker_agent.process.confinement.private import KEY_FILE_VARIABLE, SHARED_VARIABLE, claim_prefix
 from worker_agent.process.restrictions import kernel
 from worker_agent.process.restrictions.paths import is_within, outermost, without_nested
 
@@ -87,6 +87,7 @@ def plan_confinement(
     options = [*_repeat("--hide", hidden), *_repeat("--read-only", read_only), *_repeat("--own", [own] if own else [])]
     variables = _variables(hidden, own) | bytecode
     variables[SHARED_VARIABLE] = json.dumps([os.path.expanduser(path) for path in settings.shared_paths])
+    variables[KEY_FILE_VARIABLE] = config.llm.api_key_file
 
     def prefix() -> str:
         return claim_prefix(variables.get("TMPDIR") or tempfile.gettempdir(), str(own)) if own else ""

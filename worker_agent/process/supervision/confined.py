@@ -57,6 +57,8 @@ class ConfinedSupervisor(Supervisor):
             self._is_stopping.set()
 
     def _open(self) -> None:
+        if not seccomp.can_supervise():
+            raise OSError(f"cannot confine a workspace's programs on {os.uname().machine}; see worker.confine")
         self._receiver, self._sender = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._receiver.setblocking(False)
         held_descriptors.add(self._receiver.fileno())
