@@ -6,11 +6,12 @@ import asyncio
 import logging
 import math
 import sys
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import cached_property, partial
+from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar, Unpack, overload
 from uuid import UUID, uuid4
 
@@ -33,7 +34,8 @@ from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.client import Llm
 from worker_agent.sdk.llm.endpoint import Endpoint
-from worker_agent.sdk.metering.attribution import current_owner
+from worker_agent.sdk.llm.proxy import BlockingProxy
+from worker_agent.sdk.metering.attribution import current_owner, doubt
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.outbox import Outbox
 from worker_agent.sdk.payloads import ResultType, decoder, encode
@@ -57,6 +59,7 @@ from worker_agent.sdk.runtime import (
 )
 from worker_agent.sdk.state import BlockingState, State
 from worker_agent.sdk.values import TaskBlobs
+from worker_agent.sdk.workspace.api import BlockingWorkspace, Workspace
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -123,6 +126,26 @@ class Context(_TaskInfo):
         """The user's named files."""
         return Blobs(self.user, self._runtime, self._replay)
 
+    def workspace(self) -> AbstractAsyncContextManager[Path]:
+        """Open the user's directory, which lasts from task to task.
+
+            async with ctx.workspace() as path:
+                (path / "notes.md").write_text("...")
+
+        The block's changes commit with `ctx.state`, unless it raises. A replay restores what its steps have changed.
+        A wait inside it stays in memory and commits nothing. See workspace/README.md.
+
+        Raises:
+            WorkspaceTooLarge: It exceeds `workspace.bytes_max` or `workspace.files_max`. The last version is kept.
+            InvalidRequest: The task has no user, a step opens it, or it has a hard link to a file outside.
+            StaleRead: A finished step and a concurrent task have changed the same file.
+        """
+        return self._workspace.open()
+
+    @cached_property
+    def _workspace(self) -> Workspace:
+        return Workspace(self.user, self._runtime, self._replay, self._resources)
+
     @cached_property
     def llm(self) -> Llm:
         """The language model."""
@@ -156,7 +179,7 @@ class Context(_TaskInfo):
             return value
 
         async with self._inbox.step() as run:
-            return await self._replay.step(identity, call, ResultType.of(function))
+            return await self._replay.step(identity, call, ResultType.of(function), may_change_files=True)
 
     async def take_pending(self, name: str = "") -> list[PendingMessage]:
         """Take the user's queued tasks of this name into this turn, oldest first. Their callers get its outcome.
@@ -309,6 +332,7 @@ class Context(_TaskInfo):
                 TaskBlobs(self._runtime, user, False, asked_ms), text, PAYLOAD_INLINE_BYTES_MAX
             ),
             trace_context=trace_context,
+            shares_deadline=_is_awaited.get() and not detached,
         )
         if submission.delay_s > 0 and not _is_awaited.get():
             task_id = await self._outbox.delay(submission)
@@ -375,7 +399,11 @@ class Context(_TaskInfo):
         return await self._replay.step(identity, wait, ResultType(), has_effect=False)
 
     async def call(self, /, name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> Any:
-        """Submit a child task and wait for its result. Takes the options of `submit`."""
+        """Submit a child task and wait for its result. Takes the options of `submit`.
+
+        Unless it is `detached`, the child expires at this task's deadline at the latest. If the work ahead of it would
+        take longer than its deadline allows, this raises WouldMissDeadline.
+        """
         token = _is_awaited.set(True)
         try:
             task_id = await self.submit(name, arguments, **options)
@@ -409,15 +437,14 @@ def current_context() -> Context:
     Raises:
         InvalidRequest: The caller is not part of a running task.
     """
-    if (owner := current_owner.get()) is None:
+    owner = current_owner.get()
+    context = owner and owner.context
+    if owner and (problem := doubt(owner)):
+        raise InvalidRequest(f"current_context() was called {problem}")
+    if not isinstance(context, Context):
         raise InvalidRequest(
             "current_context() was called outside a task; call it from a handler that is not a batch handler, and "
             "start threads with asyncio.to_thread or contextvars.copy_context().run"
-        )
-    if not isinstance(context := owner.context, Context):
-        raise InvalidRequest(
-            "current_context() was called by background work whose task has ended; await that work in the handler, "
-            "or start it with ctx.submit"
         )
     return context
 
@@ -446,7 +473,12 @@ class BlockingLlm(BlockingView[Llm]):
     """The blocking form of `Llm`."""
 
     chat = blocking(Llm.chat)
+    respond = blocking(Llm.respond)
     complete = blocking(Llm.complete)
+
+    def proxy(self, *, models: Sequence[str] = (), extra_fields: Sequence[str] = ()) -> BlockingProxy:
+        """See `Llm.proxy`."""
+        return BlockingProxy(self._target.proxy(models=models, extra_fields=extra_fields), self._loop)
 
 
 class BlockingContext(_TaskInfo, BlockingView[Context]):
@@ -477,6 +509,10 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
     def llm(self) -> BlockingLlm:
         """The language model."""
         return BlockingLlm(self._target.llm, self._loop)
+
+    def workspace(self) -> AbstractContextManager[Path]:
+        """See `Context.workspace`."""
+        return BlockingWorkspace(self._target._workspace, self._loop).open()
 
     step: Callable[..., Any] = blocking(Context.step)
     now = blocking(Context.now)

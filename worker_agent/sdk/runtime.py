@@ -10,7 +10,7 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import Generic, Literal, NamedTuple, NewType, Protocol, TypeAlias, TypeVar, cast
 
-from coordinator.features.quotas.usage import Usage
+from coordinator.common.model.usage import Usage
 from coordinator.features.tasks.model import Priority
 from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.sdk.cache.tuning import CacheTuning
@@ -69,6 +69,8 @@ class Submission:
     """For another user: when the handler first asked for it, so that a replay cannot undo that user's erasure."""
     id: str = ""
     """Set once the handler knows it, so that it holds even if the task moves to another pool."""
+    shares_deadline: bool = False
+    """The parent waits for it, so it is of no use after the parent's deadline."""
 
 
 @dataclass
@@ -362,11 +364,12 @@ class WriteBlobPart(Request[None]):
 
 @dataclass(frozen=True)
 class FinishBlob(Request[None]):
-    """Complete an upload."""
+    """Complete an upload. See FinishBlobRequest in blob.proto."""
 
     user: str | None
     blob_id: str
     size_bytes: int
+    links: list[str]
 
 
 @dataclass(frozen=True)

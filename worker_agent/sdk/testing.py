@@ -7,7 +7,6 @@ import contextvars
 import json
 import math
 import secrets
-import shutil
 import tempfile
 import weakref
 from collections import defaultdict
@@ -22,7 +21,9 @@ from coordinator.api.v1.task_pb2 import TaskSignal
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import (
     InvalidRequest,
+    PayloadTooLarge,
     TaskCancelled,
+    TaskError,
     TaskFailed,
     TaskFinished,
     TaskNotFound,
@@ -30,7 +31,8 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.model.keys import SCHEDULE_PREFIX
 from coordinator.common.model.scope import Scope
-from coordinator.features.blobs.reference import NAME_PREFIX
+from coordinator.common.runtime.files import remove_tree
+from coordinator.features.blobs.reference import NAME_PREFIX, WORKSPACE_KEY, is_file_key
 from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks import model
 from coordinator.features.tasks.children import Child
@@ -89,6 +91,7 @@ from worker_agent.sdk.runtime import (
     Wakeup,
     WriteBlobPart,
 )
+from worker_agent.sdk.webhooks.model import BODY_BYTES_MAX, Outcome, Reply, WebhookRequest
 
 PAGE_ENTRIES = 100
 REPLAYED_ENTRIES_MAX = 100
@@ -150,7 +153,7 @@ class AppTester:
         self._app = app
         self._replays = replay
         directory = Path(tempfile.mkdtemp(prefix="app-tester-"))
-        weakref.finalize(self, shutil.rmtree, directory, ignore_errors=True)
+        weakref.finalize(self, remove_tree, directory)
         self._settings = SdkSettings.from_config(config or ClusterConfig(), directory)
         self._runner = Runner(app, self._settings)
         self._tasks: defaultdict[str, _Task] = defaultdict(_Task)
@@ -224,6 +227,32 @@ class AppTester:
         self._spawn(name, arguments, user, task_id)
         await self._clock.settle()
         return task_id
+
+    async def webhook(self, url: str, body: bytes = b"", headers: Mapping[str, str] | None = None) -> Reply:
+        """Deliver a request to a webhook, run its task until that waits or ends, and return the reply.
+
+        `url` is the path with any query. Raises Forbidden for a wrong signature, or the error of the webhook's code.
+        """
+        path, _, query = url.partition("?")
+        if (webhook := self._app.webhooks.get(path)) is None:
+            raise InvalidRequest(f"the app has no webhook {path!r}; use {', '.join(self._app.webhooks) or 'none'}")
+        if len(body) > BODY_BYTES_MAX:
+            raise PayloadTooLarge(f"the request body exceeds {BODY_BYTES_MAX} bytes; send less")
+        request = WebhookRequest(path, query, {name.lower(): value for name, value in (headers or {}).items()}, body)
+        request = replace(request, id=await webhook.verify(request))
+        if isinstance(routed := await webhook.route(request, self._app.submittable()), Reply):
+            return routed
+        outcome = Outcome(task_id := digest([routed.name, routed.user, routed.idempotency_key]), "pending")
+        if task_id not in self._items:
+            if handler := self._app.handlers.get(routed.name):
+                handler.decode(routed.arguments)  # A dispatcher refuses invalid arguments at once.
+            await self.start(routed.name, json.loads(routed.arguments), user=routed.user, task_id=task_id)
+        if routed.wait_s and self._child_runs[task_id].done():
+            try:
+                outcome = Outcome(task_id, "succeeded", await self.result(task_id))
+            except TaskError:
+                outcome = Outcome(task_id, "failed")
+        return await webhook.answer(request, outcome)
 
     def now(self) -> datetime:
         """Return the virtual time, which `ctx.now` also shows. It starts at the real time."""
@@ -406,11 +435,13 @@ class AppTester:
     def _apply(self, user: str, changes: Changes) -> None:
         self._schedules.check(user, changes.schedules)
         names = {key: text for key, text in changes.writes.items() if key.startswith(NAME_PREFIX)}
-        writes = {key: text and self._blobs.load(text) for key, text in changes.writes.items() if key not in names}
+        writes = {key: text and self._blobs.load(text) for key, text in changes.writes.items() if not is_file_key(key)}
         if writes or changes.logs:
             memory_state.commit(self.state[user], replace(changes, writes=writes))
         for key, text in names.items():
             self._blobs.write_name(user, key, text)
+        if WORKSPACE_KEY in changes.writes:
+            self._blobs.workspaces[user] = changes.writes[WORKSPACE_KEY]
         self._schedules.commit(user, changes.schedules)
         for task_id, child in changes.children.items():
             self._add_child(task_id, child)
@@ -505,8 +536,13 @@ class _MemoryRuntime:
 
     def conflicts(self, changes: Changes) -> bool:
         """Return whether a key that it read and writes has changed."""
-        keys, state = changes.writes.keys() & self.first_reads.keys(), self.tester.state
-        return any(memory_state.read_value(state[self.invocation.user], key) != self.first_reads[key] for key in keys)
+        keys = changes.writes.keys() & self.first_reads.keys()
+        return any(self._committed(key) != self.first_reads[key] for key in keys)
+
+    def _committed(self, key: str) -> str | None:
+        if key == WORKSPACE_KEY:
+            return self.tester._blobs.workspaces.get(self.invocation.user)
+        return memory_state.read_value(self.tester.state[self.invocation.user], key)
 
     def stop(self, cause: Exception) -> None:
         """Cancel the handler, and make `run` raise `cause`."""
@@ -553,7 +589,7 @@ class _MemoryRuntime:
                 if key.startswith(NAME_PREFIX):
                     return request.respond(self.reads.setdefault(key, await tester._blobs.read_name(user, key)))
                 if key not in self.reads:
-                    self.reads[key] = memory_state.read_value(tester.state[user], key)
+                    self.reads[key] = self._committed(key)
                 self.first_reads.setdefault(key, self.reads[key])
                 return request.respond(self.reads[key])
             case ReadLog():
@@ -616,7 +652,7 @@ class _MemoryRuntime:
             case SettleTokens(reservation_id, usage, record):
                 tester.tokens_used[user] += usage.tokens - self.estimates.pop(reservation_id, 0)
                 if record:
-                    tester.model_calls.append(replace(record, **vars(usage)))
+                    tester.model_calls.append(replace(record, usage=usage))
                 return request.respond(None)
             case Submit(child):
                 self._scope.check(child.user)

@@ -29,6 +29,7 @@ from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLink
 from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.common.runtime.ticks import next_tick
 from coordinator.common.tls import attribution
 from coordinator.features.blobs.reference import split_reference
 from coordinator.features.blobs.remote import RemoteBlobs
@@ -36,14 +37,16 @@ from coordinator.features.tasks import catalog_cache, history, model
 
 T = TypeVar("T")
 Submitted = SubmitOutcome | CoordinatorError
-Unsent = tuple[TaskSubmission, asyncio.Future[Submitted]]
+Unsent = tuple[TaskSubmission, asyncio.Future[Submitted], float]
+"""A submission, its outcome, and when its deadline passes on the event loop's clock."""
 Lane = tuple[str, str | None]
 """A partition, and a user or None for the lane that all users share."""
 Waiter = asyncio.Future[Task | CoordinatorError]
 CredentialSource = Callable[[], TaskCredential]
 
 RECONNECT_S = 0.2
-STREAM_CHECK_S = 2.0
+STREAM_CHECK_S = 1.0
+MAP_TIMEOUT_S = 2.0
 BROKER_CHECK_S = 2.0
 """How long a dispatcher waits for a broker's settings."""
 JOURNAL_POLL_S = 0.5
@@ -157,7 +160,7 @@ class TaskRouter:
             submission.credential.CopyFrom(self._credential())
         if trace_context and not submission.trace_context:
             submission.trace_context.update(trace_context)
-        self._append((partition, None), (submission, future))
+        self._append((partition, None), (submission, future, future.get_loop().time() + submission.deadline_s))
         return future
 
     def _append(self, lane: Lane, item: Unsent) -> None:
@@ -178,13 +181,14 @@ class TaskRouter:
                 try:
                     # After a failure, do not spend another timeout on each remaining batch.
                     if batch and not failure:
-                        outcomes = await self._send_batch(partition, [each for each, _ in batch], may_defer=is_shared)
+                        submissions, ends_s = [item[0] for item in batch], [item[2] for item in batch]
+                        outcomes = await self._send_batch(partition, submissions, ends_s, may_defer=is_shared)
                 except CoordinatorError as error:
                     failure = error
-                for index, (submission, future) in enumerate(batch):
+                for index, (submission, future, _) in enumerate(batch):
                     outcome = failure or outcomes[index]
                     if isinstance(outcome, SubmitOutcome) and outcome.is_deferred:
-                        self._append((partition, submission.user), (submission, future))
+                        self._append((partition, submission.user), batch[index])
                     else:
                         _resolve(future, outcome)
         del self._submissions[lane]
@@ -196,7 +200,12 @@ class TaskRouter:
         return is_moved
 
     async def _send_batch(
-        self, partition: str, submissions: list[TaskSubmission], *, may_defer: bool = False
+        self,
+        partition: str,
+        submissions: list[TaskSubmission],
+        ends_s: Sequence[float] = (),
+        *,
+        may_defer: bool = False,
     ) -> list[Submitted]:
         request = task_pb2.SubmitTasksRequest(
             tasks=submissions, partition=partition, instance_id=self.catalog.instance_id, may_defer=may_defer
@@ -205,10 +214,13 @@ class TaskRouter:
 
         async def attempt(link: WorkerLink, timeout_s: float) -> task_pb2.SubmitTasksResponse:
             nonlocal may_be_applied
+            for submission, end_s in zip(request.tasks, ends_s, strict=False):
+                if submission.deadline_s > 0 and not submission.delay_s:  # Time spent here, as in a failover, counts.
+                    submission.deadline_s = max(0.001, round(end_s - asyncio.get_running_loop().time(), 2))
             try:
                 with translate_rpc_errors(link.address):
                     return await link.tasks.SubmitTasks(request, timeout=timeout_s)
-            except errors.IndefiniteError:
+            except (errors.IndefiniteError, asyncio.CancelledError):
                 # Another lane would not know this, and might report a definite failure.
                 may_be_applied, request.may_defer = True, False
                 raise
@@ -575,16 +587,19 @@ class TaskRouter:
 
     async def _cancel_when_moved(self, call: Any, partition: str, address: str) -> None:
         """Cancel a stream once its partition has another primary. A frozen or cut-off worker cannot end it."""
-        loop = asyncio.get_running_loop()
+        # All streams wake together, so they share one fetch of the shard map.
+        await self.until_moved(partition, address, partial(next_tick, STREAM_CHECK_S))
+        call.cancel()
+
+    async def until_moved(self, partition: str, address: str, pause: Callable[[], Awaitable[object]]) -> None:
+        """Return once the masters name a primary other than `address` for a partition. Checks after each `pause`."""
         primary = address
         older = await self._calls.map.table(self._timeout_s)  # The stream may have followed a newer redirect.
         while primary in ("", address):
-            # All streams wake together, so they share one fetch of the shard map.
-            await asyncio.sleep(STREAM_CHECK_S - loop.time() % STREAM_CHECK_S)
+            await pause()
             with suppress(CoordinatorError):
-                if (table := await self._calls.map.poll(STREAM_CHECK_S)) is not older:
+                if (table := await self._calls.map.poll(MAP_TIMEOUT_S)) is not older:
                     primary = table.locate_hash(_partition_hash(partition)).address
-        call.cancel()
 
     def _new_future(self) -> asyncio.Future[Any]:
         future = asyncio.get_running_loop().create_future()

@@ -1,7 +1,8 @@
 """Match the calls of an attempt with the task's journal, and record new ones.
 
 A step's path is the path of its enclosing step, its digest, and its occurrence among equal calls. The key of its entry
-is a JSON array: the path, whether the handler's own asyncio task made the call, and the ranges of its output.
+is a JSON array: the path, whether the handler's own asyncio task made the call, the ranges of its output, and
+its `FileChanges` if it has any.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple, NoReturn, cast
@@ -37,7 +38,8 @@ from worker_agent.sdk.payloads import ResultType
 from worker_agent.sdk.replay.codec import Codec
 from worker_agent.sdk.replay.committed import Committed, outline
 from worker_agent.sdk.replay.failures import restore_failure, store_failure
-from worker_agent.sdk.replay.identity import Identity, digest
+from worker_agent.sdk.replay.files import FileChanges, StepFiles
+from worker_agent.sdk.replay.identity import Identity, current_paths, digest, without_paths
 from worker_agent.sdk.replay.kept import KeptValues
 from worker_agent.sdk.replay.order import CompletionOrder
 from worker_agent.sdk.replay.output import Output, Position, to_ranges
@@ -61,6 +63,8 @@ from worker_agent.sdk.values import TaskBlobs, is_same_value, store_changes
 
 APPEND_BYTES = 2 << 20
 """Entries beyond this size go into another request."""
+NOTES = "/notes/"
+"""Begins the path of a note. No handler enters this scope, so a note is never reported as unused."""
 UNUSED_NAMES_MAX = 20
 CANCELLATION_MARGIN_S = 1.0
 CONFLICTS_MAX = 10
@@ -74,6 +78,7 @@ class _Recorded(NamedTuple):
     output: list[list[int]]
     saved_s: float
     """The total duration of the entries up to this one, which a replay does not spend."""
+    files: list[Any]
 
 
 @dataclass(eq=False)
@@ -91,6 +96,9 @@ class _Scope:
     opaque_callers: dict[str, object] = field(default_factory=dict)
     throttles: list[Throttled] = field(default_factory=list)
     output: list[int] = field(default_factory=list)
+    name_part: Callable[[], str] | None = None
+    """See `Replay.divide`."""
+    parts: dict[str, _Scope] = field(default_factory=dict)
 
     def chain(self) -> Iterator[_Scope]:
         scope: _Scope | None = self
@@ -122,6 +130,7 @@ class Replay:
         """How many effects another attempt would repeat: running and failed steps, and those outside steps."""
         self.reads = Reads()
         self.waits = Waits(self, runtime)
+        self.files = StepFiles(self._fail)
         self.unsent: list[JournalEntry] = []
         """Entries of the step log that go with the next write."""
         self.is_closed = False
@@ -187,7 +196,14 @@ class Replay:
     @property
     def _scope(self) -> _Scope:
         current = _current.get()
-        return current[1] if current and current[0] is self else self._root
+        scope = current[1] if current and current[0] is self else self._root
+        if not scope.name_part or not (name := scope.name_part()):
+            return scope
+        if name not in scope.parts:
+            path = f"{scope.path}/{digest(name)}"
+            scope.parts[name] = _Scope(scope.owner, scope, scope.name, path, step=path)
+            self._output.restart_step(path)
+        return scope.parts[name]
 
     def attempt(self) -> AbstractContextManager[None]:
         """Return the context manager in which the handler must run."""
@@ -232,6 +248,10 @@ class Replay:
     def renew_view(self, tag: str) -> None:
         """Let the current branch read the state again, although there has been no commit point."""
         self._views[current_caller()] = tag
+
+    def keep_for_replays(self, size_bytes: int) -> None:
+        """Count stored data that the handler has replaced, but that its replays still need."""
+        self._kept.add_bytes(size_bytes)
 
     def note_unrecorded_input(self) -> None:
         """Allow this attempt to differ from earlier ones, because it used something that the journal does not hold."""
@@ -279,17 +299,27 @@ class Replay:
         function: Callable[[], Awaitable[Any]],
         result_type: ResultType,
         has_effect: bool = True,
+        *,
+        may_change_files: bool = False,
     ) -> Any:
-        """Return a call's recorded result or raise its recorded failure. If there is neither, run and record it."""
+        """Return a call's recorded result or raise its recorded failure. If there is neither, run and record it.
+
+        Pass `may_change_files` if the function runs the app's code, which may write to an open workspace.
+        """
         self.waits.touch()
         self.waits.open_steps += 1
         try:
-            return await self._step(identity, function, result_type, has_effect)
+            return await self._step(identity, function, result_type, has_effect, may_change_files)
         finally:
             self.waits.open_steps -= 1
 
     async def _step(
-        self, identity: Identity, function: Callable[[], Awaitable[Any]], result_type: ResultType, has_effect: bool
+        self,
+        identity: Identity,
+        function: Callable[[], Awaitable[Any]],
+        result_type: ResultType,
+        has_effect: bool,
+        may_change_files: bool,
     ) -> Any:
         scope, caller = self._scope, current_caller()
         if identity.is_opaque and scope.opaque_callers.setdefault(identity.digest, caller) is not caller:
@@ -312,6 +342,7 @@ class Replay:
                 self._views, self._default_view = {}, path
             failure = restore_failure(value) if entry.kind == "failure" else None
             if failure is not None or entry.kind == "step":
+                await self.files.replay(entry.name, recorded.files)
                 originals = [index for start, stop in recorded.output for index in range(start, stop)]
                 self._output.replay_step(self._position(), originals)
                 self._add_output(originals)
@@ -321,7 +352,11 @@ class Replay:
                     raise failure
                 return value
             # The handler cancelled this call and went on, as after a timeout. Let it do so again.
-            await asyncio.sleep(recorded.saved_s + CANCELLATION_MARGIN_S)
+            try:
+                await asyncio.sleep(recorded.saved_s + CANCELLATION_MARGIN_S)
+            except asyncio.CancelledError:
+                await self.files.replay(entry.name, recorded.files)
+                raise
         else:
             if self.reads.is_behind and scope is self._root and identity.digest in self._drawn:
                 self._fail(
@@ -335,7 +370,7 @@ class Replay:
                 self._check_determinism(identity.name)
         step = _Scope(caller, scope, identity.name, path, step=path)
         self._effects += has_effect
-        value = await self._execute(step, survived, function, result_type)
+        value = await self._execute(step, survived, function, result_type, may_change_files)
         self._effects -= has_effect
         return value
 
@@ -348,6 +383,43 @@ class Replay:
             self.check()
             return value
 
+    def divide(self, name_part: Callable[[], str], kept_output: list[int]) -> Callable[[str], list[int]]:
+        """Divide the running step, which resumes from its notes, so that skipping a part renumbers no other's calls.
+
+        Args:
+            name_part: Names the part to which the current code belongs, in every attempt, or returns "".
+            kept_output: The output of the parts that earlier attempts have finished.
+
+        Returns:
+            A function that takes the output of the parts whose names have a prefix, to note it when they finish.
+        """
+        scope = self._scope
+        self._output.replay_step(self._position(), kept_output)
+        self._add_output(kept_output)
+        scope.name_part = name_part
+
+        def take_output(prefix: str) -> list[int]:
+            finished = [scope.parts.pop(name) for name in list(scope.parts) if name.startswith(prefix)]
+            return [index for part in finished for index in part.output]
+
+        return take_output
+
+    async def note(self, topic: str, number: int, name: str, text: str) -> None:
+        """Record the progress of a running step, as JSON. Unlike a step's result, no call has to ask for it again."""
+        if is_large(text, ROW_INLINE_BYTES_MAX):
+            text = await self._required(store_value(TaskBlobs(self._runtime), text))
+            self._kept.add_step(text)
+        key, now_ms = f'["{NOTES}{topic}/{number}",false,[]]', time.time_ns() // 1_000_000
+        await self._append([JournalEntry("step", key, name, text, now_ms, now_ms)])
+
+    async def notes(self, topic: str) -> list[str]:
+        """Return the notes of earlier attempts on a topic, which are numbered from 0."""
+        await self._load()
+        texts: list[str] = []
+        while recorded := self._unused.pop(f"{NOTES}{topic}/{len(texts)}", None):
+            texts.append((await self.loaded(recorded.entry)).value)
+        return texts
+
     async def emit(self, value: str) -> None:
         """Append a JSON value to the output, unless it is already there."""
         self.waits.touch()
@@ -355,6 +427,13 @@ class Replay:
         self.check()
         self._add_output([self._output.emit(self._position(), self._scope.step, value)])
         await self._append([])
+
+    def retract_step(self) -> None:
+        """Retract what the running step has emitted so far."""
+        indexes = set(self._scope.output)
+        self._output.retract_emitted(indexes)
+        for scope in self._scope.chain():
+            scope.output = [each for each in scope.output if each not in indexes]
 
     async def child_key(self, identity: Identity, name: str, user: str, is_detached: bool) -> str:
         """Record a child task before it is submitted, and return a key for it that is the same in every attempt."""
@@ -543,6 +622,8 @@ class Replay:
         async def load() -> None:
             nonlocal value
             entry = await self.loaded(recorded.entry)
+            if self.files.paths:
+                entry = replace(entry, value=self.files.with_path(entry.value))
             value = await self._decode(entry, result_type) if entry.kind == "step" else entry.value
 
         await self._orders[scope.path].wait(recorded.number, load)
@@ -554,13 +635,16 @@ class Replay:
         survived: Survived,
         function: Callable[[], Awaitable[Any]],
         result_type: ResultType,
+        may_change_files: bool,
     ) -> Any:
         self._may_differ = True
+        files: list[FileChanges] = []
         self._output.restart_step(step.path)
         started_unix_ms, scope = time.time_ns() // 1_000_000, self._scope
 
         def entry(kind: Literal["step", "failure"], value: str) -> JournalEntry:
-            key = json.dumps([step.path, step.owner is self._root.owner, to_ranges(step.output)], separators=(",", ":"))
+            fields = [step.path, step.owner is self._root.owner, to_ranges(step.output), *files]
+            key = json.dumps(fields, separators=(",", ":"))
             return JournalEntry(kind, key, step.name, value, started_unix_ms, time.time_ns() // 1_000_000)
 
         try:
@@ -568,14 +652,15 @@ class Replay:
             self.now_ms = await self._required(self._runtime.call(StartStep(self.changes.frees_space)))
             with self._enter(step):
                 try:
-                    value = await function()
+                    async with self.files.step(files) if may_change_files else nullcontext():
+                        value = await function()
                 except Exception:
                     self.check()
                     raise
                 self.check()
             what = f"the result of step {step.name!r}"
             text, value = await self.codec.run(result_type.store, value, what, VALUE_BYTES_MAX)
-            if is_large(text, ROW_INLINE_BYTES_MAX):
+            if is_large(text := without_paths(text), ROW_INLINE_BYTES_MAX):
                 text = await self._required(store_value(TaskBlobs(self._runtime), text))
                 self._kept.add_step(text)
         except (Exception, asyncio.CancelledError) as error:
@@ -592,7 +677,7 @@ class Replay:
     def _enter(self, scope: _Scope) -> Iterator[None]:
         self._entered.add(scope.path)
         self._position()
-        scope_token = _current.set((self, scope))
+        scope_token, paths_token = _current.set((self, scope)), current_paths.set(self.files.paths)
         throttles_token = current_throttles.set(tuple(each.throttles for each in scope.chain()))
         try:
             yield
@@ -601,6 +686,7 @@ class Replay:
             raise
         finally:
             current_throttles.reset(throttles_token)
+            current_paths.reset(paths_token)
             _current.reset(scope_token)
 
     def _check_repetition(self, name: str) -> None:
@@ -686,10 +772,10 @@ class Replay:
             self._recorded_reads[entry.key].add(json.loads(entry.value))
         elif entry.kind in ("step", "failure"):
             self._saved_s += max(0, entry.finished_unix_ms - entry.started_unix_ms) / 1000
-            path, is_main, output = json.loads(entry.key)
+            path, is_main, output, *files = json.loads(entry.key)
             self._kept.add_step(entry.value)
-            self._unused[path] = _Recorded(entry, number, output, self._saved_s)
-            if entry.kind == "step":
+            self._unused[path] = _Recorded(entry, number, output, self._saved_s, files)
+            if entry.kind == "step" and not path.startswith(NOTES):
                 self._last_step = path
             if is_main and path.count("/") == 1:
                 self._last_by_name[entry.name] = number

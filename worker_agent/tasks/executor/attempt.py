@@ -104,6 +104,7 @@ class Stream(Protocol):
     pool: str
     waits: Waits
     idle_attempts: set[Attempt]
+    attached: asyncio.Event
 
     def holds(self, attempt: Attempt) -> bool: ...
     def send(self, attempt: Attempt, report: Report) -> None: ...
@@ -248,6 +249,7 @@ class Attempt:
             result.wait.CopyFrom(self.pause.condition)
             result.wait.steps = self._journal.head.steps
         result.tokens, result.generation = self.quotas.tokens_charged, self._assignment.generation
+        result.output_tokens = self.quotas.output_tokens
         result.cost_usd, result.unpriced_calls = self.quotas.cost_usd, self.quotas.unpriced_calls
         self._result = result
         self._stream.send(self, self._timing)
@@ -412,6 +414,8 @@ class Attempt:
             case StartStep(frees_space):
                 if not frees_space:
                     await self._check_room()
+                # A dispatcher that cannot connect to this worker may have given the task to another one.
+                await self._stream.attached.wait()
                 self._check_lease()
                 return request.respond(self._journals.clock.wall_ms())
             case Now():
@@ -544,6 +548,9 @@ class Attempt:
         self._check_lease()
         child = outbox.child_submission(submission, self._assignment, self._idempotency_key)
         child.is_check = is_check
+        if submission.shares_deadline and (deadline_ms := self._assignment.deadline_unix_ms):
+            left_s = max((deadline_ms - self._journals.clock.wall_ms()) / 1000, child.delay_s + 0.001)
+            child.deadline_s = min(child.deadline_s or left_s, left_s)
         return (await self._router.submit(child)).id
 
     async def _wait_for_child(self, task_id: str) -> tuple[str, str]:
