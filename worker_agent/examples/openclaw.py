@@ -1,14 +1,13 @@
 """The unmodified OpenClaw program as a fleet: one process per turn, in the user's workspace. See openclaw.md.
 
 npm install -g openclaw@2026.9.6    # needs Node.js 24
-export OPENAI_API_KEY=... OPENCLAW_MODEL=gpt-4.1-mini
+export OPENAI_API_KEY=... CLUSTER__LLM__MODEL=gpt-4.1-mini
 clusterctl dev --app worker_agent.examples.openclaw:app
 clusterctl tasks submit chat --user ann --args '{"message": "My dog is called Biscuit."}' --wait
 """
 
 import asyncio
 import json
-import os
 import shutil
 import tempfile
 from pathlib import Path
@@ -16,7 +15,6 @@ from subprocess import DEVNULL, PIPE
 
 from worker_agent import App, Context, PermanentError
 
-MODEL = os.environ.get("OPENCLAW_MODEL", "gpt-4.1-mini")
 TURN_S_MAX = 900
 HEARTBEAT_S = 1800
 NO_REPLY = "NO_REPLY"
@@ -55,7 +53,7 @@ async def run_turn(ctx: Context, message: str) -> str:
         raise PermanentError("openclaw is not on the worker's PATH; run: npm install -g openclaw@2026.9.6")
     async with ctx.workspace(), ctx.llm.proxy() as proxy:
         files = Path(tempfile.mkdtemp())  # Not in the workspace, which is stored.
-        (files / "config.json").write_text(json.dumps(configuration(proxy.base_url, proxy.api_key)))
+        (files / "config.json").write_text(json.dumps(configuration(proxy.base_url, proxy.api_key, proxy.models[0])))
         (files / "message").write_text(message, encoding="utf-8")
         (files / "locks.cjs").write_text(PRIVATE_LOCKS)
         variables = {
@@ -76,11 +74,13 @@ async def run_turn(ctx: Context, message: str) -> str:
     return "\n\n".join(text for text in texts if text and text.strip() != NO_REPLY)
 
 
-def configuration(base_url: str, api_key: str) -> dict[str, object]:
+def configuration(base_url: str, api_key: str, model: str) -> dict[str, object]:
     """Return OpenClaw's configuration, with the metering proxy as its only provider."""
-    models = [{"id": MODEL, "name": MODEL, "contextWindow": 128_000, "maxTokens": 4_096}]
+    models = [{"id": model, "name": model, "contextWindow": 128_000, "maxTokens": 4_096}]
     provider = {"baseUrl": base_url, "apiKey": api_key, "api": "openai-completions", "models": models}
     return {
         "models": {"mode": "replace", "providers": {"fleet": provider}},
-        "agents": {"defaults": {"model": {"primary": f"fleet/{MODEL}"}}},
+        "agents": {"defaults": {"model": {"primary": f"fleet/{model}"}}},
+        # Indexing outlasts a turn, so each one would leave another unfinished index in the workspace.
+        "memory": {"search": {"enabled": False}},
     }

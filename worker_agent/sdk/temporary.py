@@ -72,11 +72,12 @@ class PrivateFiles:
         self.workspace = workspace
         _guard(workspace.path, "")
 
-    def leave_workspace(self) -> None:
-        """Undo `enter_workspace`."""
+    def leave_workspace(self, *, refuses_programs: bool) -> None:
+        """Undo `enter_workspace`. With `refuses_programs`, the stopped workspace stays in charge of new programs."""
         if self.workspace:
             _guarded.pop(self.workspace.path, None)
-        self.workspace = None
+        if not refuses_programs:
+            self.workspace = None
 
 
 current_files: ContextVar[PrivateFiles | None] = ContextVar("files", default=None)

@@ -19,13 +19,13 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from coordinator.common.runtime.threads import in_thread
 from worker_agent.process.confinement.memory import CONFINED_VARIABLE
 from worker_agent.process.confinement.private import shared_paths
 from worker_agent.process.environment import for_workspace
 from worker_agent.process.supervision.supervisor import Supervisor
 from worker_agent.sdk.errors import PermanentError
 from worker_agent.sdk.temporary import calling_files, current_files
+from worker_agent.sdk.workspace.threads import in_own_thread
 
 _log = logging.getLogger(__name__)
 
@@ -53,17 +53,15 @@ async def confined_programs(path: Path, disk_bytes_max: int) -> AsyncIterator[No
     finally:
         supervisor = programs.supervisor
         supervisor.request_stop()
-        if supervisor.is_used:
-            await in_thread(supervisor.join)
-        if not is_cancelled:  # Otherwise a thread of the block may still run, and its programs must be refused.
-            files.leave_workspace()
-            if supervisor.problem:  # It is the cause of whatever the handler has raised about its killed program.
-                raise PermanentError(
-                    f"{supervisor.problem}, so its programs were stopped; write less, or raise {_LIMIT_OPTION}"
-                )
-
-
-_LIMIT_OPTION = "tasks.workspace_bytes_max"
+        try:
+            if supervisor.is_used:
+                await in_own_thread(supervisor.join)
+        finally:
+            # After a cancellation a thread of the block may still run, and must not start programs with the secrets.
+            files.leave_workspace(refuses_programs=is_cancelled)
+        if supervisor.problem and not is_cancelled:  # It explains whatever was raised about a killed program.
+            advice = "write less, or raise workspace.bytes_max"
+            raise PermanentError(f"{supervisor.problem}, so the programs were stopped; {advice}")
 
 
 class _Programs:
