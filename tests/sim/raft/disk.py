@@ -309,6 +309,8 @@ class _DiskOs:
     O_RDONLY, O_WRONLY, O_RDWR = real_os.O_RDONLY, real_os.O_WRONLY, real_os.O_RDWR
     O_CREAT, O_TRUNC = real_os.O_CREAT, real_os.O_TRUNC
     SEEK_SET = real_os.SEEK_SET
+    # An earlier test's finalizer can call `remove_tree` on a real directory during a simulation.
+    path, fspath, chmod, scandir, rmdir = real_os.path, real_os.fspath, real_os.chmod, real_os.scandir, real_os.rmdir
 
     @staticmethod
     def open(path: DiskPath, flags: int, mode: int = 0o600) -> int:

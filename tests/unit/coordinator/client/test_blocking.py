@@ -77,4 +77,5 @@ def test_both_clients_have_the_same_namespaces() -> None:
     assert public(ClusterClient(["m1:1"])) == public(AsyncClusterClient(["m1:1"])) - {
         "task_router",
         "master_connections",
+        "worker_connections",
     }

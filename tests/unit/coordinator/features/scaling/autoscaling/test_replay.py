@@ -4,6 +4,7 @@ import json
 import math
 from pathlib import Path
 
+import matplotlib.font_manager  # noqa: F401  # Its first import runs fc-list, which a test here may not do.
 import pytest
 
 from coordinator.cli import main
