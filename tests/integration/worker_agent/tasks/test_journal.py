@@ -224,6 +224,7 @@ def test_journals_outlast_lost_and_expired_records(redis: RedisServer, tmp_path:
         snapshot = {key: redis.call("DUMP", key) for key in redis.call("KEYS", "fleet:*")}
         rewound.resume()
         assert handle.result(WAIT_S) == 1
+        handle.cancel()  # Only waits for the record's commit, which must not come between two restored keys.
         for key, value in snapshot.items():
             redis.call("RESTORE", key, 0, value, "REPLACE")
         assert wait_until(lambda: handle.result(WAIT_S), "the task has finished again") == 1
