@@ -217,8 +217,9 @@ def test_the_lock_pins_every_dependency() -> None:
     """requirements.lock pins every dependency in pyproject.toml."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
-    own_extras, *wanted = extras["dev"] + project["dependencies"]
-    for extra in own_extras.removeprefix(project["name"]).strip("[]").split(","):
+    own_extras = [line for line in extras["dev"] if line.startswith(project["name"])]
+    wanted = [line for line in extras["dev"] + project["dependencies"] if line not in own_extras]
+    for extra in re.findall(r"[\[,]([\w-]+)", " ".join(own_extras)):
         wanted += extras[extra]
     names = {re.split(r"[<>=!;\[ ]", line, maxsplit=1)[0].lower().replace("_", "-") for line in wanted}
     lines = (ROOT / "requirements.lock").read_text().splitlines()
