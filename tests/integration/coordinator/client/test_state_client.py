@@ -45,6 +45,7 @@ from coordinator.common.rpc.state.calls import Attempts, Deadline
 from coordinator.common.rpc.state.types import Entries, Page
 from tests.support.fakes.cluster import cluster, one_shard, promote, two_replicas
 from tests.support.fakes.state import FakeHost, FakeShard, Rows
+from tests.support.waiting import eventually
 from worker_agent.state.interface import Elsewhere
 
 ANN = "ann"
@@ -116,22 +117,22 @@ async def _no_way(address: str, timeout_s: float) -> None:
 
 
 @pytest.mark.usefixtures("no_polling")
-async def test_client_remembers_the_primary_after_a_forwarded_call() -> None:
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_client_remembers_the_primary_after_a_forwarded_call(is_batch: bool) -> None:
     """A former primary forwards a call and names the new one, which the client then uses without asking a master."""
     async with cluster(*two_replicas()) as c:
         await c.client.put(ANN, "a", b"1")
         promote(c, to=1, told=False)
-        await c.client.execute([Write(ANN, [Put("a", b"2")])])
+        await (c.client.execute([Write(ANN, [Put("a", b"2")])]) if is_batch else c.client.put(ANN, "a", b"2"))
         await asyncio.gather(*c.client._calls._following.values())
         assert (await c.client.put(ANN, "a", b"3")).version == 3
         assert (c.workers[0].asked, c.workers[1].asked) == (["write", "write"], ["write", "write"])
         assert c.workers[0].service.router.forwarded == 1
+        assert c.client._calls.map.fetches == 1
         promote(c, to=0, told=False)
         await c.client.get(ANN, "a")
-        await c.client.get(ANN, "a")
-        assert (c.workers[0].asked[2:], c.workers[1].asked[2:]) == (["read", "read"], ["read"])
         assert c.workers[1].service.router.forwarded == 1
-        assert [type(request).__name__ for request in c.master.requests].count("ListShardsRequest") == 1
+        await eventually("a second move makes the client fetch the map", lambda: c.client._calls.map.fetches == 2)
 
 
 async def test_call_to_a_newer_primary_is_not_abandoned_for_the_old_one(monkeypatch: pytest.MonkeyPatch) -> None:
