@@ -21,11 +21,13 @@ class CondaPackage:
     """A version prefix, such as "3.7"."""
     program: str
     """The executable in the environment's bin directory."""
+    accepts_any_version: bool = True
+    """Whether a program of that name on PATH will do."""
 
 
 def install(package: CondaPackage) -> Path:
     """Return the executable from PATH or the cache, downloading it if needed. Raises PackageError."""
-    if on_path := shutil.which(package.program):
+    if package.accepts_any_version and (on_path := shutil.which(package.program)):
         return Path(on_path)
     prefix = cache_directory() / f"conda-{package.name}-{package.version}"
     # An environment contains its own path, so it cannot be built elsewhere and renamed into place.
@@ -35,7 +37,8 @@ def install(package: CondaPackage) -> Path:
         with FileLock(f"{prefix}.lock"):
             if not complete.exists():
                 if shutil.which("micromamba") is None:
-                    raise PackageError(f"micromamba not found; install it, or add {package.program} to PATH")
+                    other = f", or add {package.program} to PATH" if package.accepts_any_version else ""
+                    raise PackageError(f"micromamba not found; install it{other}")
                 shutil.rmtree(prefix, ignore_errors=True)
                 create = ["micromamba", "create", "-qy", "-p", str(prefix), "--override-channels", "-c", "conda-forge"]
                 run_command([*create, f"{package.name}={package.version}"], prefix.parent)

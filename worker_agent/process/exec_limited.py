@@ -3,7 +3,7 @@
     python -I -S exec_limited.py [--secret NAME=PATH]... [--memory BYTES] [--cpu SECONDS] [--files COUNT]
         [--user NAME] [--python-file PATH]... [--directory PATH]
         [--confine mounts|landlock] [--hide PATH]... [--read-only PATH]... [--own PATH]
-        [--readable PATH]... [--writable PATH]... -- PROGRAM [ARGUMENT...]
+        [--readable PATH]... [--writable PATH]... [--supervisor DESCRIPTOR=PATH] -- PROGRAM [ARGUMENT...]
 
 Handler processes and jobs start through this script if they use one of these options. It imports no third-party
 package and adds about 20 ms, or 40 ms with confinement. On failure it prints one line that starts with
@@ -111,6 +111,11 @@ def confine(pairs: list[tuple[str, str]], options: dict[str, str]) -> None:
     kinds = ("hide", "read-only", "own", "readable", "writable")
     hidden, read_only, own, readable, writable = ([path for name, path in pairs if name == kind] for kind in kinds)
     try:
+        if "supervisor" in options:
+            from worker_agent.process.supervision.listeners import send_listener
+
+            sender, directory = options["supervisor"].split("=", 1)
+            send_listener(int(sender), directory, seccomp.supervise(in_workspace=False))
         if options["confine"] == "mounts":
             mounts.protect(hidden, read_only, own)
             hidden, read_only, own = [], [], []

@@ -133,7 +133,8 @@ class Context(_TaskInfo):
                 (path / "notes.md").write_text("...")
 
         The block's changes commit with `ctx.state`, unless it raises. A replay restores what its steps have changed.
-        A wait inside it stays in memory and commits nothing. See workspace/README.md.
+        A wait inside it stays in memory and commits nothing. Programs that start in it are confined to the directory,
+        and are killed when it ends. See workspace/README.md.
 
         Raises:
             WorkspaceTooLarge: It exceeds `workspace.bytes_max` or `workspace.files_max`. The last version is kept.

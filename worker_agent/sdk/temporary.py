@@ -14,7 +14,7 @@ import sys
 import tempfile
 import weakref
 from contextvars import ContextVar
-from typing import Any, Self
+from typing import Any, Protocol, Self
 
 from coordinator.common.runtime.files import remove_tree
 from coordinator.common.runtime.threads import in_thread
@@ -29,12 +29,22 @@ _guarded: dict[str, str] = {}
 """Each private directory that is in use, and how the paths begin to which its links may not lead."""
 
 
+class OpenWorkspace(Protocol):
+    """The workspace in which an attempt's programs start."""
+
+    path: str
+
+    def stop(self) -> None:
+        """Begin to kill its programs, and refuse new ones."""
+
+
 class PrivateFiles:
     """The files of the attempt, or the call of a batch handler, that runs in an `async with` block."""
 
     def __init__(self) -> None:
         self._paths: list[str] = []
         """The first is the directory. Appending needs no lock, which a fork could inherit in the locked state."""
+        self.workspace: OpenWorkspace | None = None
 
     async def __aenter__(self) -> Self:
         self._token = current_files.set(self)
@@ -42,6 +52,8 @@ class PrivateFiles:
 
     async def __aexit__(self, *_: object) -> None:
         current_files.reset(self._token)
+        if self.workspace:  # A thread, or an asyncio task that was left behind, is still in it.
+            self.workspace.stop()
         if self._paths:
             await in_thread(_remove, self._paths[0])
 
@@ -55,20 +67,40 @@ class PrivateFiles:
             _guard(self._paths[0], os.path.dirname(parent))
         return self._paths[0]
 
+    def enter_workspace(self, workspace: OpenWorkspace) -> None:
+        """Add a directory to the attempt's own. The handler follows no link out of either."""
+        self.workspace = workspace
+        for directory in (workspace.path, *self._paths[:1]):
+            _guard(directory, "")
+
+    def leave_workspace(self, *, refuses_programs: bool) -> None:
+        """Undo `enter_workspace`. With `refuses_programs`, the stopped workspace stays in charge of new programs."""
+        if self.workspace:
+            _guarded.pop(self.workspace.path, None)
+        if not refuses_programs:
+            self.workspace = None
+
 
 current_files: ContextVar[PrivateFiles | None] = ContextVar("files", default=None)
 
 
-def private_paths(parent: str) -> list[str]:
-    """Return the directories of the calling task, with the temporary one first, or none outside a task."""
+def calling_files() -> PrivateFiles | None:
+    """Return the files of the calling task, or None if the call serves no single task."""
     if (files := current_files.get()) is None:
-        return []
+        return None
     frame = sys._getframe()
     while frame.f_back:
         frame = frame.f_back
         if str(frame.f_globals.get("__name__")).startswith(_SHARED_CALLERS):
-            return []
-    return [files.directory(parent)]
+            return None
+    return files
+
+
+def private_paths(parent: str) -> list[str]:
+    """Return the calling task's temporary directory and then its open workspace, or nothing outside a task."""
+    if (files := calling_files()) is None:
+        return []
+    return [files.directory(parent), *([files.workspace.path] if files.workspace else [])]
 
 
 def redirect_tempfile(parent: str) -> None:

@@ -279,7 +279,9 @@ def test_programs_may_not_reach_the_temporary_files_of_another_user(cluster: Loc
     with task_of_bob(cluster) as file:
         denied = [f"cat {file} || touch {file.parent}/planted || rm {file} || ls {file.parent} || ls {file.parents[1]}"]
         denied += [f"touch {file.parents[1]}/planted || cat {file.parents[1]}/at-import"]
+        denied += [f"chmod 700 {file.parents[1]} || chmod 600 {file} || touch -c {file}"]
         allowed = ['grep -q mine "$TMPDIR/from-handler" && mkdir -p "$(mktemp -d)/a" && mv "$(mktemp)" "$TMPDIR/moved"']
+        allowed += ['chmod +x "$TMPDIR/moved" && cp -p "$TMPDIR/moved" "$(mktemp)"']
         expected = {script: {script in allowed} for script in denied + allowed}
         assert statuses(cluster, task, denied + allowed) == expected
         assert (file.parents[1] / "at-import").exists()

@@ -101,7 +101,11 @@ def _start_in_all_ways(script: str) -> list[int]:
 
 def _call_in_fork(command: list[str]) -> int:
     if not (child := os.fork()):
-        os._exit(subprocess.call(command, stdout=subprocess.DEVNULL))
+        try:
+            Path(tempfile.gettempdir(), "from-handler").chmod(0o600)
+            os._exit(subprocess.call(command, stdout=subprocess.DEVNULL))
+        finally:
+            os._exit(1)
     return os.waitpid(child, 0)[1]
 
 

@@ -21,7 +21,7 @@ _OUTPUTS = ("/dev/stdout", "/dev/stderr")
 
 def hide_from_programs() -> None:
     """Deny other processes this one's memory and open files, through /proc, ptrace or a core dump. Raises OSError."""
-    kernel.set_undumpable()
+    kernel.set_dumpable(False)
     if stat.S_ISFIFO(os.fstat(1).st_mode):  # A program that inherits the pipe could reopen it, and read every log.
         os.fchmod(1, stat.S_IWUSR)
 

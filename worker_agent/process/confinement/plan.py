@@ -19,7 +19,7 @@ from worker_agent.process import exec_limited
 from worker_agent.process.bytecode import BYTECODE_VARIABLE, KEY_VARIABLE
 from worker_agent.process.confinement import policy
 from worker_agent.process.confinement.memory import CONFINED_VARIABLE
-from worker_agent.process.confinement.private import SHARED_VARIABLE, claim_prefix
+from worker_agent.process.confinement.private import KEY_FILE_VARIABLE, SHARED_VARIABLE, claim_prefix
 from worker_agent.process.restrictions import kernel
 from worker_agent.process.restrictions.paths import is_within, outermost, without_nested
 
@@ -87,6 +87,7 @@ def plan_confinement(
     options = [*_repeat("--hide", hidden), *_repeat("--read-only", read_only), *_repeat("--own", [own] if own else [])]
     variables = _variables(hidden, own) | bytecode
     variables[SHARED_VARIABLE] = json.dumps([os.path.expanduser(path) for path in settings.shared_paths])
+    variables[KEY_FILE_VARIABLE] = config.llm.api_key_file
 
     def prefix() -> str:
         return claim_prefix(variables.get("TMPDIR") or tempfile.gettempdir(), str(own)) if own else ""
@@ -96,7 +97,7 @@ def plan_confinement(
     with_mounts += [*_repeat("--read-only", policy.app_sources(settings.app)), "--confine", "mounts"]
     # Only an attempt shows whether mounts work: some systems allow the namespace, and then refuse them.
     mount_problem = _try(with_mounts)
-    gaps = find_gaps(kernel.landlock_abi(), mount_problem)
+    gaps = find_gaps(kernel.landlock_abi(), mount_problem) + _supervision_gaps()
     if not mount_problem:
         return Confinement(tuple(with_mounts), tuple(variables.items()), gaps, tuple(without_nested(private)), prefix())
     # Landlock denies new files in a directory above a protected path.
@@ -108,6 +109,13 @@ def plan_confinement(
             variables["TMPDIR"] = directory
             break
     return Confinement((*options, "--confine", "landlock"), tuple(variables.items()), gaps, (), prefix())
+
+
+def _supervision_gaps() -> tuple[str, ...]:
+    from worker_agent.process.supervision.listeners import find_obstacle  # Windows cannot import it.
+
+    effect = "programs can change the modes of other tasks' directories, and cannot start in a workspace"
+    return (f"{effect}, because seccomp listeners are not available ({find_obstacle()})",) if find_obstacle() else ()
 
 
 def _repeat(option: str, paths: Iterable[str | Path]) -> list[str]:

@@ -9,14 +9,23 @@ import glob
 import hashlib
 import json
 import os
+import stat
 import sys
 import tempfile
+from contextlib import suppress
 
 from coordinator.common.runtime.files import remove_tree
 from worker_agent.process.restrictions.paths import all_except, entries_of, is_within, outermost
 
 SHARED_VARIABLE = "APP_SHARED_PATHS"
 """`worker.shared_paths`, as JSON."""
+KEY_FILE_VARIABLE = "APP_KEY_FILE"
+"""`llm.api_key_file`, which the handler process needs and the programs of a workspace may not read."""
+SYSTEM_DIRECTORIES = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc", "/opt", "/nix/store", "/snap", "/sys")
+_SYSTEM_DATA = ("/etc/resolv.conf", "/var/cache/fontconfig", "/var/lib/ca-certificates")
+"""The first is often a link into /run."""
+_SERVICE_SETTINGS = "/etc/fleet-coordinator"
+"""Where the systemd units of tools/deploy keep the worker's environment."""
 PUBLIC_DIRECTORIES = ("/tmp", "/var/tmp", "/dev/shm", "/dev/mqueue")
 _PREFIX = "fleet-tmp-"
 """The hyphens keep a directory from being imported."""
@@ -36,19 +45,50 @@ def create_directory(prefix: str) -> str:
     return tempfile.mkdtemp(prefix=os.path.basename(prefix), dir=os.path.dirname(prefix))
 
 
+def shared_paths() -> list[str]:
+    """Return `worker.shared_paths`, resolved."""
+    return outermost(json.loads(os.environ.get(SHARED_VARIABLE, "[]")))
+
+
 def reachable_paths(temporary: str, private: list[str]) -> tuple[list[str], list[str]]:
     """Return what a task's program can read, and what it can also change.
 
     Args:
         temporary: The directory of the handler process.
-        private: The directories of the task.
+        private: The temporary directory of the task, and then its workspace if that is open.
     """
-    shared = outermost(json.loads(os.environ.get(SHARED_VARIABLE, "[]")))
     public = sorted({os.path.realpath(path) for path in (*PUBLIC_DIRECTORIES, os.path.dirname(temporary))})
+    writable = [*_without(public, ["/dev", "/proc", *shared_paths()]), *private]
+    if len(private) > 1:
+        return _installed_software(public), writable
     # The app and its tools may be installed in a public directory.
     needed = [".", os.path.expanduser("~"), sys.prefix, sys.base_prefix, *sys.path, *os.get_exec_path()]
     needed = [path for path in set(map(os.path.realpath, needed)) if any(is_within(path, each) for each in public)]
-    return _without(public, ["/", *needed]), [*_without(public, ["/dev", "/proc", *shared]), *private]
+    return _without(public, ["/", *needed]), writable
+
+
+def _installed_software(public: list[str]) -> list[str]:
+    """Return the system's directories, Python's, and those on PATH, without the app's data and secrets."""
+    data = [*public, *map(os.path.realpath, (".", os.path.expanduser("~"), os.path.expanduser("~/.local")))]
+    programs = [os.path.realpath(path) for path in os.get_exec_path() if os.path.isabs(path)]
+    # A program's libraries are beside its directory: in PREFIX/lib for PREFIX/bin, and in node_modules for its .bin.
+    # Without a `lib`, as in ~/.cargo, what is beside it is more likely settings and credentials.
+    prefixes = [os.path.dirname(path) for path in programs if _has_libraries(path)]
+    wanted = map(os.path.realpath, (*programs, *prefixes, sys.prefix, sys.base_prefix, *sys.path, *_SYSTEM_DATA))
+    paths = [path for path in wanted if not any(is_within(each, path) for each in data)]
+    if key_file := os.environ.get(KEY_FILE_VARIABLE):
+        data.append(os.path.realpath(key_file))
+    data.append(_SERVICE_SETTINGS)
+    for path in entries_of("/etc"):
+        with suppress(OSError):
+            if not os.lstat(path).st_mode & stat.S_IROTH:  # A worker that is root owns /etc/shadow.
+                data.append(path)
+    system = [path for path in map(os.path.realpath, SYSTEM_DIRECTORIES) if path not in data]
+    return [each for path in {*system, *paths} for each in all_except(data, path)]
+
+
+def _has_libraries(programs: str) -> bool:
+    return programs.endswith("/.bin") or (programs.endswith("/bin") and os.path.isdir(f"{programs}/../lib"))
 
 
 def _without(public: list[str], directories: list[str]) -> list[str]:

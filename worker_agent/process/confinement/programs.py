@@ -2,7 +2,7 @@
 
 Every child enters a Landlock domain of its own between fork and exec. It cannot signal or inspect the handler process
 or that process's other children, and cannot write where the handler process imports from. The child of a task is also
-kept from the files of other tasks (private.py).
+kept from the files of other tasks (private.py), and from their modes and times (../supervision/calls.py).
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import _posixsubprocess
 import errno
 import os
 import re
+import resource
 import subprocess
 import sys
 from collections.abc import Callable, Mapping
@@ -19,9 +20,11 @@ from typing import Any
 
 from worker_agent.process import exec_limited
 from worker_agent.process.bytecode import BYTECODE_VARIABLE
-from worker_agent.process.confinement.private import reachable_paths
-from worker_agent.process.restrictions import landlock, seccomp
+from worker_agent.process.confinement.private import reachable_paths, shared_paths
+from worker_agent.process.restrictions import kernel, landlock, seccomp
 from worker_agent.process.restrictions.paths import is_within, outermost
+from worker_agent.process.supervision.calls import start_answering
+from worker_agent.process.supervision.listeners import find_obstacle, send_listener
 
 _CODE = re.compile(r"\.(py|pyc|so)(/|$)")
 _ENVIRONMENT_INDEX, _PREEXEC_INDEX = 5, 21
@@ -39,6 +42,7 @@ class Programs:
         self._is_task_fork = False
         """Such a process passes its rules on, and cannot list the directories that it would need to build them."""
         self._bytecode = os.environ.get(BYTECODE_VARIABLE, "")
+        self._sender = None if find_obstacle() else start_answering(shared_paths())
 
     def protect_import_path(self) -> None:
         """Protect the entries of `sys.path` that no mount protects. Call it again after the path has changed."""
@@ -87,9 +91,19 @@ class Programs:
             for ruleset in rulesets:
                 landlock.enforce(ruleset)
             seccomp.enforce()  # The inherited filter allows changing the handler process's limits.
+            if "--writable" in rules:
+                self._supervise()
         except BaseException as error:  # Python would ignore it, and start the program.
             os.write(2, f"{exec_limited.CONFINE_ERROR}{error}\n".encode())
             os._exit(exec_limited.NOT_STARTED_STATUS)
+
+    def _supervise(self) -> None:
+        # The handler process reads the arguments of a fork's calls. Landlock still keeps all programs out of it.
+        resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
+        kernel.set_dumpable(True)
+        temporary, *workspace = self._private_paths()
+        if self._sender is not None and not workspace:  # A workspace has its own supervisor.
+            send_listener(self._sender, temporary, seccomp.supervise(in_workspace=False))
 
     def _environment(self, given: Mapping[Any, Any]) -> dict[str, str]:
         """Set TMPDIR to the task's directory, unless the caller has chosen another."""
@@ -115,6 +129,10 @@ class Programs:
 
     def _spawn(self, spawn: Callable[..., int], path: str, argv: list[str], env: Any, **options: Any) -> int:
         parts = [part for option, paths in self._rules().items() for each in paths for part in (option, each)]
+        if self._sender is not None and "--writable" in parts:
+            parts += ["--supervisor", f"{self._sender}={self._private_paths()[0]}"]
+            inherit = (os.POSIX_SPAWN_DUP2, self._sender, self._sender)
+            options["file_actions"] = [inherit, *(options.get("file_actions") or ())]
         command = exec_limited.command_line([*parts, "--confine", "landlock"], [path, *argv[1:]])
         return spawn(command[0], command, self._environment(os.environ if env is None else env), **options)
 

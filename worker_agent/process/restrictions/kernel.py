@@ -19,7 +19,7 @@ _MOUNT_SETATTR, _LANDLOCK_CREATE_RULESET, _LANDLOCK_ADD_RULE, _LANDLOCK_RESTRICT
 _AT_FDCWD, _AT_RECURSIVE, _MOUNT_ATTR_RDONLY = -100, 0x8000, 1
 _LANDLOCK_CREATE_RULESET_VERSION = _LANDLOCK_RULE_PATH_BENEATH = 1
 _PR_SET_DUMPABLE, _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS = 4, 22, 38
-_SECCOMP_MODE_FILTER = 2
+_SECCOMP_MODE_FILTER, _SECCOMP_SET_MODE_FILTER, _SECCOMP_FILTER_FLAG_NEW_LISTENER = 2, 1, 8
 _CAPABILITY_VERSION_3 = 0x20080522
 
 _libc = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
@@ -62,9 +62,14 @@ def add_rule(ruleset: int, descriptor: int, rights: int) -> None:
     _call("syscall", _LANDLOCK_ADD_RULE, ruleset, _LANDLOCK_RULE_PATH_BENEATH, rule, 0, what="landlock_add_rule")
 
 
+def forbid_new_privileges() -> None:
+    """Set no_new_privs for this thread. This also stops exec from giving root its capabilities back."""
+    _call("prctl", _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+
+
 def restrict_self(ruleset: int) -> None:
     """Enforce a ruleset on this thread and its descendants, and drop all capabilities for good."""
-    _call("prctl", _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)  # This also stops exec from giving root its capabilities back.
+    forbid_new_privileges()
     _call("syscall", _LANDLOCK_RESTRICT_SELF, ruleset, 0, what="landlock_restrict_self")
     _call("capset", _u32(_CAPABILITY_VERSION_3, 0), _u32(0, 0, 0, 0, 0, 0))
 
@@ -76,9 +81,30 @@ def add_seccomp_filter(instructions: list[bytes]) -> None:
     _call("prctl", _PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, program, 0, 0, what="seccomp")
 
 
-def set_undumpable() -> None:
-    """Require CAP_SYS_PTRACE to inspect this process, until it executes another program."""
-    _call("prctl", _PR_SET_DUMPABLE, 0, 0, 0, 0)
+def add_seccomp_listener(seccomp_number: int, instructions: list[bytes]) -> int:
+    """Like `add_seccomp_filter`, but return a descriptor from which a supervisor can read the calls."""
+    code = ctypes.create_string_buffer(b"".join(instructions))
+    program = struct.pack("HP", len(instructions), ctypes.addressof(code))
+    flags = _SECCOMP_FILTER_FLAG_NEW_LISTENER
+    return _call("syscall", seccomp_number, _SECCOMP_SET_MODE_FILTER, flags, program, what="seccomp")
+
+
+def read_memory(thread: int, address: int, size_bytes: int) -> bytes:
+    """Read another process's memory, up to the first page that is not mapped."""
+    buffer = ctypes.create_string_buffer(size_bytes)
+    local, remote = struct.pack("PN", ctypes.addressof(buffer), size_bytes), struct.pack("PN", address, size_bytes)
+    count = _call("process_vm_readv", thread, local, 1, remote, 1, 0)
+    return buffer.raw[:count]
+
+
+def set_times(path: str, times: bytes | None) -> None:
+    """Call utimensat(2). Unlike `os.utime`, it can leave one of the two times unchanged."""
+    _call("utimensat", _AT_FDCWD, os.fsencode(path), times, 0)
+
+
+def set_dumpable(is_dumpable: bool) -> None:
+    """With False, require CAP_SYS_PTRACE to inspect this process, until it executes another program."""
+    _call("prctl", _PR_SET_DUMPABLE, int(is_dumpable), 0, 0, 0)
 
 
 def unshare(flags: int) -> None:

@@ -1,6 +1,6 @@
-"""Stop this process and its descendants from changing the resource limits and priorities of other processes.
+"""Filter the system calls that Landlock does not cover.
 
-Linux allows that within an account, and Landlock does not cover it. A CPU time limit of one second kills a daemon.
+Linux lets a process change the resource limits and priorities of its account, and a CPU time limit kills a daemon.
 CPU affinity is left alone, because thread pools set it by thread id, which a filter cannot tell from another process.
 """
 
@@ -19,9 +19,40 @@ _NUMBERS = {
     0xC00000F3: _GENERIC,  # RISC-V
 }
 """By AUDIT_ARCH: prlimit64, setpriority, ioprio_set, sched_setparam, sched_setscheduler and sched_setattr."""
+_SUPERVISED_MACHINES = {"x86_64": (0xC000003E, 0), "aarch64": (0xC00000B7, 1), "riscv64": (0xC00000F3, 1)}
+"""The AUDIT_ARCH, and the position of the machine's numbers in the pairs below, where -1 means no such call."""
+_SECCOMP = (317, 277)
+_SUPERVISED = {
+    "setsid": (112, 157),
+    "setpgid": (109, 154),
+    "chmod": (90, -1),
+    "fchmod": (91, 52),
+    "fchmodat": (268, 53),
+    "fchmodat2": (452, 452),
+    "chown": (92, -1),
+    "fchown": (93, 55),
+    "lchown": (94, -1),
+    "fchownat": (260, 54),
+    "utimensat": (280, 88),
+}
+_FALLOCATE, _INOTIFY_ADD_WATCH, _FANOTIFY_INIT = (285, 47), (254, 27), (300, 262)
+_ONLY_IN_WORKSPACE = (_SUPERVISED["setsid"], _SUPERVISED["setpgid"], _FALLOCATE, _INOTIFY_ADD_WATCH, _FANOTIFY_INIT)
+_UNSUPPORTED = {
+    errno.EOPNOTSUPP: (
+        *((188, 5), (189, 6), (190, 7), (463, 463)),  # setxattr, which can set an ACL and so the mode
+        *((197, 14), (198, 15), (199, 16), (466, 466), (469, 469)),  # removexattr and file_setattr
+        _FALLOCATE,  # It can fill a disk at once, whatever the limit on a file's size
+    ),
+    errno.ENOSYS: (
+        *(_INOTIFY_ADD_WATCH, _FANOTIFY_INIT),  # They show the names in any directory
+        (425, 425),  # io_uring_setup, whose operations bypass the filter
+        *((132, -1), (235, -1), (261, -1)),  # The predecessors of utimensat
+    ),
+}
+"""Calls that fail as they do on a file system or a kernel without them, which programs expect."""
 _X32_BIT = 0x40000000
 _PRIO_PROCESS, _IOPRIO_WHO_PROCESS = 0, 1
-_LOAD, _AND, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x54, 0x15, 0x06
+_LOAD, _AND, _JUMP_IF_EQUAL, _JUMP_IF_AT_LEAST, _RETURN = 0x20, 0x54, 0x15, 0x35, 0x06
 _NUMBER, _ARCHITECTURE, _FIRST, _SECOND, _THIRD = 0, 4, 16, 24, 32
 """Offsets in `struct seccomp_data`. That of an argument is that of its low 32 bits."""
 
@@ -30,6 +61,7 @@ Program = list[tuple[int, int, int, int]]
 
 _ALLOW: Program = [(_RETURN, 0, 0, 0x7FFF0000)]
 _DENY: Program = [(_RETURN, 0, 0, 0x50000 | errno.EPERM)]
+_NOTIFY: Program = [(_RETURN, 0, 0, 0x7FC00000)]
 
 
 def enforce() -> None:
@@ -51,6 +83,34 @@ def enforce() -> None:
             calls += _if(number, check)
         program += _if(architecture, calls + _ALLOW)
     kernel.add_seccomp_filter([struct.pack("HBBI", *instruction) for instruction in program + _ALLOW])
+
+
+def supervise(*, in_workspace: bool) -> int:
+    """Pass changes of files' attributes, and in a workspace of process groups, to the returned descriptor.
+
+    Programs for another architecture, such as 32-bit ones, can make no call. Needs no_new_privs, and raises OSError.
+    """
+
+    def fail(number: int) -> Program:
+        return [(_RETURN, 0, 0, 0x50000 | number)]
+
+    if os.uname().machine not in _SUPERVISED_MACHINES or struct.calcsize("P") != 8:
+        raise OSError(errno.ENOSYS, "needs 64-bit x86, ARM or RISC-V", "seccomp")
+    architecture, column = _SUPERVISED_MACHINES[os.uname().machine]
+    actions = {pair[column]: _NOTIFY for pair in _SUPERVISED.values()}
+    actions |= {pair[column]: fail(number) for number, pairs in _UNSUPPORTED.items() for pair in pairs}
+    for pair in () if in_workspace else _ONLY_IN_WORKSPACE:
+        del actions[pair[column]]
+    calls = [*_load(_NUMBER), (_JUMP_IF_AT_LEAST, 0, 1, _X32_BIT), *fail(errno.ENOSYS)]
+    calls += [each for number, action in actions.items() if number >= 0 for each in _if(number, action)]
+    program = _load(_ARCHITECTURE) + _if(architecture, calls + _ALLOW) + fail(errno.ENOSYS)
+    return kernel.add_seccomp_listener(_SECCOMP[column], [struct.pack("HBBI", *each) for each in program])
+
+
+def supervised_call(number: int) -> str:
+    """Return the name of a call that `supervise` has passed on."""
+    _, column = _SUPERVISED_MACHINES[os.uname().machine]
+    return next(name for name, pair in _SUPERVISED.items() if pair[column] == number)
 
 
 def _load(offset: int) -> Program:

@@ -31,10 +31,13 @@ from worker_agent.sdk.values import TaskBlobs
 from worker_agent.sdk.workspace import transfer
 from worker_agent.sdk.workspace.copies import Copies, Copy
 from worker_agent.sdk.workspace.manifest import Entry, Manifest, ancestors, changed_paths, find_conflict
+from worker_agent.sdk.workspace.programs import confined_programs
 from worker_agent.sdk.workspace.threads import in_own_thread, to_end
 from worker_agent.sdk.workspace.tree import Limits, Listing
 
 WARNINGS_MAX = 10
+DISK_FACTOR = 2
+"""While it runs, a program may use this many times `workspace.bytes_max`, including its temporary files."""
 
 _log = logging.getLogger("task")
 _enclosing: ContextVar[_Session | None] = ContextVar("workspace", default=None)
@@ -77,7 +80,8 @@ class Workspace:
                 _enclosing.set(session)
                 try:
                     with replay.files.recording(session, str(path)):
-                        yield path
+                        async with confined_programs(path, DISK_FACTOR * session.limits.bytes_max):
+                            yield path
                 finally:
                     self._session = None
                 replay.check()

@@ -32,6 +32,7 @@ from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
 from worker_agent.sdk.runtime import Changes, Invocation, R, Request, Response, Result, Wait
 from worker_agent.sdk.temporary import private_paths, redirect_tempfile
+from worker_agent.sdk.workspace.programs import adapt_starters
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, RequestDecoder
 from worker_agent.tasks.executor.commands import (
     AnnounceMessage,
@@ -253,6 +254,7 @@ def main(target: str) -> None:
         programs = Programs(temporary, partial(private_paths, temporary))
         programs.protect_import_path()
         programs.confine_children()
+        adapt_starters()  # Before the app can import one of them by name.
     app: App | ConfigError
     try:
         app = load_app(target)  # Before the loop starts, because the module may call asyncio.run().

@@ -1,0 +1,189 @@
+"""A program in a workspace gets no secrets, cannot harm other users, and does not outlive its block."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import socket
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import TaskFailed
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.app_cluster import app_cluster
+from tests.support.apps.workspace_programs import app
+from tests.support.cluster import unique_name
+from tests.support.waiting import WAIT_S
+from worker_agent.process.restrictions.kernel import SIGNALS_ABI, landlock_abi
+from worker_agent.sdk.testing import AppTester
+
+pytestmark = [pytest.mark.full, pytest.mark.skipif(landlock_abi() < SIGNALS_ABI, reason="needs Linux 6.12")]
+
+SECRET = "s3cret-value"
+BYTES_MAX = 4 << 20
+HOPPER = """
+import os, socket, time
+connection = socket.create_connection(("127.0.0.1", {port}))
+if os.fork():
+    time.sleep(0.1)
+    os._exit(0)
+os.closerange(0, 3)
+end_s = time.monotonic() + {lifetime_s}
+while time.monotonic() < end_s and not os.fork():
+    try:
+        os.setsid()
+    except OSError:
+        pass
+os._exit(0)
+"""
+"""It keeps changing its process id and its group. The connection stays open for as long as it lives."""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    def change(config: ClusterConfig) -> ClusterConfig:
+        return replace(config, workspace=replace(config.workspace, bytes_max=BYTES_MAX))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(home := tmp_path_factory.mktemp("home"))
+        (home / ".env").write_text(SECRET)
+        patch.setenv("OPENAI_API_KEY", SECRET)
+        with app_cluster(home / "cluster", "tests.support.apps.workspace_programs:app", workers=1, change=change) as it:
+            yield it
+
+
+def shell(cluster: LocalCluster, script: str, user: str = "") -> str:
+    task = cluster.client().tasks.submit("shell", {"script": script}, user=user or unique_name("ann"))
+    return str(task.result(WAIT_S))
+
+
+def python(source: str) -> str:
+    return shlex.join([sys.executable, "-I", "-S", "-c", source])
+
+
+def hold(cluster: LocalCluster, script: str) -> tuple[Any, int, Path]:
+    task = cluster.client().tasks.submit("hold", {"script": script}, user=unique_name("bob"))
+    process_id, path = str(next(iter(task.stream(WAIT_S)))).split()
+    return task, int(process_id), Path(path)
+
+
+@contextmanager
+def hopper_that_must_die() -> Iterator[str]:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(WAIT_S)
+        yield "env -i " + python(HOPPER.format(port=server.getsockname()[1], lifetime_s=2 * WAIT_S))
+        with server.accept()[0] as connection:
+            connection.settimeout(WAIT_S)
+            assert connection.recv(1) == b""
+
+
+def test_no_way_of_starting_a_program_passes_on_secrets(cluster: LocalCluster) -> None:
+    environments = cluster.client().tasks.submit("every_starter", user=unique_name("ann")).result(WAIT_S)
+    assert set(environments) == {"run", "copy", "system", "fork"}
+    assert "CHOSEN=yes" in environments["copy"]
+    for text in environments.values():
+        assert "HOME=WORKSPACE\n" in text
+        assert SECRET not in text
+    output = shell(cluster, f"env; cat /proc/$PPID/environ {cluster.directory.parent}/.env")
+    assert SECRET not in output
+    assert output.count("Permission denied") == 2
+
+
+def test_a_program_cannot_see_or_change_what_is_outside(cluster: LocalCluster) -> None:
+    task, _, other = hold(cluster, "echo mine > file")
+    before = (other / "file").stat()
+    attacks = [
+        "chmod 0 ..",
+        "chmod 0 .",
+        "chmod 0 $TMPDIR/..",
+        "ls ..",
+        "cat /etc/shadow",
+        "touch ..",
+        "ln -s .. up; chmod 0 up",
+    ]
+    attacks += [f"{command} {other}/file" for command in ("cat", "chmod 0", "touch -c", "chgrp $(id -g)", "rm", "ln")]
+    attacks += [
+        python("import os; os.setxattr('..', 'user.a', b'')"),
+        python("import os; os.chmod(f'/proc/self/fd/{os.open(\"..\", os.O_PATH)}', 0)"),
+        python("import os; os.chmod('..', 0, dir_fd=os.open('.', os.O_PATH))"),
+        python("import os; os.utime(os.open('/dev/null', os.O_RDONLY))"),
+        python("import ctypes; c = ctypes.CDLL(None); assert c.inotify_add_watch(c.inotify_init(), b'..', 256) > 0"),
+    ]
+    script = "\n".join(f"({each}) >/dev/null 2>&1 && echo {shlex.quote(each)}" for each in attacks)
+    assert shell(cluster, script) == ""
+    assert (other / "file").stat().st_ctime_ns == before.st_ctime_ns
+    task.signal("go")
+    task.result(WAIT_S)
+
+
+def test_ordinary_tools_work_and_their_changes_are_kept(cluster: LocalCluster) -> None:
+    script = """set -e; mkdir a; echo 'echo hi' > a/run; chmod 750 a/run; touch -d @1000000000 a/run; ln -s run a/link
+        tar cf $TMPDIR/a.tar a; rm -r a; tar xpf $TMPDIR/a.tar; cp -a a b
+        timeout 0.1 sleep 100 || setsid -w b/link"""
+    assert shell(cluster, script, user := unique_name("ann")) == "hi\n"
+    assert shell(cluster, "stat -c '%a %Y' b/run", user) == "750 1000000000\n"
+
+
+def test_the_handler_follows_no_planted_link(cluster: LocalCluster) -> None:
+    with pytest.raises(TaskFailed, match="leads outside"):
+        cluster.client().tasks.submit("follow_link", user=unique_name("ann")).result(WAIT_S)
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "head -c 100M /dev/zero > big",
+        "for i in $(seq 100); do head -c 1M /dev/zero > $TMPDIR/$i; done; sleep 1000",
+        "mkdir -m 300 hidden; for i in $(seq 100); do head -c 1M /dev/zero > hidden/$i; done; sleep 1000",
+        python(
+            "import tempfile, time; files = [tempfile.TemporaryFile() for _ in range(50)]\n"
+            "[file.write(bytes(1 << 20)) for file in files]; time.sleep(1000)"
+        ),
+    ],
+    ids=["one file", "temporary files", "unreadable directory", "deleted files"],
+)
+def test_filling_the_disk_fails_the_task_and_keeps_the_last_version(cluster: LocalCluster, script: str) -> None:
+    shell(cluster, "touch kept", user := unique_name("ann"))
+    with pytest.raises(TaskFailed, match=f"grew beyond {2 * BYTES_MAX} bytes.*workspace.bytes_max"):
+        shell(cluster, script, user)
+    assert shell(cluster, "ls", user) == "kept\n"
+
+
+@pytest.mark.parametrize(
+    "end", ["return", "cancel", "kill handler", pytest.param("kill worker", marks=pytest.mark.campaign)]
+)
+def test_a_hopping_program_dies_with_its_attempt(cluster: LocalCluster, end: str) -> None:
+    with hopper_that_must_die() as script:
+        task, process_id, _ = hold(cluster, script)
+        if end == "return":
+            task.signal("go")
+            task.result(WAIT_S)
+        elif end == "cancel":
+            task.cancel()
+        elif end == "kill handler":
+            os.kill(process_id, signal.SIGKILL)
+        else:
+            cluster.kill("w1")
+    if end == "kill worker":
+        cluster.restart("w1")
+
+
+async def test_without_confinement_there_is_a_warning_and_programs_still_stop(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("OPENAI_API_KEY", SECRET)
+    async with AppTester(app) as tester:
+        script = 'sleep 1000 >/dev/null 2>&1 & echo $! $OPENAI_API_KEY; [ "$HOME" = "$PWD" ] || echo elsewhere'
+        process_id = int(await tester.run("shell", {"script": script}, user="ann"))
+    with suppress(psutil.NoSuchProcess):  # A process that is exiting has no command line.
+        assert not psutil.Process(process_id).cmdline()
+    assert "NOT CONFINED" in caplog.text

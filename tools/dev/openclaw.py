@@ -1,0 +1,27 @@
+"""Install OpenClaw from npm, and Node.js from conda-forge, into the cache for `tools/test -m models`."""
+
+from __future__ import annotations
+
+import os
+
+from tools.dev import conda_package
+from tools.dev.environment import cache_directory, create_once, run
+
+VERSION = "2026.9.6"
+NODE = conda_package.CondaPackage("nodejs", "24", "node", accepts_any_version=False)
+
+
+def search_path() -> str:
+    """Return a PATH on which `openclaw` and its Node.js come first. Raises InstallError or PackageError."""
+    node = conda_package.install(NODE).parent
+    directory = cache_directory() / f"npm-openclaw-{VERSION}"
+    path = os.pathsep.join((str(directory / "node_modules/.bin"), str(node), os.environ["PATH"]))
+    install = [node / "npm", "install", "--prefix", directory, "--ignore-scripts", "--no-audit", f"openclaw@{VERSION}"]
+
+    def create() -> None:
+        run(install, "installing OpenClaw", {"PATH": path})
+        # Its first run completes the installation, which a confined program cannot write to.
+        run(["openclaw", "agent", "--help"], "starting OpenClaw", {"PATH": path, "HOME": str(directory)})
+
+    create_once(directory, create)
+    return path

@@ -1,0 +1,76 @@
+"""Measure the disk space that programs use. An ordinary account cannot set a quota on a directory."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+
+ENTRY_BYTES_MIN = 1024
+"""What an empty file counts as, so that the limit also bounds the number of inodes."""
+MEASURE_INTERVAL_S = 2.0
+MEASURE_TIME_SHARE = 0.05
+"""The routine measurements take at most this share of the time. One takes about 60 ms for 10,000 files."""
+
+
+class DiskLimit:
+    """A limit on the total size of some directories, and of the deleted files that processes keep open."""
+
+    def __init__(self, directories: Sequence[str], bytes_max: int, processes: Callable[[], list[int]]) -> None:
+        self._directories = directories
+        self._bytes_max = bytes_max
+        self._processes = processes
+        self._due_s = time.monotonic() + MEASURE_INTERVAL_S
+        self._free_bytes_min = self._free_bytes() - bytes_max // 4
+
+    def is_exceeded(self, *, now: bool = False) -> bool:
+        """Measure if that is due, or if the disk has lost enough free space for the limit to be near. Blocks."""
+        free_bytes, start_s = self._free_bytes(), time.monotonic()
+        if not now and start_s < self._due_s and free_bytes >= self._free_bytes_min:
+            return False
+        used_bytes, seen = 0, set()
+        for status in self._files():
+            is_new = (identity := (status.st_dev, status.st_ino)) not in seen
+            seen.add(identity)
+            size_bytes = max(status.st_size, status.st_blocks * 512 - status.st_blksize)  # Space can be reserved.
+            used_bytes += max(size_bytes if is_new else 0, ENTRY_BYTES_MIN)
+            if used_bytes > self._bytes_max:
+                return True
+        end_s = time.monotonic()
+        self._due_s = end_s + max(MEASURE_INTERVAL_S, (end_s - start_s) / MEASURE_TIME_SHARE)
+        self._free_bytes_min = free_bytes - (self._bytes_max - used_bytes)
+        return False
+
+    def _free_bytes(self) -> int:
+        return shutil.disk_usage(self._directories[0]).free
+
+    def _files(self) -> Iterator[os.stat_result]:
+        """Raises OSError if a directory cannot be measured, as when its path is too long."""
+        pending = list(self._directories)
+        while pending:
+            with suppress(FileNotFoundError, NotADirectoryError), _scan(pending.pop()) as entries:
+                for entry in entries:
+                    with suppress(FileNotFoundError):
+                        yield (status := os.lstat(entry))
+                        if stat.S_ISDIR(status.st_mode):
+                            pending.append(entry.path)
+        for process_id in self._processes():
+            with suppress(OSError):
+                for name in os.listdir(directory := f"/proc/{process_id}/fd"):
+                    with suppress(OSError):
+                        if not (status := os.stat(f"{directory}/{name}")).st_nlink:
+                            yield status
+
+
+def _scan(directory: str) -> os._ScandirIterator[str]:
+    if not os.access(directory, os.R_OK | os.X_OK) and hasattr(os, "O_PATH"):  # It could hide any amount.
+        descriptor = os.open(directory, os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY)
+        try:
+            if os.readlink(file := f"/proc/self/fd/{descriptor}") == directory:
+                os.chmod(file, os.stat(file).st_mode | stat.S_IRUSR | stat.S_IXUSR)
+        finally:
+            os.close(descriptor)
+    return os.scandir(directory)
