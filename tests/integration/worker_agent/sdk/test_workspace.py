@@ -81,9 +81,10 @@ def test_files_survive_a_killed_worker(cluster: LocalCluster) -> None:
 def test_files_move_with_their_shard(cluster: LocalCluster) -> None:
     client, user = cluster.client(), unique_name("ann")
     digest, _ = run(cluster, "noise", user, size_bytes=MIB)
-    for old, new in zip(cluster.worker_ids, ("w3", "w4"), strict=True):
+    for new in ("w3", "w4"):
         cluster.add_worker(new)
-        wait_until(lambda new=new: new in {view.node.id for view in client.nodes.list().nodes}, "it joins")  # type: ignore[misc]
+    cluster.wait_ready()  # A worker that is still joining cannot receive shards.
+    for old in ("w1", "w2"):
         client.nodes.drain(old)
     wait_until(lambda: not any(client.shards.list(node_id=old).shards for old in ("w1", "w2")), "all shards have moved")
     for old in ("w1", "w2"):
