@@ -16,7 +16,7 @@ def search_path() -> str:
     node = conda_package.install(NODE).parent
     directory = cache_directory() / f"npm-openclaw-{VERSION}"
     path = os.pathsep.join((str(directory / "node_modules/.bin"), str(node), os.environ["PATH"]))
-    install = [node / "npm", "install", "--prefix", directory, "--ignore-scripts", "--no-audit", f"openclaw@{VERSION}"]
+    install = ["npm", "install", f"--prefix={directory}", "--ignore-scripts", "--no-audit", f"openclaw@{VERSION}"]
 
     def create() -> None:
         run(install, "installing OpenClaw", {"PATH": path})

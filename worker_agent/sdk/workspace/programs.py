@@ -124,10 +124,11 @@ def adapt_starters() -> None:
     if uvloop := sys.modules.get("uvloop"):
         for name in ("subprocess_exec", "subprocess_shell"):
             setattr(uvloop.Loop, name, _with_options(getattr(uvloop.Loop, name), by_position=False))
-    wrappers = {"system": _system, "fork": _fork, "forkpty": _fork, "posix_spawn": _spawn, "posix_spawnp": _spawn}
-    for name, wrapper in wrappers.items():
-        if hasattr(os, name):
-            setattr(os, name, functools.partial(wrapper, getattr(os, name)))
+    vars(os).update(
+        system=functools.partial(_system, os.system),
+        **{name: functools.partial(_fork, getattr(os, name)) for name in ("fork", "forkpty")},
+        **{name: functools.partial(_spawn, getattr(os, name)) for name in ("posix_spawn", "posix_spawnp")},
+    )
 
 
 def _with_options(start: Callable[..., Any], by_position: bool) -> Any:
