@@ -352,7 +352,8 @@ class HandlerProcess:
         if number not in self.attempts:
             raise TaskCancelled("the attempt has ended")
         try:
-            _encode_strictly(fields).encode()  # NaN and lone surrogates must not reach what other tasks share.
+            # NaN and lone surrogates must not reach what other tasks share. ASCII, such as a blob's part, has neither.
+            _encode_strictly([each for each in fields if not (isinstance(each, str) and each.isascii())]).encode()
             request = _REQUESTS.decode(method, fields)
         except ValueError as error:
             raise InvalidRequest(f"invalid argument in a ctx call ({method}): {error}") from None
