@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.quota_pb2 import ReserveQuota
@@ -65,10 +65,7 @@ class AttemptQuotas:
 
     async def allocate(self) -> None:
         """Reserve the task's allocation. See `InstanceQuotas.allocate`."""
-        assignment = self._assignment
-        self._allocation_id = await self._instance.allocate(
-            assignment.user, CLASSES[assignment.priority].name, self._grant()
-        )
+        self._allocation_id = await self._instance.allocate(self._request(), CLASSES[self._assignment.priority].name)
 
     async def wait_unallocated(self, wait: Awaitable[T], continues: Callable[[T], bool] = lambda _: True) -> T:
         """Give up the allocation during a wait. The last wait takes it back, if the attempt `continues`."""
@@ -92,8 +89,7 @@ class AttemptQuotas:
         """
         while True:
             had_calls = bool(self._calls)
-            user, task, usage = self._assignment.user, self._assignment.name, call.usage.to_proto()
-            request = ReserveQuota(user=user, task=task, model=call.model, usage=usage, grant=self._grant())
+            request = self._request(task=self._assignment.name, model=call.model, usage=call.usage.to_proto())
             try:
                 reservation_id = await self._instance.reserve_tokens(request, call.tokens, call.cost_usd)
             except QuotaExceeded as error:
@@ -134,6 +130,12 @@ class AttemptQuotas:
                     finished_unix_ms=now_ms,
                 )
             )
+
+    def _request(self, **fields: Any) -> ReserveQuota:
+        task = self._assignment
+        return ReserveQuota(
+            user=task.user, task_id=task.task_id, claimed_unix_ms=task.claimed_unix_ms, grant=self._grant(), **fields
+        )
 
     async def _try_allocate(self) -> bool:
         try:

@@ -90,17 +90,17 @@ class InstanceQuotas:
         settle = SettleQuota(usage=usage.to_proto())
         self._client.router.apply_soon(QuotaOperation(reservation_id=reservation_id, settle=settle))
 
-    async def allocate(self, user: str, priority: str, grant: bytes) -> str:
+    async def allocate(self, request: ReserveQuota, priority: str) -> str:
         """Reserve a task's allocation. Return the id, or "" if no limit applies.
 
         Raises:
             CoordinatorError: InstanceFull, QuotaExceeded or QuotaTooSmall, or the ledger is unavailable.
         """
         policy = await self._client.policy_cache.get()
-        if not policy.is_limited(TASK_RESOURCES, user, self._id):
+        if not policy.is_limited(TASK_RESOURCES, request.user, self._id):
             return ""
-        hold = policy.task_hold(user, self._id, priority)
-        request = ReserveQuota(user=user, instance=self._id, hold=hold, ttl_s=self._ttl_s, grant=grant)
+        request.instance, request.ttl_s = self._id, self._ttl_s
+        request.hold.update(policy.task_hold(request.user, self._id, priority))
         decision = await self._client.router.reserve(request)
         if decision.scope in ("instance", "unreserved"):
             delay_s = decision.throttle_delay_ms / 1000

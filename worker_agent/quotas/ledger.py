@@ -4,6 +4,7 @@ Invariants:
 - An operation changes all of its accounts or none of them.
 - A reservation is closed once: by its settlement, or by expiry. Expiry charges what a model call last reported, and
   otherwise what is held, since that may be spent. A task's late settlement is charged the difference.
+- A reservation expires early when a later attempt of its task reserves, so a dead attempt never blocks its successor.
 - Between turns, memory holds only the open reservations and the day's top users. Accounts live in storage.
 
 One turn is `begin`, `supply` with the rows that it names, any calls of `apply` and `describe`, and `take_rows`. The
@@ -65,6 +66,8 @@ class Reservation(NamedTuple):
     """What a model call has used so far."""
     has_expired: bool = False
     """It holds nothing, its `counts` are charged, and it only awaits a late settlement."""
+    task_id: str = ""
+    claimed_unix_ms: int = 0
 
 
 def account_key(subject: Subject) -> str:
@@ -83,6 +86,8 @@ class Ledger:
 
     def __init__(self) -> None:
         self._open: dict[str, Reservation] = {}
+        self._by_task: dict[str, set[str]] = {}
+        """The ids in `_open`, by task id."""
         self._top: dict[str, tuple[int, float]] = {}
         """Day and tokens by user. These pairs only grow, so keeping the largest is exact."""
         self._top_floor = (0, 0.0)
@@ -101,9 +106,8 @@ class Ledger:
         """Load one stored row from under `STATE`."""
         if key.startswith(OPEN):
             stored = Reservation(*json.loads(row))
-            self._open[key.removeprefix(OPEN)] = stored._replace(
-                subjects=[Subject(*each) for each in stored.subjects], labels=stored.labels and Labels(*stored.labels)
-            )
+            subjects, labels = [Subject(*each) for each in stored.subjects], stored.labels and Labels(*stored.labels)
+            self._remember(key.removeprefix(OPEN), stored._replace(subjects=subjects, labels=labels))
         else:
             day, tokens = row.split()
             self._top[key.removeprefix(TOP)] = int(day), float(tokens)
@@ -123,6 +127,7 @@ class Ledger:
                 needed.update(self._queried_subjects(request))
             elif request.HasField("reserve"):
                 needed.update(self._subjects(request.reserve))
+                needed.update(*(each.subjects for each in self._superseded(request.reserve).values()))
             elif reservation := self._open.get(request.reservation_id):
                 needed.update(reservation.subjects)
         self._needed = list(needed)
@@ -200,6 +205,13 @@ class Ledger:
     def _subjects(self, request: ReserveQuota) -> list[Subject]:
         return self._policy.subjects(request.user or None, request.instance or None)
 
+    def _superseded(self, request: ReserveQuota) -> dict[str, Reservation]:
+        return {
+            id_: each
+            for id_ in sorted(self._by_task.get(request.task_id, ()))
+            if (each := self._open[id_]).claimed_unix_ms < request.claimed_unix_ms and not each.has_expired
+        }
+
     def _queried_subjects(self, request: GetQuotaUsageRequest) -> list[Subject]:
         if not request.top:
             return self._policy.subjects(request.user, request.instance)
@@ -212,6 +224,8 @@ class Ledger:
         for scope, name in subjects:
             if name:
                 check_key(name, scope)
+        if request.task_id:
+            check_key(request.task_id, "task id")
         if not 0 <= request.ttl_s <= model.TTL_S_MAX:
             raise InvalidRequest(f"ttl_s is {request.ttl_s:g}; use 0 to {model.TTL_S_MAX:g}")
         labels, counts = self._labels(request), read_counts(request.usage)
@@ -219,6 +233,8 @@ class Ledger:
             if existing.subjects[0] != subjects[0]:
                 raise InvalidRequest(f"reservation {reservation_id!r} belongs to another user; choose a unique id")
             return QuotaDecision(allowed=True, reservation_id=reservation_id, held=existing.hold)
+        for id_, superseded in self._superseded(request).items():
+            self._expire(id_, superseded)
         accounts, required = [self._accounts[subject] for subject in subjects], dict(spend)
         if request.usage.unpriced_calls:
             _refuse_unpriced(accounts, request.model)
@@ -238,7 +254,8 @@ class Ledger:
             account.hold(hold, 1)
         self._changed.update(subjects)
         ttl_ms = math.ceil(1000 * (request.ttl_s or model.DEFAULT_TTL_S))
-        self._store(reservation_id, Reservation(self._now_ms + ttl_ms, ttl_ms, hold, subjects, labels, counts))
+        opened = Reservation(self._now_ms + ttl_ms, ttl_ms, hold, subjects, labels, counts)
+        self._store(reservation_id, opened._replace(task_id=request.task_id, claimed_unix_ms=request.claimed_unix_ms))
         return QuotaDecision(allowed=True, reservation_id=reservation_id, held=hold)
 
     def _labels(self, request: ReserveQuota) -> Labels | None:
@@ -299,8 +316,13 @@ class Ledger:
         message = f"reservation {reservation_id!r} is not open; it was settled or has expired"
         raise Refused(RefusalReason.NOT_FOUND, message)
 
-    def _store(self, reservation_id: str, reservation: Reservation) -> None:
+    def _remember(self, reservation_id: str, reservation: Reservation) -> None:
         self._open[reservation_id] = reservation
+        if reservation.task_id:
+            self._by_task.setdefault(reservation.task_id, set()).add(reservation_id)
+
+    def _store(self, reservation_id: str, reservation: Reservation) -> None:
+        self._remember(reservation_id, reservation)
         self._rows[OPEN + reservation_id] = json.dumps(reservation).encode()
 
     def _close(self, reservation_id: str, used: Amounts, counts: Counts) -> None:
@@ -312,6 +334,8 @@ class Ledger:
             self._accounts[subject].charge(used)
         self._changed.update(reservation.subjects)
         del self._open[reservation_id]
+        if others := self._by_task.pop(reservation.task_id, set()) - {reservation_id}:
+            self._by_task[reservation.task_id] = others
         self._rows[OPEN + reservation_id] = None
 
     def _rank(self, user: str, score: tuple[int, float]) -> None:

@@ -122,9 +122,14 @@ class QuotaService(QuotaServiceServicer):
                 raise Forbidden(f"instance {instance_id} may only use its own reservations, and needs a grant for them")
             if operation.HasField("reserve"):
                 grant, reserve = self._grants.verify(operation.reserve.grant, instance_id), operation.reserve
-                task_name = reserve.task or grant.task_name
-                if (reserve.user, reserve.instance, task_name) != (grant.user, instance_id, grant.task_name):
-                    raise Forbidden(f"the grant for task {grant.task_id} covers only its own user and instance")
+                named = (
+                    reserve.user,
+                    reserve.instance,
+                    reserve.task or grant.task_name,
+                    reserve.task_id or grant.task_id,
+                )
+                if named != (grant.user, instance_id, grant.task_name, grant.task_id):
+                    raise Forbidden(f"the grant for task {grant.task_id} covers only its own task, user and instance")
         except Forbidden as error:
             audit.refused(f"instance/{instance_id}", "QuotaService/ApplyQuota", str(error), context.peer())
             return QuotaDecision(error=encode_error(error))

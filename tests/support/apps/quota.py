@@ -29,6 +29,15 @@ async def crash(ctx: Context) -> None:
     os._exit(1)
 
 
+@app.task
+async def hold(ctx: Context) -> None:
+    """Keep a reservation open until the first attempt is killed."""
+    await ctx.quota.reserve(70)
+    if ctx.attempt == 1:
+        await ctx.emit("holding")
+        await asyncio.Event().wait()
+
+
 @app.task(attempts_max=1)
 async def work(ctx: Context, children: int = 0) -> tuple[float, float]:
     """Wait for the children, then work briefly. Return when the work began and ended."""

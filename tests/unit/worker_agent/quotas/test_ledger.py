@@ -226,3 +226,24 @@ def test_accounts_stay_out_of_memory_and_are_swept() -> None:
         quota.ledger.sweep(item for item in quota.rows.items() if item[0].startswith(ACCOUNTS))
         quota.commit()
         assert (len(quota.rows), len(quota.describe(top=3).accounts)) == (accounts + TOP_USERS_MAX, 0)
+
+
+def test_an_attempt_takes_over_from_earlier_ones() -> None:
+    """It frees their holds on every instance, also after a failover. Their late settlements still count."""
+    quota = Driver(user={"tasks": 1, "concurrency": 1}, instance={"tasks": 1})
+
+    def allocate(task_id: str, at_ms: int, instance: str, user: str = "ann") -> bool:
+        return quota.reserve(
+            0, user, hold={"tasks": 1}, task_id=task_id, claimed_unix_ms=at_ms, instance=instance
+        ).allowed
+
+    assert allocate("t", 1, "w1")
+    call = quota.reserve(100, task_id="t", claimed_unix_ms=1, task="chat", usage={"input_tokens": 7})
+    quota.restart()
+    assert not allocate("other", 2, "w2")
+    assert allocate("t", 2, "w2")
+    assert not allocate("t", 1, "w1")
+    assert allocate("bobs", 3, "w1", "bob")
+    assert (quota.usage("concurrency"), quota.usage("tokens_per_day")) == (0, 7)
+    quota.apply(call.reservation_id, settle={"usage": {"input_tokens": 9}})
+    assert quota.usage("tokens_per_day") == 9

@@ -24,6 +24,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import LEDGER_KEY
 from coordinator.features.tasks.settings import PoolSettings
+from tests.support.app_cluster import app_cluster
 from tests.support.cluster import Cluster
 from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until
@@ -215,6 +216,20 @@ def test_a_crashed_handler_leaves_no_reservation(client: ClusterClient) -> None:
     with pytest.raises(TaskFailed):
         client.tasks.submit("crash", user="unlucky").result(WAIT_S)
     assert settled_tokens(client, "unlucky") == 70
+
+
+@pytest.mark.campaign
+def test_a_killed_worker_does_not_throttle_its_tasks_next_attempt(tmp_path: Path) -> None:
+    """The user has room for one task and one call, and the dead attempt held both."""
+    with app_cluster(tmp_path, "tests.support.apps.quota:app", workers=3) as cluster:
+        client = cluster.client(timeout_s=WAIT_S)
+        client.quotas.set("user", limits={"tasks": 1, "concurrency": 1})
+        task = client.tasks.submit("hold", user="ann")
+        assert next(task.stream(WAIT_S)) == "holding"
+        cluster.kill(task.get().attempts[0].instance_id)
+        task.result(WAIT_S)
+        assert not [each.error for each in task.get().attempts if "of user 'ann'" in each.error]
+        assert settled_tokens(client, "ann") == 140
 
 
 @pytest.mark.full
