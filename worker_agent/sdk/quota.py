@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextvars import ContextVar
 from dataclasses import replace
 
 from coordinator.common.model.errors import InvalidRequest
@@ -12,6 +13,19 @@ from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.runtime import ReserveTokens, Runtime, SettleTokens
+
+_held: ContextVar[tuple[Reservation, ...]] = ContextVar("reservations", default=())
+"""What the current branch of a handler has reserved by hand. The branches that it starts inherit them."""
+
+
+def holds_reservation(runtime: Runtime) -> bool:
+    """Return whether the current code has an unsettled `ctx.quota.reserve` of an attempt."""
+    return any(each._runtime is runtime and not each._is_settled for each in _held.get())
+
+
+def _hold(reservation: Reservation) -> Reservation:
+    _held.set((reservation, *(each for each in _held.get() if not each._is_settled)))
+    return reservation
 
 
 async def open_reservation(runtime: Runtime, replay: Replay, request: ReserveTokens) -> str:
@@ -71,6 +85,8 @@ class Quota:
     async def reserve(self, tokens: float, *, cost_usd: float | None = None, model: str = "") -> Reservation:
         """Reserve an estimate of tokens and money, one request and one concurrent call. `model` labels the history.
 
+        It is for calls that are not metered. Until it is settled, a metered call raises InvalidRequest.
+
         Raises:
             Throttled: A limit is reached. The task runs again later.
             QuotaTooSmall: The estimate exceeds what a limit can ever allow, or a limit in money needs `cost_usd`.
@@ -78,8 +94,8 @@ class Quota:
         check_model(model)
         request = ReserveTokens(tokens, cost_usd, usage_of_total(tokens, cost_usd, is_estimate=True), model, None)
         if self._replay.reads.is_behind and not self._replay.step_name:  # It was charged before the wait.
-            return Reservation(self._runtime, "")
-        return Reservation(self._runtime, await open_reservation(self._runtime, self._replay, request))
+            return _hold(Reservation(self._runtime, ""))
+        return _hold(Reservation(self._runtime, await open_reservation(self._runtime, self._replay, request)))
 
 
 class BlockingReservation(BlockingView[Reservation]):
@@ -93,4 +109,5 @@ class BlockingQuota(BlockingView[Quota]):
 
     def reserve(self, tokens: float, *, cost_usd: float | None = None, model: str = "") -> BlockingReservation:
         """See `Quota.reserve`."""
-        return BlockingReservation(self._wait(self._target.reserve(tokens, cost_usd=cost_usd, model=model)), self._loop)
+        reservation = self._wait(self._target.reserve(tokens, cost_usd=cost_usd, model=model))
+        return BlockingReservation(_hold(reservation), self._loop)  # The wait ran in a copy of this thread's context.

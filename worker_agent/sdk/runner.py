@@ -25,7 +25,8 @@ from worker_agent.sdk.context import Context
 from worker_agent.sdk.errors import Suspended, Throttled
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.intercept import meter_clients
-from worker_agent.sdk.metering.attribution import CallRefused, owned_by
+from worker_agent.sdk.metering.attribution import owned_by
+from worker_agent.sdk.metering.call import CallRefused
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay.calls import Replay
@@ -193,7 +194,12 @@ class Runner:
 
 async def _invoke_for_nobody(function: Callable[[], object]) -> object:
     with owned_by():
-        return await invoke(function)
+        try:
+            return await invoke(function)
+        except Exception as error:
+            if refusal := _wrapped_refusal(error):
+                raise refusal from None
+            raise
 
 
 def _wrapped_refusal(error: BaseException) -> BaseException | None:

@@ -376,9 +376,15 @@ def test_an_instance_reaches_only_the_users_whose_tasks_it_holds(cluster: LocalC
         numbered = [state_pb2.NumberedOperation(number=n, operation=each) for n, each in enumerate(operations, 1)]
         charges = [
             quota_pb2.QuotaOperation(
-                reservation_id=name, reserve=quota_pb2.ReserveQuota(user=user, instance="thief", grant=grant)
+                reservation_id=name,
+                reserve=quota_pb2.ReserveQuota(user=user, instance="thief", grant=grant, task_id=task_id),
             )
-            for name, user in (("thief/1", "eve"), ("thief/2", "bob"), ("a1/3", "eve"))
+            for name, user, task_id in (
+                ("thief/1", "eve", ""),
+                ("thief/2", "bob", ""),
+                ("a1/3", "eve", ""),
+                ("thief/4", "eve", "bobs-task"),
+            )
         ]
         with connect(worker, thief) as channel:
             state = StateServiceStub(channel)
@@ -387,7 +393,7 @@ def test_an_instance_reaches_only_the_users_whose_tasks_it_holds(cluster: LocalC
             by_number = {each.number: each.outcome for response in responses for each in response.outcomes}
             decisions = QuotaServiceStub(channel).ApplyQuota(quota_pb2.ApplyQuotaRequest(operations=charges)).decisions
         assert [each.WhichOneof("outcome") for each in (*outcomes, by_number[1], by_number[2])] == ["read", "error"] * 2
-        assert [each.allowed for each in decisions] == [True, False, False]
+        assert [each.allowed for each in decisions] == [True, False, False, False]
 
 
 def test_a_worker_that_never_joined_may_not_register(cluster: LocalCluster, instance: Joined, tmp_path: Path) -> None:

@@ -193,7 +193,7 @@ class Llm:
             nonlocal was_sent
             await endpoint.prepare()
             call = Call(api, body, reading := new_reading(), self._context.emit if stream else None)
-            async with endpoint.providers.call(self._meter, reading):
+            async with endpoint.providers.call(self._meter, reading, endpoint.account):
                 await (endpoint.complete if api == "completions" else endpoint.send)(call)
             was_sent, usage, reply = True, reading.usage(), reading.reply
             reply.prompt_tokens, reply.completion_tokens = int(usage.input_tokens), int(usage.output_tokens)

@@ -7,7 +7,7 @@ import json
 import os
 import re
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -21,7 +21,15 @@ from worker_agent.sdk.batching import Batcher
 from worker_agent.sdk.errors import PermanentError
 from worker_agent.sdk.llm.errors import ModelError
 from worker_agent.sdk.llm.health import OpenRequest, watch_request
-from worker_agent.sdk.llm.providers import Providers, record_rate_limit, safe_detail
+from worker_agent.sdk.llm.providers import (
+    Account,
+    Providers,
+    environment_keys,
+    keys_of,
+    record_rate_limit,
+    request_failure,
+    safe_detail,
+)
 from worker_agent.sdk.llm.reading import MALFORMED, Reading
 from worker_agent.sdk.metering.attribution import already_metered
 from worker_agent.sdk.metrics import record
@@ -68,6 +76,20 @@ class Endpoint:
         """The parameter that limits a chat reply. OpenAI's models refuse the old name; some servers ignore the new."""
         return "max_completion_tokens" if self._host.endswith((".openai.com", ".azure.com")) else "max_tokens"
 
+    @property
+    def account(self) -> Account:
+        """The account of the prepared client."""
+        assert self._client is not None
+        return Account(frozenset([self._client.api_key]))
+
+    def account_of(self, request: Any) -> Account:
+        """Return the account of any client's HTTP request. It is shared if the worker was given its keys."""
+        keys = keys_of(request) or frozenset([NO_KEY])
+        if (unknown := keys - environment_keys()) and str(request.url).startswith(f"{self.url.rstrip('/')}/"):
+            with suppress(ConfigError):
+                unknown -= {self._read_key()}
+        return Account(keys, is_shared=not unknown)
+
     async def prepare(self) -> None:
         """Load the client and the current key. Raises ConfigError."""
         async with self._creating:
@@ -90,8 +112,7 @@ class Endpoint:
             else:
                 call.reading.read(await client.post(f"/{call.api}", body=call.body, cast_to=object))
             if call.reading.error:
-                detail = safe_detail(call.reading.error, [client.api_key])
-                raise ModelError(f"the request to the model endpoint at {self._host} failed: {detail}")
+                raise request_failure(call.reading.request, self.account, call.reading.error)
 
     def raw_request(self, api: str, content: bytes) -> tuple[Any, Callable[[], Awaitable[Any]]]:
         """Return an HTTP request with a JSON body and the key, and a function that sends it."""
@@ -138,7 +159,7 @@ class Endpoint:
         import openai
 
         assert self._client is not None
-        key, readings = self._client.api_key, [call.reading for call in calls]
+        account, readings = self.account, [call.reading for call in calls]
         record("gpt_requests_per_min")
         for reading in readings:
             reading.is_billable = True
@@ -149,11 +170,11 @@ class Endpoint:
             is_late = type(error.__cause__).__name__ == "ReadTimeout"
             for reading in readings:
                 reading.is_billable = is_late or bool(reading.pieces or reading.counted)
-            detail = safe_detail(str(error.body or error), [key])
+            request, message = readings[0].request, str(error.body or error)
             if not isinstance(error, openai.APIStatusError):
-                raise ModelError(f"the request to the model endpoint at {self._host} failed: {detail}") from None
+                raise request_failure(request, account, message) from None
             raise self.providers.on_refusal(
-                readings[0].request, error.status_code, error.response.headers, detail
+                request, account, error.status_code, error.response.headers, safe_detail(message, account.keys)
             ) from None
         except MALFORMED as error:
             raise ModelError(

@@ -30,9 +30,12 @@ def describe_fault(message: str) -> str:
 
 
 def error_for_status(
-    host: str, status: int, detail: str, delay_s: float | None, backoff_s: float
+    host: str, status: int, detail: str, delay_s: float | None, backoff_s: float, is_shared: bool
 ) -> Exception | Throttled:
-    """Return the exception for an HTTP error, given the provider's message and the delay that it asked for."""
+    """Return the exception for an HTTP error, given the provider's message and the delay that it asked for.
+
+    A rate limit throttles the whole pool only if the key `is_shared` by all users.
+    """
     message = f"the model endpoint at {host} returned HTTP {status}: {detail}"
     # OpenAI also uses 429 for two conditions that waiting cannot fix.
     if has_no_credit := _has_no_credit(status, detail):
@@ -46,7 +49,7 @@ def error_for_status(
     if delay_s and delay_s > WAIT_S_MAX:
         return PermanentError(f"{message}; it asks for a delay of {delay_s:g} s, but a task waits at most 366 days")
     if status == 429 and not has_no_credit:
-        return Throttled(delay_s or backoff_s, message, pool=True)
+        return Throttled(delay_s or backoff_s, message, pool=is_shared)
     return RetryAfter(delay_s, message) if delay_s else ModelError(message)
 
 

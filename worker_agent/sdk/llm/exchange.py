@@ -21,12 +21,11 @@ from typing import Any
 from coordinator.common.model.errors import TaskCancelled
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.llm.endpoint import Endpoint
-from worker_agent.sdk.llm.errors import ModelError
+from worker_agent.sdk.llm.framing import Framing
 from worker_agent.sdk.llm.health import OpenRequest, watch_request
-from worker_agent.sdk.llm.providers import host_of, record_rate_limit, safe_detail
+from worker_agent.sdk.llm.providers import Account, host_of, record_rate_limit, request_failure, safe_detail
 from worker_agent.sdk.llm.reading import MALFORMED, Reading
-from worker_agent.sdk.metering.attribution import CallRefused
-from worker_agent.sdk.metering.call import ModelRequest
+from worker_agent.sdk.metering.call import CallRefused, ModelRequest
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.metrics import record
 
@@ -42,7 +41,7 @@ _holders: set[asyncio.Task[Failure]] = set()
 class Exchange:
     """One request and its response. Call `send` or `send_blocking` once."""
 
-    def __init__(self, meter: Meter, request: ModelRequest, is_trusted: bool = True) -> None:
+    def __init__(self, meter: Meter, request: ModelRequest, account: Account, is_trusted: bool = True) -> None:
         """`is_trusted` is false if the caller might cancel the request in order to pay less."""
         self._meter = meter
         self._is_trusted = is_trusted
@@ -51,19 +50,20 @@ class Exchange:
         self._admitted, self._settled = _signal(), _signal()
         self._outcome: asyncio.Future[Callable[[], Failure]] = meter.loop.create_future()
         self._open: OpenRequest | None = None
-        self._keys: list[str] = []
-        self._line = b""
+        self._account = account
+        self._provider_error = partial(request_failure, request, account)
+        self._framing = Framing()
         self._is_done = False
         self._buffer = _Buffer()
         self._stop_reading: Callable[[], object] = lambda: None
 
-    async def send(self, request: Any, send: Callable[[], Awaitable[Any]]) -> Any:
-        """Return the response of `send` to an HTTP request.
+    async def send(self, send: Callable[[], Awaitable[Any]]) -> Any:
+        """Return the response of `send`, which makes the HTTP request.
 
         Raises:
             Throttled: The quota or the provider requires a wait. See also `Meter.call`.
         """
-        self._start(request)
+        _call_soon(self._meter.loop, self._start_holder)
         try:
             _raise(await asyncio.wrap_future(self._admitted))
             self._reading.is_billable = True
@@ -88,14 +88,14 @@ class Exchange:
         _raise_throttle(await asyncio.wrap_future(self._settled))
         return response
 
-    def send_blocking(self, request: Any, send: Callable[[], Any]) -> Any:
+    def send_blocking(self, send: Callable[[], Any]) -> Any:
         """Do what `send` does, in a thread. Raises CallRefused on the attempt's event loop."""
         if asyncio._get_running_loop() is self._meter.loop:
             raise CallRefused(
                 "a blocking model client was called in an async handler, where it would stall every task of the "
                 "process; use the async client, asyncio.to_thread, or a plain def handler"
             )
-        self._start(request)
+        _call_soon(self._meter.loop, self._start_holder)
         try:
             _raise(self._admitted.result())
             self._reading.is_billable = True
@@ -118,11 +118,6 @@ class Exchange:
         _raise_throttle(self._settled.result())
         return response
 
-    def _start(self, request: Any) -> None:
-        headers = request.headers
-        self._keys = [headers.get(name, "").split(" ")[-1] for name in ("authorization", "x-api-key", "api-key")]
-        _call_soon(self._meter.loop, self._start_holder)
-
     def _start_holder(self) -> None:
         self._holder = asyncio.create_task(self._hold())
         _holders.add(self._holder)
@@ -138,7 +133,7 @@ class Exchange:
     async def _hold(self) -> Failure:
         reading = self._reading
         try:
-            async with self._providers.call(self._meter, reading):
+            async with self._providers.call(self._meter, reading, self._account):
                 with watch_request(host_of(reading.request)) as self._open:
                     record("gpt_requests_per_min")
                     self._admitted.set_result(None)
@@ -166,7 +161,9 @@ class Exchange:
         _call_soon(self._meter.loop, resolve)
 
     def _is_stream(self, response: Any) -> bool:
-        record_rate_limit(response.headers)
+        if self._account.is_shared:  # The autoscaler acts on it.
+            record_rate_limit(response.headers)
+        self._framing.is_binary = "amazon.eventstream" in response.headers.get("content-type", "")
         return bool(response.is_success and not response.is_closed and self._has_events(response))
 
     def _has_events(self, response: Any) -> bool:
@@ -182,10 +179,9 @@ class Exchange:
             reading.is_billable, detail = False, body.decode(errors="replace")
             with suppress(ValueError):
                 detail = str(json.loads(body))
-            detail = safe_detail(detail, self._keys)
-            self._end(
-                partial(self._providers.on_refusal, reading.request, response.status_code, response.headers, detail)
-            )
+            detail = safe_detail(detail, self._account.keys)
+            refusal = reading.request, self._account, response.status_code, response.headers, detail
+            self._end(lambda: self._providers.on_refusal(*refusal))
             return
         if self._has_events(response):
             self._feed(body)
@@ -197,13 +193,11 @@ class Exchange:
         self._complete()
 
     def _feed(self, data: bytes) -> None:
-        *lines, self._line = (self._line + data).replace(b"\r", b"\n").split(b"\n")
         pieces = self._reading.pieces
-        for line in lines:
-            if line.startswith(b"data:"):
-                self._is_done |= line[5:].strip() == b"[DONE]"
-                with suppress(*MALFORMED):
-                    self._reading.read_event(json.loads(line[5:]))
+        for event in self._framing.feed(data):
+            self._is_done |= event == b"[DONE]"
+            with suppress(*MALFORMED):
+                self._reading.read_event(json.loads(event))
         if self._open and self._reading.pieces > pieces:
             self._open.on_reply()
 
@@ -212,10 +206,6 @@ class Exchange:
         self._is_done, reading = True, self._reading
         reading.charges_most |= reading.request.operation not in _TEXT_OPERATIONS
         self._end(lambda: self._provider_error(reading.error) if reading.error else None)
-
-    def _provider_error(self, detail: str) -> ModelError:
-        host = host_of(self._reading.request)
-        return ModelError(f"the request to the model endpoint at {host} failed: {safe_detail(detail, self._keys)}")
 
     def _fail(self, error: BaseException) -> None:
         if isinstance(error, Exception):

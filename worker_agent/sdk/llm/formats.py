@@ -1,4 +1,4 @@
-"""Describe a request of the OpenAI or Anthropic APIs for the meter. Pure."""
+"""Describe a request of the OpenAI, Anthropic or Gemini APIs for the meter. Pure."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from worker_agent.sdk.llm.messages import TOKEN_BYTES_TYPICAL, estimate_tokens
-from worker_agent.sdk.metering.attribution import CallRefused
-from worker_agent.sdk.metering.call import ModelRequest
+from worker_agent.sdk.metering.call import CallRefused, ModelRequest
 
 OPERATIONS = {
     "chat/completions": "chat",
@@ -72,6 +71,29 @@ def describe(api: str, url: str, body: Mapping[str, Any], reply_tokens: int, upl
         output_tokens * max(1, _count(body, "n"), _count(body, "best_of")),
         units,
     )
+
+
+def gemini_as_chat(body: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of a generateContent request under the names that `describe` reads."""
+
+    def parts(content: Any) -> list[Any]:
+        return [
+            {"type": "file"} if each.keys() & {"inlineData", "inline_data", "fileData", "file_data"} else each
+            for each in _as_list(content.get("parts"))
+        ]
+
+    config = body.get("generationConfig") or {}
+    return {
+        "system": parts(body.get("systemInstruction") or {}),
+        "messages": [{"role": each.get("role", "user"), "content": parts(each)} for each in _as_list(body["contents"])],
+        "tools": body.get("tools"),
+        "max_tokens": config.get("maxOutputTokens"),
+        "n": config.get("candidateCount"),
+    }
+
+
+def _as_list(value: object) -> list[Any]:
+    return value if isinstance(value, list) else [value] if value else []
 
 
 def _count(body: Mapping[str, Any], name: str) -> int:

@@ -1,13 +1,12 @@
 """Meter the calls of any model client, by wrapping `send` in the HTTP libraries that they are built on.
 
-The classes are patched, so it does not matter when a client was created or who shares it.
+The classes are patched, so it does not matter when a client was created or who shares it. A model call that cannot
+be metered is refused, unless the app allows it.
 """
 
 from __future__ import annotations
 
-import json
 import logging
-import re
 import sys
 from collections.abc import Callable, Sequence
 from functools import cache, partial, wraps
@@ -15,18 +14,14 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
+from worker_agent.sdk.llm.endpoint import Endpoint
 from worker_agent.sdk.llm.exchange import Exchange
-from worker_agent.sdk.llm.formats import OPERATIONS, describe
-from worker_agent.sdk.metering.attribution import already_metered, current_meter, is_metered, watch_queues
+from worker_agent.sdk.llm.formats import describe
+from worker_agent.sdk.llm.recognition import billed_api, billed_socket, meterable
+from worker_agent.sdk.metering import attribution
+from worker_agent.sdk.metering.attribution import already_metered
+from worker_agent.sdk.metering.call import CallRefused
 from worker_agent.sdk.metrics import note, record
-
-_METERED = re.compile(f"/({'|'.join(OPERATIONS)})/?$")
-_UNMETERED = re.compile(
-    r"/(batches|videos|realtime|live|fine_tuning|evals|threads|containers|vector_stores|sessions|decisions)(?:/|$)"
-)
-"""What else the openai and anthropic clients can be billed for."""
-_OTHER_APIS = re.compile(r"(?::|/model/.*/)((?:stream)?(?:rawPredict|generateContent)|invoke|converse)", re.IGNORECASE)
-_SOCKETS = re.compile(r"/v1/(realtime|live|responses)\b|/openai/(realtime)\b")
 
 proxy_ports: set[int] = set()
 """The loopback ports of this process's proxies, which meter what they receive."""
@@ -36,7 +31,8 @@ _log = logging.getLogger(__name__)
 @cache
 def meter_clients() -> None:
     """Patch the libraries that are imported now or later."""
-    watch_queues()
+    attribution.watch_queues()
+    attribution.watch_replies()
     sys.meta_path.insert(0, _PatchingFinder())
     for name, patch in _PATCHES.items():
         if module := sys.modules.get(name):
@@ -51,14 +47,14 @@ def _patch_http(library: Any) -> None:
         if not (exchange := _exchange(request)):
             return await send(self, request, **options)
         with already_metered():  # A transport may pass it to another client.
-            return await exchange.send(request, partial(send, self, request, **options))
+            return await exchange.send(partial(send, self, request, **options))
 
     @wraps(send_blocking)
     def metered_blocking(self: Any, request: Any, **options: Any) -> Any:
         if not (exchange := _exchange(request)):
             return send_blocking(self, request, **options)
         with already_metered():
-            return exchange.send_blocking(request, partial(send_blocking, self, request, **options))
+            return exchange.send_blocking(partial(send_blocking, self, request, **options))
 
     library.AsyncClient.send, library.Client.send = metered, metered_blocking
 
@@ -67,15 +63,43 @@ def _patch_websockets(module: Any) -> None:
     send_request = module.ClientProtocol.send_request
 
     @wraps(send_request)
-    def counted(self: Any, request: Any) -> None:
-        if found := _SOCKETS.search(request.path):
-            _count_unmetered(f"the {found[1] or found[2]} API over a WebSocket cannot be metered")
+    def checked(self: Any, request: Any) -> None:
+        host, user_agent = (" ".join(request.headers.get_all(name)) for name in ("Host", "User-Agent"))
+        _check_api(billed_socket(host, request.path, user_agent), "a WebSocket")
         send_request(self, request)
 
-    module.ClientProtocol.send_request = counted
+    module.ClientProtocol.send_request = checked
+
+
+def _patch_aiohttp(module: Any) -> None:
+    create = module.ClientRequest.__init__
+
+    @wraps(create)
+    def checked(self: Any, method: str, url: Any, *arguments: Any, **options: Any) -> None:
+        if _may_be_call(method.upper(), url.host, url.port):
+            _check_api(billed_api(url.host or "", url.path), "aiohttp")
+        elif "Upgrade" in (options.get("headers") or ()):
+            _check_api(billed_socket(url.host or "", url.path_qs), "a WebSocket")
+        create(self, method, url, *arguments, **options)
+
+    module.ClientRequest.__init__ = checked
+
+
+def _patch_http_client(module: Any) -> None:
+    start = module.HTTPConnection.putrequest
+
+    @wraps(start)
+    def checked(self: Any, method: str, url: str, *arguments: Any, **options: Any) -> None:
+        if _may_be_call(method, self.host, self.port):
+            _check_api(billed_api(self._tunnel_host or self.host, url.partition("?")[0]), "urllib, requests or boto3")
+        start(self, method, url, *arguments, **options)
+
+    module.HTTPConnection.putrequest = checked
 
 
 _PATCHES: dict[str, Callable[[Any], None]] = {
+    "aiohttp.client_reqrep": _patch_aiohttp,
+    "http.client": _patch_http_client,
     "httpx": _patch_http,
     "httpx2": _patch_http,
     "websockets.client": _patch_websockets,
@@ -105,40 +129,36 @@ class _PatchingFinder:
 def _exchange(request: Any) -> Exchange | None:
     """Return what meters an HTTP request, or None if it is to pass. Raises CallRefused."""
     url = request.url
-    if request.method != "POST" or is_metered.get() or (url.port in proxy_ports and url.host == "127.0.0.1"):
+    if not _may_be_call(request.method, url.host, url.port):
         return None
-    is_sdk = "x-stainless-lang" in request.headers  # The generator of both clients, and of some that call no model.
-    if not (found := _METERED.search(url.path)):
-        if other := _OTHER_APIS.search(url.path) or (is_sdk and _UNMETERED.search(url.path)):
-            _count_unmetered(f"the {other[1]} API cannot be metered")
+    if not (call := meterable(request)):
+        _check_api(billed_api(url.host, url.path, request.headers.get("user-agent", "")), "httpx")
         return None
-    api, body = found[1], _fields(request)
-    # Many services have a path such as /messages.
-    if body is None or not ("model" in body or (is_sdk and api != "messages")):
-        if is_sdk and body is None:
-            _count_unmetered(f"a request to {api} has an unreadable body")
-        return None
-    if not (meter := current_meter()):
-        _count_unmetered("it was made by a batch handler, a hook or other code that serves no single user")
-        return None
-    origin = f"{url.scheme}://{url.netloc.decode()}{url.path[: found.start()]}"
-    reply_tokens, size = meter.resources.settings.llm.reply_tokens_max, int(request.headers.get("content-length", 0))
-    return Exchange(meter, describe(api, origin, body, reply_tokens, size))
-
-
-def _fields(request: Any) -> dict[str, Any] | None:
-    """Return the fields of a JSON body or a form, without files."""
-    if (parts := getattr(request.stream, "fields", None)) is not None:
-        fields = {part.name: part.value for part in parts if isinstance(getattr(part, "value", None), str)}
-        return fields | ({"n": int(fields["n"])} if fields.get("n", "").isdecimal() else {}) | {"stream": None}
     try:
-        body = json.loads(request.content)
-    except (ValueError, RuntimeError):  # The second is for a body that is a stream.
+        meter = attribution.current_meter()
+    except CallRefused as refusal:
+        _refuse_unless_allowed(refusal, "a call was made for no single user")
         return None
-    return body if isinstance(body, dict) else None
+    (api, body), endpoint = call, meter.resources.get(Endpoint)
+    address, size = f"{url.scheme}://{url.netloc.decode()}{url.path}", int(request.headers.get("content-length", 0))
+    described = describe(api, address, body, endpoint.settings.reply_tokens_max, size)
+    return Exchange(meter, described, endpoint.account_of(request))
 
 
-def _count_unmetered(reason: str) -> None:
+def _may_be_call(method: str, host: str, port: int | None) -> bool:
+    is_metered = attribution.is_metered.get() or (port in proxy_ports and host == "127.0.0.1")
+    return method == "POST" and not is_metered and attribution.is_app_code()
+
+
+def _check_api(api: str, transport: str) -> None:
+    if api and attribution.is_app_code():
+        reason = f"a request to the {api} API through {transport} cannot be metered"
+        _refuse_unless_allowed(CallRefused(f"{reason}; {attribution.UNMETERED_ADVICE}"), reason)
+
+
+def _refuse_unless_allowed(refusal: CallRefused, reason: str) -> None:
+    if not attribution.may_be_unmetered.get():
+        _log.warning("%s", refusal)  # The client may report only a connection error.
+        raise refusal
     record("gpt_unmetered_per_min")
     note("gpt_unmetered_per_min", reason)
-    _log.warning("a model call is not charged to any quota: %s; charge it with ctx.quota.reserve", reason)

@@ -17,7 +17,7 @@ class _Pause:
 
 
 class ModelPauses:
-    """The pauses of one endpoint's models."""
+    """The pauses of models. The caller's names for them also tell hosts and API keys apart."""
 
     def __init__(self) -> None:
         self._pauses: dict[str, _Pause] = {}

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import hashlib
+import os
+import re
 import time
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Any
 from urllib.parse import urlsplit
 
 from worker_agent.sdk.errors import Throttled
-from worker_agent.sdk.llm.errors import error_for_status, requested_delay_s
+from worker_agent.sdk.llm.errors import ModelError, error_for_status, requested_delay_s
 from worker_agent.sdk.llm.pauses import ModelPauses
 from worker_agent.sdk.llm.reading import Reading
 from worker_agent.sdk.metering.call import ModelRequest
@@ -16,6 +21,28 @@ from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.metrics import record
 
 DETAIL_CHARS_MAX = 600
+_KEY_HEADERS = ("authorization", "x-api-key", "api-key", "x-goog-api-key")
+_AWS_KEY = re.compile(r"Credential=(\w+)/")
+
+
+@dataclass(frozen=True)
+class Account:
+    """Whose rate limit a request counts against."""
+
+    keys: frozenset[str] = field(repr=False)
+    is_shared: bool = True
+    """Whether the keys are the operator's. A user's own key must not hold back other users."""
+
+
+def keys_of(request: Any) -> frozenset[str]:
+    """Return the credentials of an HTTP request. Of an AWS signature, that is the id of its access key."""
+    values = [request.url.params.get("key"), *map(request.headers.get, _KEY_HEADERS)]
+    return frozenset(aws[1] if (aws := _AWS_KEY.search(each)) else each.split(" ")[-1] for each in values if each)
+
+
+def environment_keys() -> set[str]:
+    """Return the credentials that the operator has put in the environment."""
+    return {os.environ.get(name, "") for name in os.environ if name.endswith(("_KEY", "_KEY_ID", "_TOKEN", "_BEDROCK"))}
 
 
 class Providers:
@@ -25,16 +52,16 @@ class Providers:
         self._pauses = ModelPauses()
 
     @asynccontextmanager
-    async def call(self, meter: Meter, reading: Reading) -> AsyncIterator[None]:
+    async def call(self, meter: Meter, reading: Reading, account: Account) -> AsyncIterator[None]:
         """Charge and measure the request that the block sends and reads into `reading`.
 
         Raises:
             Throttled: The model is paused. See also `Meter.call`.
         """
-        request = reading.request
-        if left_s := self._pauses.left_s(_pause_key(request), time.monotonic()):
+        request, key = reading.request, _pause_key(reading.request, account)
+        if left_s := self._pauses.left_s(key, time.monotonic()):
             reason = f"the model endpoint at {host_of(request)} returned HTTP 429 for {request.model} a moment ago"
-            raise Throttled(left_s, reason, pool=True)
+            raise Throttled(left_s, reason, pool=account.is_shared)
         async with meter.call(request, reading.response):
             started_s = time.perf_counter()
             try:
@@ -50,15 +77,16 @@ class Providers:
                     record("gpt_thinking_time", 1000 * ((reading.answered_at_s or ended_s) - started_s))
                 if reading.answered_at_s:
                     record("gpt_first_token_time", 1000 * (reading.answered_at_s - started_s))
-            self._pauses.on_success(_pause_key(request))
+            self._pauses.on_success(key)
 
     def on_refusal(
-        self, request: ModelRequest, status: int, headers: Mapping[str, str], detail: str
+        self, request: ModelRequest, account: Account, status: int, headers: Mapping[str, str], detail: str
     ) -> Exception | Throttled:
-        """Return the exception for an HTTP error, and pause the model if that is a rate limit."""
-        key, now_s = _pause_key(request), time.monotonic()
+        """Return the exception for an HTTP error, and pause the model for the account if that is a rate limit."""
+        key, now_s = _pause_key(request, account), time.monotonic()
         backoff_s = self._pauses.backoff_s(key, now_s) if status == 429 else 0
-        failure = error_for_status(host_of(request), status, detail, requested_delay_s(headers, time.time()), backoff_s)
+        delay_s = requested_delay_s(headers, time.time())
+        failure = error_for_status(host_of(request), status, detail, delay_s, backoff_s, account.is_shared)
         if isinstance(failure, Throttled):
             self._pauses.extend(key, now_s, failure.delay_s)
         return failure
@@ -76,6 +104,12 @@ def safe_detail(message: str, keys: Iterable[str]) -> str:
     return " ".join(message.split())[:DETAIL_CHARS_MAX]
 
 
+def request_failure(request: ModelRequest, account: Account, message: str) -> ModelError:
+    """Return the exception for a request that failed without an HTTP error."""
+    detail = safe_detail(message, account.keys)
+    return ModelError(f"the request to the model endpoint at {host_of(request)} failed: {detail}")
+
+
 def record_rate_limit(headers: Mapping[str, str]) -> None:
     """Record the most used of the rate limits that the headers of a response report."""
     shares = []
@@ -88,5 +122,6 @@ def record_rate_limit(headers: Mapping[str, str]) -> None:
         record("gpt_rate_limit_percent", 100 * max(shares))
 
 
-def _pause_key(request: ModelRequest) -> str:
-    return f"{urlsplit(request.url).netloc} {request.model}"
+def _pause_key(request: ModelRequest, account: Account) -> str:
+    digest = hashlib.sha256(repr(sorted(account.keys)).encode()).hexdigest()
+    return f"{urlsplit(request.url).netloc} {request.model} {digest}"

@@ -23,7 +23,8 @@ from worker_agent.sdk.llm.exchange import DRAIN_S, Exchange
 from worker_agent.sdk.llm.formats import describe
 from worker_agent.sdk.llm.intercept import proxy_ports
 from worker_agent.sdk.llm.reading import MALFORMED
-from worker_agent.sdk.metering.attribution import CallRefused, already_metered
+from worker_agent.sdk.metering.attribution import already_metered
+from worker_agent.sdk.metering.call import CallRefused
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.replay.codec import Codec
 
@@ -148,7 +149,7 @@ class Proxy:
         try:
             asked = proxy_rules.check(api, await self._codec.run(loads, data.decode()), self.models, self._extra_fields)
             body = proxy_rules.complete(api, asked, endpoint.chat_limit_name, reply_tokens)
-            exchange = Exchange(self._meter, describe(api, endpoint.url, body, reply_tokens), is_trusted=False)
+            described = describe(api, endpoint.url, body, reply_tokens)
             content = json.dumps(body, allow_nan=False).encode()
         except CallRefused:
             raise
@@ -157,7 +158,7 @@ class Proxy:
         await endpoint.prepare()
         outgoing, send = endpoint.raw_request(api, content)
         with already_metered():
-            upstream = await exchange.send(outgoing, send)
+            upstream = await Exchange(self._meter, described, endpoint.account, is_trusted=False).send(send)
         async with aclosing(upstream):
             headers = {
                 name: upstream.headers[name] for name in ("Content-Type", "Retry-After") if name in upstream.headers

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from typing import Any, NoReturn
 
 from worker_agent.sdk.llm.formats import LIMIT_NAMES
-from worker_agent.sdk.metering.attribution import CallRefused
+from worker_agent.sdk.metering.call import CallRefused
 
 _COMMON = "model stream stream_options store temperature top_p top_logprobs tools tool_choice parallel_tool_calls"
 _LABELS = "user metadata safety_identifier prompt_cache_key prompt_cache_retention"

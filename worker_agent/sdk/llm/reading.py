@@ -1,6 +1,6 @@
 """Assemble a model's reply and its usage from a response, or from the events of a stream. It does no I/O.
 
-The shape of the JSON tells the API: Chat Completions, Completions, Responses, or Anthropic's Messages.
+The shape of the JSON tells the API: Chat Completions, Completions, Responses, Anthropic's Messages, or Gemini.
 """
 
 from __future__ import annotations
@@ -85,6 +85,8 @@ class Reading:
         self._read_usage(response)
         if self.request.operation not in ("chat", "text_completion"):
             self.reply.text = str(response.get("text") or "")
+        elif "candidates" in response:
+            self._add_candidates(response["candidates"])
         elif "output" in response:
             self._read_output(response)
         elif response.get("type") == "message":
@@ -109,6 +111,8 @@ class Reading:
             case {"choices": [*choices]}:
                 for choice in choices:
                     self._add_choice(choice)
+            case {"candidates": [*candidates]}:
+                self._add_candidates(candidates)
             case {"type": "error"}:
                 self.error = str(event)
             case {"type": kind, "response": response} if kind in _ENDS:
@@ -149,6 +153,13 @@ class Reading:
             for name in ("name", "arguments"):
                 reply.tool_calls[index]["function"][name] += (fragment.get("function") or {}).get(name) or ""
 
+    def _add_candidates(self, candidates: list[Any]) -> None:
+        self.pieces += 1
+        for first in (each for each in candidates if not each.get("index")):
+            self.reply.finish_reason = first.get("finishReason", self.reply.finish_reason).lower()
+            for part in first.get("content", {}).get("parts", []):
+                self._add_block(part)
+
     def _add_message(self, message: dict[str, Any]) -> None:
         reply = self.reply
         if isinstance(content := message.get("content") or message.get("refusal") or "", list):
@@ -167,11 +178,13 @@ class Reading:
     def _add_block(self, block: dict[str, Any]) -> None:
         reply = self.reply
         match block:
+            case {"thinking": str(text)} | {"thought": True, "text": str(text)}:
+                reply.reasoning += text
+            case {"functionCall": {"name": name, **call}}:
+                reply.tool_calls.append(_tool_call(call.get("id"), name, json.dumps(call.get("args"))))
             case {"text": str(text)} | {"refusal": str(text)}:
                 reply.text += text
                 reply.citations += block.get("annotations") or []
-            case {"thinking": str(text)}:
-                reply.reasoning += text
             case {"thinking": [*parts]}:
                 reply.reasoning += "".join(part.get("text", "") for part in parts)
             case {"type": "tool_use" | "server_tool_use", "name": name, "input": arguments}:
@@ -211,7 +224,14 @@ class Reading:
         self.reply.id = self._labels.get("id", "")
         if isinstance(sources := response.get("citations"), list):  # Every event repeats them.
             self.reply.citations = [{"url": each} if isinstance(each, str) else each for each in sources]
-        if not isinstance(usage := response.get("usage"), dict):
+        usage = response.get("usage")
+        if gemini := response.get("usageMetadata"):
+            usage = {
+                "prompt_tokens": _count(gemini, "promptTokenCount") + _count(gemini, "toolUsePromptTokenCount"),
+                "prompt_cache_hit_tokens": _count(gemini, "cachedContentTokenCount"),
+                "completion_tokens": _count(gemini, "candidatesTokenCount") + _count(gemini, "thoughtsTokenCount"),
+            }
+        if not isinstance(usage, dict):
             return
         # Anthropic's later events give only the counts that have changed.
         counts = self._counts = self._counts | {name: each for name, each in usage.items() if each is not None}

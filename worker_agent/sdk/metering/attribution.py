@@ -1,21 +1,25 @@
 """Find the attempt for which the current code works.
 
 Asyncio tasks inherit their owner from the code that starts them. That is wrong in two cases, and both are refused: work
-that outlives its attempt, and a consumer that one attempt has started but others feed through an `asyncio.Queue`.
+that outlives its attempt, and a consumer that one attempt has started but others feed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cache, wraps
+from functools import wraps
 from typing import Any
 from weakref import WeakSet
 
-from coordinator.common.model.errors import InvalidRequest
+from worker_agent.sdk.invoke import current_caller
+from worker_agent.sdk.metering.call import CallRefused
+from worker_agent.sdk.metering.jobs import held_replies
 from worker_agent.sdk.metering.meter import Meter
 
 QUEUES_MAX = 16
@@ -24,10 +28,10 @@ _QUEUE_ADVICE = (
     "start a shared worker in a startup hook, send contextvars.copy_context() with each job, and run the job with "
     "asyncio.create_task(..., context=...)"
 )
-
-
-class CallRefused(InvalidRequest):
-    """A model call was not sent, because it could not be metered."""
+_SHARED_WORKER = f"by code that one task started, but that takes work from other tasks through a queue; {_QUEUE_ADVICE}"
+UNMETERED_ADVICE = (
+    "make it inside `with worker_agent.allow_unmetered():`, and in a task, charge it with ctx.quota.reserve"
+)
 
 
 @dataclass(eq=False)
@@ -36,6 +40,8 @@ class Owner:
 
     context: object = None
     meter: Meter | None = None
+    caller: object = field(default_factory=current_caller)
+    """The asyncio task that runs the handler."""
     has_ended: bool = False
     consumed: WeakSet[asyncio.Queue[Any]] = field(default_factory=WeakSet)
 
@@ -45,16 +51,32 @@ _sources: ContextVar[tuple[set[Owner], ...]] = ContextVar("sources", default=())
 """The producers of each queue from which the current code has taken items."""
 _attempts: set[Owner] = set()
 is_metered = ContextVar("is_metered", default=False)
+may_be_unmetered = ContextVar("may_be_unmetered", default=False)
+is_handler_process = threading.Event()
+"""Set if all code of this process belongs to the app. A process with an `AppTester` also runs its tests."""
+
+
+def already_metered() -> AbstractContextManager[None]:
+    """Let the HTTP requests of the block pass, because its caller meters them."""
+    return _enabled(is_metered)
+
+
+def allow_unmetered() -> AbstractContextManager[None]:
+    """Send the model calls of a `with` block that cannot be metered, instead of raising InvalidRequest.
+
+    Examples are the calls of hooks and batch handlers, and the realtime, batch and video APIs. They count in
+    `gpt_unmetered_per_min` and against no quota, so charge them with `ctx.quota.reserve`. Other calls stay metered.
+    """
+    return _enabled(may_be_unmetered)
 
 
 @contextmanager
-def already_metered() -> Iterator[None]:
-    """Let the HTTP requests of the block pass, because its caller meters them."""
-    token = is_metered.set(True)
+def _enabled(flag: ContextVar[bool]) -> Iterator[None]:
+    token = flag.set(True)
     try:
         yield
     finally:
-        is_metered.reset(token)
+        flag.reset(token)
 
 
 @contextmanager
@@ -67,7 +89,7 @@ def owned_by(context: object = None, meter: Meter | None = None) -> Iterator[Non
         yield
     finally:
         _attempts.discard(owner)
-        owner.context, owner.meter, owner.has_ended = None, None, True
+        owner.context, owner.meter, owner.caller, owner.has_ended = None, None, None, True
         current_owner.reset(token)
         _sources.reset(sources_token)
 
@@ -77,33 +99,66 @@ def doubt(owner: Owner) -> str:
     if owner.has_ended:
         return f"by background work whose task has ended; await that work in the handler, or {_QUEUE_ADVICE}"
     if owner.meter and any(producers - {owner} for producers in _sources.get()):
-        return f"by code that one task started, but that takes work from other tasks through a queue; {_QUEUE_ADVICE}"
+        return _SHARED_WORKER
     return ""
 
 
-def current_meter() -> Meter | None:
-    """Return the meter for a model call of the current code, or None if it serves no single user.
+def is_app_code() -> bool:
+    """Return whether the current code may belong to the app, and not to a test of it."""
+    return bool(current_owner.get() or _attempts or is_handler_process.is_set())
 
-    Raises:
-        CallRefused: It may be working for a task, but it is not known for which.
-    """
+
+def current_meter() -> Meter:
+    """Return the meter for a model call of the current code. Raises CallRefused unless it works for one known task."""
     if owner := current_owner.get():
         meter = owner.meter  # First, because the attempt may end in another thread.
         if not (problem := doubt(owner)):
-            return meter
-    elif _attempts:
-        problem = (
-            "by a thread or asyncio task that does not know its task; start it with asyncio.to_thread or "
-            "contextvars.copy_context().run"
-        )
+            if meter and not _holds_foreign_job(owner):
+                return meter
+            problem = _SHARED_WORKER if meter else f"by a batch handler, a hook or a health check; {UNMETERED_ADVICE}"
     else:
-        return None
+        problem = (
+            "by code that does not know its task; start threads with asyncio.to_thread or "
+            f"contextvars.copy_context().run, or else {UNMETERED_ADVICE}"
+        )
     raise CallRefused(f"a model call cannot be charged to a user, because it was made {problem}")
 
 
-@cache
+def _holds_foreign_job(owner: Owner) -> bool:
+    if len(_attempts) < 2 or current_caller() is owner.caller:
+        return False
+    return any(each in _attempts and each is not owner for reply in held_replies() for each in _waiters(reply))
+
+
+def _waiters(reply: Any) -> list[Owner | None]:
+    """Return who waits for a future or an event. A thread's wait is not visible, so there its creator counts."""
+    if isinstance(reply, asyncio.Event):
+        return [each for future in list(vars(reply)["_waiters"]) for each in _waiters(future)]
+    if isinstance(reply, asyncio.Future):
+        return [context.get(current_owner) for _, context in reply._callbacks or ()]
+    is_done = reply.done() if isinstance(reply, Future) else reply.is_set()
+    return [] if is_done else [vars(reply).get("_creating_attempt")]
+
+
+def watch_replies() -> None:
+    """Note which attempt creates each of the futures and events that threads wait for. Call it once."""
+
+    def patch(kind: Any) -> None:
+        create = kind.__init__
+
+        @wraps(create)
+        def create_and_note(self: Any) -> None:
+            create(self)
+            self._creating_attempt = current_owner.get()
+
+        kind.__init__ = create_and_note
+
+    patch(Future)
+    patch(threading.Event)
+
+
 def watch_queues() -> None:
-    """Note which attempts feed each `asyncio.Queue`. One that also takes from it does not count, as in a pool."""
+    """Note which attempts feed each `asyncio.Queue`, but do not take from it as from a pool. Call it once."""
     put = asyncio.Queue.put_nowait
 
     @wraps(put)

@@ -6,7 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.usage import Usage
+
+
+class CallRefused(InvalidRequest):
+    """A model call was not sent, because it could not be metered."""
 
 
 @dataclass(frozen=True)

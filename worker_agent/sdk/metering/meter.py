@@ -20,11 +20,11 @@ from coordinator.features.quotas.usage import check_model
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.sdk.errors import Throttled
-from worker_agent.sdk.metering.call import ModelRequest, ModelResponse
+from worker_agent.sdk.metering.call import CallRefused, ModelRequest, ModelResponse
 from worker_agent.sdk.metering.prices import Prices
 from worker_agent.sdk.metering.spans import model_span
 from worker_agent.sdk.metering.transcript import Transcript, cut, message_text
-from worker_agent.sdk.quota import open_reservation
+from worker_agent.sdk.quota import holds_reservation, open_reservation
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.resources import Resources
 from worker_agent.sdk.runtime import ReportUsage, ReserveTokens, Runtime, SettleTokens
@@ -65,12 +65,17 @@ class Meter:
         """Meter the request that the block sends. `observe` returns what has arrived, at any time and without raising.
 
         Raises:
-            InvalidRequest: The model's name is invalid.
+            InvalidRequest: The model's name is invalid, or the caller has reserved for the call by hand.
             Throttled: A limit is reached.
             QuotaTooSmall: A limit can never allow the call, or a budget in money applies and the price is unknown.
             TaskCancelled: The attempt has ended.
         """
         check_model(request.model)
+        if holds_reservation(self._runtime):
+            raise CallRefused(
+                f"the call to {request.model!r} is metered, so the open ctx.quota.reserve would charge it twice; "
+                "remove that reservation, or settle it first if it is for something else"
+            )
         await self._prices.load()
         most = self._prices.price(request, ModelResponse(Usage(request.input_tokens_max, 0, request.output_tokens_max)))
         least = self._prices.price(request, ModelResponse(Usage(request.input_tokens, is_estimate=True)))

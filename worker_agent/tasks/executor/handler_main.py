@@ -26,8 +26,10 @@ from worker_agent.sdk import metrics
 from worker_agent.sdk.app import App
 from worker_agent.sdk.errors import NeedsOwnProcess, PermanentError, RetryAfter, StateChanged, Suspended, Throttled
 from worker_agent.sdk.llm import health
+from worker_agent.sdk.llm.intercept import meter_clients
 from worker_agent.sdk.loader import add_app_directory, load_app, locate_error
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
+from worker_agent.sdk.metering.attribution import is_handler_process
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
 from worker_agent.sdk.runtime import Changes, Invocation, R, Request, Response, Result, Wait
@@ -255,6 +257,8 @@ def main(target: str) -> None:
         programs.protect_import_path()
         programs.confine_children()
         adapt_starters()  # Before the app can import one of them by name.
+    is_handler_process.set()
+    meter_clients()  # Before the import, which may call a model too.
     app: App | ConfigError
     try:
         app = load_app(target)  # Before the loop starts, because the module may call asyncio.run().

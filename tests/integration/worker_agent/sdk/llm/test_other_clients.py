@@ -1,13 +1,20 @@
 """The openai and anthropic clients, and frameworks built on them, are metered like ctx.llm."""
 
 import asyncio
+import base64
 import contextvars
 import gzip
+import json
+import struct
+import urllib.request
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
+import aiohttp
 import anthropic
 import httpx
 import openai
@@ -19,8 +26,9 @@ from websockets.exceptions import InvalidStatus
 from coordinator.common.model.errors import InvalidRequest
 from tests.integration.worker_agent.sdk.llm.conftest import Tasks
 from tests.support.servers.llm import HI, TOKENS, USAGE, HeldStream, Provider, failure, sse, stream_of
-from worker_agent import Throttled, current_context
+from worker_agent import App, Context, Throttled, allow_unmetered, current_context
 from worker_agent.sdk import metrics
+from worker_agent.sdk.testing import AppTester
 
 CHAT: dict[str, Any] = {"model": "gpt-5.2", "messages": [HI]}
 CLAUDE: dict[str, Any] = {"model": "claude-haiku-4-5", "messages": [HI], "max_tokens": 50}
@@ -105,6 +113,49 @@ async def test_anthropic_messages(tasks: Tasks, provider: Provider, claude: anth
     assert [(each.reply, each.usage.tokens, each.usage.cost_usd) for each in tasks.model_calls] == 3 * [
         ("HI", 42, cost_usd)
     ]
+
+
+async def test_models_in_clouds(tasks: Tasks, provider: Provider) -> None:
+    def aws_message(event: object) -> bytes:
+        payload = json.dumps({"bytes": base64.b64encode(json.dumps(event).encode()).decode()}).encode()
+        return struct.pack(">III", len(payload) + 20, 4, 0) + b"head" + payload + bytes(4)
+
+    end = {"type": "message_delta", "delta": {"stop_reason": "end_turn"}, "usage": {"output_tokens": 12}}
+    events: list[Any] = [{"type": "message_start", "message": MESSAGE}, end]
+    binary = web.Response(body=b"".join(map(aws_message, events)), content_type="application/vnd.amazon.eventstream")
+    whole = partial(web.json_response, MESSAGE | {"usage": CLAUDE_USAGE | {"output_tokens": 12}})
+    gemini = {
+        "candidates": [{"content": {"parts": [{"text": "HI"}]}, "finishReason": "STOP"}],
+        "usageMetadata": {"promptTokenCount": 30, "candidatesTokenCount": 2, "thoughtsTokenCount": 10},
+    }
+    contents = {"contents": [{"parts": [{"text": "hi"}]}]}
+    async with (
+        anthropic.AsyncAnthropicBedrock(base_url=provider.url, api_key="key", aws_region="us-east-1") as bedrock,
+        anthropic.AsyncAnthropicVertex(base_url=provider.url, access_token="key", region="r", project_id="p") as vertex,
+        openai.AsyncAzureOpenAI(azure_endpoint=provider.url, api_key="key", api_version="1") as azure,
+        httpx.AsyncClient(base_url=provider.url) as http,
+    ):
+
+        async def bedrock_stream() -> None:  # Raw, because decoding it needs botocore.
+            async with bedrock.messages.with_streaming_response.create(**CLAUDE, stream=True) as response:
+                await response.read()
+
+        cases: list[tuple[web.Response, Callable[[], Any]]] = [
+            (whole(), lambda: bedrock.messages.create(**CLAUDE)),
+            (binary, bedrock_stream),
+            (whole(), lambda: vertex.messages.create(**CLAUDE)),
+            (stream_of(*events), lambda: drain(vertex.messages.create(**CLAUDE, stream=True))),
+            (web.json_response({"choices": [], "usage": USAGE}), lambda: azure.chat.completions.create(**CHAT)),
+            (web.json_response(gemini), lambda: http.post("/models/gemini-2.5-flash:generateContent", json=contents)),
+            (
+                stream_of(gemini),
+                lambda: http.post("/models/gemini-2.5-flash:streamGenerateContent?alt=sse", json=contents),
+            ),
+        ]
+        for response, call in cases:
+            provider.script.append(response)
+            await tasks.call(call)
+    assert [(each.usage.tokens, bool(each.usage.cost_usd)) for each in tasks.model_calls] == [(TOKENS, True)] * 7
 
 
 async def test_responses_embeddings_and_media(tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI) -> None:
@@ -232,6 +283,51 @@ async def test_a_429_pauses_the_model_for_every_client(
     assert (len(provider.requests), tasks.tokens_used["ann"]) == (1, 0)
 
 
+async def test_a_429_for_a_users_own_key_holds_back_nobody_else(
+    tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI
+) -> None:
+    def using(key: str) -> Callable[[], Any]:
+        return lambda: client.with_options(api_key=key).chat.completions.create(**CHAT)
+
+    provider.script.append(failure(429, retry_after="200"))
+    for _ in range(2):
+        with pytest.raises(Throttled) as raised:
+            await tasks.call(using("sk-ann"))
+        assert not raised.value.pool
+    metrics.drain()
+    await tasks.call(using("sk-bob"), "bob")
+    assert not recorded("gpt_rate_limit_percent")
+    await tasks.call(lambda: current_context().llm.chat("hi"), "bob")
+    assert len(provider.requests) == 3
+
+
+async def test_a_reservation_around_a_metered_call_is_refused(
+    tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI, blocking: openai.OpenAI
+) -> None:
+    async def around(call: Callable[[], Any]) -> None:
+        await current_context().quota.reserve(5)
+        await call()
+
+    def around_blocking() -> None:
+        current_context().blocking.quota.reserve(5)
+        blocking.chat.completions.create(**CHAT)
+
+    async def beside() -> None:
+        await asyncio.create_task(current_context().quota.reserve(5))
+        await (await current_context().quota.reserve(5)).settle(1)
+        await client.chat.completions.create(**CHAT)
+
+    for handler in (
+        partial(around, lambda: client.chat.completions.create(**CHAT)),
+        partial(around, lambda: current_context().llm.chat("hi")),
+        around_blocking,
+    ):
+        with pytest.raises(InvalidRequest, match="charge it twice"):
+            await tasks.call(handler)
+    await tasks.call(beside, "bob")
+    assert (len(provider.requests), tasks.tokens_used["bob"]) == (1, TOKENS + 6)
+
+
 async def test_other_errors_stay_the_clients(tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI) -> None:
     provider.script += [failure(500, retry_after="0.001"), failure(400)]
     with pytest.raises(openai.BadRequestError):
@@ -299,6 +395,44 @@ async def test_a_queue_worker_does_not_charge_the_user_who_started_it(
     )
 
 
+@pytest.mark.parametrize("kind", ["direct", "wait_for", "thread", "with context"])
+async def test_a_deque_worker_does_not_charge_the_user_who_started_it(
+    tasks: Tasks, client: openai.AsyncOpenAI, blocking: openai.OpenAI, kind: str
+) -> None:
+    jobs, has_both = deque[Any](), asyncio.Event()
+
+    async def work() -> None:
+        while jobs:
+            context, done = jobs.popleft()
+            call: Any = client.chat.completions.create(**CHAT)
+            call = asyncio.create_task(call, context=context) if context else call
+            try:
+                done.set_result(await (asyncio.wait_for(call, 60) if kind == "wait_for" else call))
+            except InvalidRequest as error:
+                done.set_result(error)
+
+    def work_in_thread() -> None:
+        while jobs:
+            job = jobs.popleft()
+            try:
+                job[1].set_result(blocking.chat.completions.create(**CHAT))
+            except InvalidRequest as error:
+                job[1].set_result(error)
+
+    async def ask() -> bool:
+        done: Any = Future() if kind == "thread" else asyncio.Future()
+        jobs.append((contextvars.copy_context() if kind == "with context" else None, done))
+        if len(jobs) == 2:
+            has_both.set()
+        if current_context().user == "ann":
+            await has_both.wait()
+            await asyncio.create_task(asyncio.to_thread(work_in_thread) if kind == "thread" else work())
+        return "takes work from other tasks" in str(await asyncio.wrap_future(done))
+
+    assert list(await asyncio.gather(tasks.call(ask, "ann"), tasks.call(ask, "bob"))) == [False, kind != "with context"]
+    assert (tasks.tokens_used["ann"], tasks.tokens_used["bob"]) == (TOKENS, TOKENS * (kind == "with context"))
+
+
 async def test_a_queue_that_is_a_pool_is_no_obstacle(tasks: Tasks, client: openai.AsyncOpenAI) -> None:
     (pool := asyncio.Queue[openai.AsyncOpenAI]()).put_nowait(client)
 
@@ -310,21 +444,65 @@ async def test_a_queue_that_is_a_pool_is_no_obstacle(tasks: Tasks, client: opena
     assert tasks.tokens_used == dict.fromkeys("abc", TOKENS)
 
 
-async def test_what_cannot_be_metered_is_counted(
-    tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI, caplog: pytest.LogCaptureFixture
+async def test_what_cannot_be_metered_must_be_allowed(
+    tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI
 ) -> None:
-    async def handler() -> None:
-        await client.batches.create(completion_window="24h", endpoint="/v1/responses", input_file_id="f")
-        await client.post("/videos", body={}, cast_to=object)
-        with suppress(InvalidStatus):
-            await connect(f"ws{provider.url[4:]}/realtime", proxy=None)
-        async with httpx.AsyncClient() as http:
-            await http.post(f"{provider.url}/messages", json={"to": "a service that is no model"})
+    url = f"{provider.url}/chat/completions"
 
-    provider.script += [web.json_response({"usage": USAGE}) for _ in range(4)]
+    async def realtime() -> None:
+        with suppress(InvalidStatus):
+            await connect(f"ws{provider.url[4:]}/realtime?model=gpt-realtime", proxy=None)
+
+    async def through_aiohttp() -> None:
+        async with aiohttp.request("POST", url, json=CHAT):
+            pass
+
+    async def allowed(call: Callable[[], Any]) -> None:
+        with allow_unmetered():
+            await call()
+
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    calls: list[Callable[[], Any]] = [
+        lambda: client.batches.create(completion_window="24h", endpoint="/v1/responses", input_file_id="f"),
+        lambda: client.post("/videos", body={}, cast_to=object),
+        lambda: asyncio.to_thread(lambda: opener.open(url, b"").close()),
+        realtime,
+        through_aiohttp,
+    ]
     metrics.drain()
-    await tasks.call(handler)
-    assert (recorded("gpt_unmetered_per_min"), caplog.text.count("not charged"), tasks.model_calls) == (3, 3, [])
+    for call in calls:
+        provider.script.append(web.json_response({}))
+        with pytest.raises(InvalidRequest, match="allow_unmetered"):
+            await tasks.call(call)
+        await tasks.call(partial(allowed, call))
+    assert recorded("gpt_unmetered_per_min") == len(provider.requests) == len(calls)
+    await tasks.call(partial(allowed, lambda: client.chat.completions.create(**CHAT)))
+    assert tasks.tokens_used["ann"] == TOKENS
+
+
+async def test_hooks_and_batch_handlers_must_allow_their_calls(
+    provider: Provider, claude: anthropic.AsyncAnthropic
+) -> None:
+    app, call = App(), partial(claude.with_options(max_retries=0).messages.create, **CLAUDE)
+
+    @app.batch(size=1)
+    async def batch(ctx: list[Context], is_allowed: list[bool]) -> list[None]:
+        if not is_allowed[0]:
+            await call()
+        await ctx[0].quota.reserve(5)
+        with allow_unmetered():
+            await call()
+        return [None]
+
+    async with AppTester(app) as tester:
+        with pytest.raises(InvalidRequest, match="by a batch handler"):
+            await tester.run("batch", {"is_allowed": False}, user="ann")
+        await tester.run("batch", {"is_allowed": True}, user="ann")
+    app.on_startup(lambda: call())
+    with pytest.raises(InvalidRequest, match="a hook"):
+        async with AppTester(app):
+            pass
+    assert (len(provider.requests), tester.tokens_used["ann"]) == (1, 5)
 
 
 def langgraph_agent(client: openai.AsyncOpenAI, is_stream: bool) -> Callable[[], Any]:
