@@ -206,7 +206,8 @@ def _wrapped_refusal(error: BaseException) -> BaseException | None:
     """Return the meter's refusal that a model client has reported as a connection error. A retry would not help."""
     seen: list[BaseException] = []
     while (cause := error.__cause__) and cause not in seen:
-        if isinstance(cause, QuotaTooSmall | CallRefused) and type(error).__name__ == "APIConnectionError":
+        is_wrapper = type(error).__name__ in ("APIConnectionError", "ConnectionClosedError")
+        if is_wrapper and isinstance(cause, QuotaTooSmall | CallRefused):
             return cause
         seen.append(error := cause)
     return None
