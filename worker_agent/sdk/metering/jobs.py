@@ -60,7 +60,7 @@ def _loops(code: CodeType) -> tuple[list[range], set[str]]:
     instructions = list(dis.get_instructions(code))
     # The exception is the jump within an `await`.
     jumps = (each for each in instructions if "JUMP_BACKWARD" in each.opname and "NO_INTERRUPT" not in each.opname)
-    loops, names = [range(each.argval, each.offset) for each in jumps], set()
+    loops, names = [range(each.argval, each.offset) for each in jumps], set[str]()
     for each in instructions:
         if each.opname.startswith(("STORE_FAST", "STORE_DEREF")) and any(each.offset in loop for loop in loops):
             names.update(each.argval if isinstance(each.argval, tuple) else [each.argval])
