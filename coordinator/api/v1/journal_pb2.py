@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from coordinator.api.v1 import task_pb2 as coordinator_dot_api_dot_v1_dot_task__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/journal.proto\x12\x12\x63oordinator.api.v1\x1a\x1d\x63oordinator/api/v1/task.proto\"\xf3\x02\n\x0bJournalHead\x12\r\n\x05token\x18\x01 \x01(\t\x12\x19\n\x11submitted_unix_ms\x18\x02 \x01(\x03\x12\x13\n\x0brun_unix_ms\x18\x03 \x01(\x03\x12\r\n\x05steps\x18\x04 \x01(\r\x12\x0f\n\x07outputs\x18\x05 \x01(\r\x12\r\n\x05lines\x18\x06 \x01(\r\x12\r\n\x05\x62ytes\x18\x07 \x01(\x04\x12,\n\x05state\x18\x08 \x01(\x0e\x32\x1d.coordinator.api.v1.TaskState\x12\x0e\n\x06result\x18\t \x01(\t\x12\r\n\x05\x65rror\x18\n \x01(\t\x12\x18\n\x10\x66inished_unix_ms\x18\x0b \x01(\x03\x12\x11\n\tcaller_id\x18\x0c \x01(\t\x12\x19\n\x10\x63onsumed_signals\x18\xd8\x04 \x03(\t\x12\x11\n\x08taker_id\x18\x80\x05 \x01(\t\x12\x13\n\nhas_waited\x18\xf8\x05 \x01(\x08\x12\x10\n\x07\x61ttempt\x18\x92\t \x01(\r\x12\x18\n\x0f\x63laimed_unix_ms\x18\x93\t \x01(\x03\"A\n\x0cJournalBatch\x12\x31\n\x07\x65ntries\x18\x01 \x03(\x0b\x32 .coordinator.api.v1.JournalEntryb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/journal.proto\x12\x12\x63oordinator.api.v1\x1a\x1d\x63oordinator/api/v1/task.proto\"\xac\x03\n\x0bJournalHead\x12\r\n\x05token\x18\x01 \x01(\t\x12\x19\n\x11submitted_unix_ms\x18\x02 \x01(\x03\x12\x13\n\x0brun_unix_ms\x18\x03 \x01(\x03\x12\r\n\x05steps\x18\x04 \x01(\r\x12\x0f\n\x07outputs\x18\x05 \x01(\r\x12\r\n\x05lines\x18\x06 \x01(\r\x12\r\n\x05\x62ytes\x18\x07 \x01(\x04\x12,\n\x05state\x18\x08 \x01(\x0e\x32\x1d.coordinator.api.v1.TaskState\x12\x0e\n\x06result\x18\t \x01(\t\x12\r\n\x05\x65rror\x18\n \x01(\t\x12\x18\n\x10\x66inished_unix_ms\x18\x0b \x01(\x03\x12\x11\n\tcaller_id\x18\x0c \x01(\t\x12\x19\n\x10\x63onsumed_signals\x18\xd8\x04 \x03(\t\x12\x11\n\x08taker_id\x18\x80\x05 \x01(\t\x12\x13\n\nhas_waited\x18\xf8\x05 \x01(\x08\x12\x1a\n\x11\x63ommitted_attempt\x18\xf9\x05 \x01(\r\x12\x1b\n\x12is_at_commit_point\x18\xfa\x05 \x01(\x08\x12\x10\n\x07\x61ttempt\x18\x92\t \x01(\r\x12\x18\n\x0f\x63laimed_unix_ms\x18\x93\t \x01(\x03\"A\n\x0cJournalBatch\x12\x31\n\x07\x65ntries\x18\x01 \x03(\x0b\x32 .coordinator.api.v1.JournalEntryb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,7 +33,7 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.journal_
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_JOURNALHEAD']._serialized_start=88
-  _globals['_JOURNALHEAD']._serialized_end=459
-  _globals['_JOURNALBATCH']._serialized_start=461
-  _globals['_JOURNALBATCH']._serialized_end=526
+  _globals['_JOURNALHEAD']._serialized_end=516
+  _globals['_JOURNALBATCH']._serialized_start=518
+  _globals['_JOURNALBATCH']._serialized_end=583
 # @@protoc_insertion_point(module_scope)

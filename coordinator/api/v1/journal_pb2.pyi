@@ -40,6 +40,8 @@ class JournalHead(_message.Message):
     CONSUMED_SIGNALS_FIELD_NUMBER: _builtins.int
     TAKER_ID_FIELD_NUMBER: _builtins.int
     HAS_WAITED_FIELD_NUMBER: _builtins.int
+    COMMITTED_ATTEMPT_FIELD_NUMBER: _builtins.int
+    IS_AT_COMMIT_POINT_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     CLAIMED_UNIX_MS_FIELD_NUMBER: _builtins.int
     token: _builtins.str
@@ -70,6 +72,10 @@ class JournalHead(_message.Message):
     """The task whose commit has taken this one. The state is TAKEN until that task's result is copied here."""
     has_waited: _builtins.bool
     """Some attempt has reached a commit point."""
+    committed_attempt: _builtins.int
+    """The attempt that made the last commit point."""
+    is_at_commit_point: _builtins.bool
+    """Whether that commit point is the last entry of the step log, so the handler has only waited since."""
     attempt: _builtins.int
     """The last attempt that wrote it; 0 for a first attempt."""
     claimed_unix_ms: _builtins.int
@@ -96,12 +102,14 @@ class JournalHead(_message.Message):
         consumed_signals: _abc.Iterable[_builtins.str] | None = ...,
         taker_id: _builtins.str = ...,
         has_waited: _builtins.bool = ...,
+        committed_attempt: _builtins.int = ...,
+        is_at_commit_point: _builtins.bool = ...,
         attempt: _builtins.int = ...,
         claimed_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "bytes", b"bytes", "caller_id", b"caller_id", "claimed_unix_ms", b"claimed_unix_ms", "consumed_signals", b"consumed_signals", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "has_waited", b"has_waited", "lines", b"lines", "outputs", b"outputs", "result", b"result", "run_unix_ms", b"run_unix_ms", "state", b"state", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "bytes", b"bytes", "caller_id", b"caller_id", "claimed_unix_ms", b"claimed_unix_ms", "committed_attempt", b"committed_attempt", "consumed_signals", b"consumed_signals", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "has_waited", b"has_waited", "is_at_commit_point", b"is_at_commit_point", "lines", b"lines", "outputs", b"outputs", "result", b"result", "run_unix_ms", b"run_unix_ms", "state", b"state", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -374,6 +374,7 @@ class TaskAttempt(_message.Message):
     COST_USD_FIELD_NUMBER: _builtins.int
     UNPRICED_CALLS_FIELD_NUMBER: _builtins.int
     OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
+    IS_IDLE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Starts at 1, and continues after a replay."""
     instance_id: _builtins.str
@@ -400,6 +401,8 @@ class TaskAttempt(_message.Message):
     """Model calls whose price is unknown."""
     output_tokens: _builtins.float
     """The part of `tokens` that models generated."""
+    is_idle: _builtins.bool
+    """While it runs: all of its branches wait. Afterwards: a crash ended it in that state, and did not count as a failure."""
     def __init__(
         self,
         *,
@@ -416,10 +419,11 @@ class TaskAttempt(_message.Message):
         cost_usd: _builtins.float = ...,
         unpriced_calls: _builtins.int = ...,
         output_tokens: _builtins.float = ...,
+        is_idle: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cost_usd", b"cost_usd", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "is_over_quota", b"is_over_quota", "is_rate_limited", b"is_rate_limited", "number", b"number", "outcome", b"outcome", "output_tokens", b"output_tokens", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cost_usd", b"cost_usd", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "is_idle", b"is_idle", "is_over_quota", b"is_over_quota", "is_rate_limited", b"is_rate_limited", "number", b"number", "outcome", b"outcome", "output_tokens", b"output_tokens", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

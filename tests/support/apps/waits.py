@@ -1,6 +1,7 @@
 """Handlers that wait."""
 
 import asyncio
+import os
 from typing import Any
 
 from worker_agent import App, BlockingContext, Context
@@ -50,6 +51,17 @@ async def parent(ctx: Context) -> Any:
 async def await_delayed(ctx: Context) -> None:
     """The cycle closes when the child joins the line, after its parent has left memory."""
     await ctx.call("stop", delay_s=6)
+
+
+@app.task(attempts_max=1)
+async def wait_in_step(ctx: Context) -> Any:
+    """It stays in memory, and makes no commit point."""
+
+    async def ask() -> Any:
+        await ctx.emit(os.getpid())
+        return await ctx.wait_for("open")
+
+    return await ctx.step("ask", ask)
 
 
 @app.task

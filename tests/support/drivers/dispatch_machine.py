@@ -16,6 +16,7 @@ from coordinator.features.tasks.model import FINAL_STATES
 from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from tests.support.drivers.dispatcher import CATALOG, PARTITION, POOL, hello, result_frame, submission
 from worker_agent.tasks.dispatcher.decisions.admission import admit
+from worker_agent.tasks.dispatcher.decisions.failures import has_attempts_left
 from worker_agent.tasks.dispatcher.decisions.machine import DispatchMachine
 from worker_agent.tasks.dispatcher.decisions.table import Turn
 
@@ -33,6 +34,7 @@ class MachineDriver:
         self.last = Turn()
         self.committed: dict[str, str] = {}
         """The result in each task's journal, if it has one."""
+        self.open_heads: dict[str, JournalHead] = {}
         self.sealing: list[Task] = []
         self.holds_seals = False
         """Whether seals wait for `complete_seals`. Otherwise they complete at once."""
@@ -70,6 +72,8 @@ class MachineDriver:
             head = JournalHead(state=task.closing_state, error=task.error, submitted_unix_ms=task.submitted_unix_ms)
             if task.id in self.committed:
                 head.state, head.result = TASK_STATE_SUCCEEDED, self.committed[task.id]
+            elif task.id in self.open_heads and has_attempts_left(task, self.open_heads[task.id]):
+                head = self.open_heads[task.id]
             self.turn(partial(self.machine.on_sealed, task.id, head))
         self.last = last
 

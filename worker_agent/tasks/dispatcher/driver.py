@@ -54,7 +54,7 @@ from worker_agent.tasks.backends.interface import RecordStore
 from worker_agent.tasks.dispatcher.backlog import BacklogPump
 from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch, WatchedStore
 from worker_agent.tasks.dispatcher.children import Cascade, Relatives
-from worker_agent.tasks.dispatcher.decisions import lifecycle, messages
+from worker_agent.tasks.dispatcher.decisions import failures, lifecycle, messages
 from worker_agent.tasks.dispatcher.decisions.admission import admit, interrupts
 from worker_agent.tasks.dispatcher.decisions.load import LoadMeter
 from worker_agent.tasks.dispatcher.decisions.machine import LEASE_MARGIN, DispatchMachine
@@ -666,7 +666,9 @@ class Dispatcher:
 
         async def seal() -> JournalHead | None:
             try:
-                return await self.journals.seal(task, lambda: self.read(self._home.confirm()))
+                return await self.journals.seal(
+                    task, lambda: self.read(self._home.confirm()), partial(failures.has_attempts_left, task)
+                )
             except UserErased:  # The erasure has not come here yet, or was interrupted.
                 if (generation := await self.journals.generation(task.user)).is_erasing:
                     raise

@@ -364,7 +364,9 @@ class Attempt:
             if self._result is None:
                 self._stream.send(self, timing)
             self._stream.send_status()
-        if self._result is None and (report := self.pause.report()):
+        # A crash also ends the wait, but the dispatcher must still know that it hit an idle handler.
+        has_ended = self._result or self._stopped or (self._process and self._process.is_disconnected)
+        if not has_ended and (report := self.pause.report()):
             self._stream.send(self, report)
 
     def _time_out(self) -> None:

@@ -98,6 +98,11 @@ class Channel:
         self._unsent: list[str] = []
         self._unsent_bytes = 0
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether the connection has ended."""
+        return self._writer.is_closing()
+
     def call(self, request: Request[R], *prefix: int, is_interruptible: bool = False) -> asyncio.Future[R]:
         """Call the other end. `prefix` precedes the arguments. The future raises CoordinatorError or ChannelClosed.
 

@@ -186,6 +186,11 @@ class HandlerProcess:
             raise ChannelClosed
         return self._channel.call(command)
 
+    @property
+    def is_disconnected(self) -> bool:
+        """Whether its channel has closed. That is the first sign of its death."""
+        return self._channel is not None and self._channel.is_closed
+
     async def run(self, attempt: RunningAttempt, invocation: Invocation) -> RunResult:
         """Return an attempt's result and its state changes. Cancellation stops the handler.
 

@@ -67,6 +67,10 @@ def add_entries(request: WriteRequest, head: JournalHead, entries: Iterable[Jour
         log = LOGS[entry.kind]
         entry.index = getattr(head, log) + 1
         setattr(head, log, entry.index)
+        if log == STEPS:
+            head.is_at_commit_point = entry.kind == "commit"
+            if head.is_at_commit_point:
+                head.committed_attempt = entry.attempt
         for name in (log, RETRACTIONS) if entry.kind == "retraction" else (log,):
             if room_bytes.get(name, 0) <= 0:
                 rows.setdefault(name, []).append([])

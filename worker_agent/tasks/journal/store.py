@@ -148,11 +148,17 @@ class Journals:
             with suppress(VersionConflict):
                 return new, (await self.send(self.prepare(address, old, fence, new, assignment=assignment))).version
 
-    async def seal(self, task: Task, confirm: Callable[[], Awaitable[object]] | None = None) -> JournalHead:
+    async def seal(
+        self,
+        task: Task,
+        confirm: Callable[[], Awaitable[object]] | None = None,
+        unless: Callable[[JournalHead], bool] = lambda _: False,
+    ) -> JournalHead:
         """Give a journal the task's `closing_state` unless it has an outcome, and return the head that stands.
 
         A journal of a later run means that `task` is out of date, or that its record was rewound. It is sealed only if
-        `confirm` then shows that the caller still owns the record, by not raising.
+        `confirm` then shows that the caller still owns the record, by not raising. A journal stays open if `unless`
+        is true of its head.
 
         Raises:
             UserErased: The task's generation has ended.
@@ -160,7 +166,7 @@ class Journals:
         address = Address.of(task.id, task.user)
         while True:
             old, fence = await self.head(address)
-            if has_ended(old, task.run_unix_ms):
+            if has_ended(old, task.run_unix_ms) or (not old.state and unless(old)):
                 return old
             if old.run_unix_ms > task.run_unix_ms:
                 if confirm is None:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
+import psutil
 import pytest
 
 from coordinator.api.v1.task_pb2 import TASK_STATE_WAITING, Task
@@ -68,6 +69,16 @@ def test_a_pipeline_item_takes_its_signals_along(cluster: LocalCluster) -> None:
     item.signal("open", 1)
     item.signal("open", 2)
     assert item.result(WAIT_S) == [1, 2]
+
+
+def test_a_crash_during_a_wait_uses_no_attempt(cluster: LocalCluster) -> None:
+    task = cluster.client().tasks.submit("wait_in_step")
+    process_id = next(task.stream(WAIT_S))
+    wait_until(lambda: task.get().attempts[-1].is_idle, "the task waits")
+    psutil.Process(process_id).kill()
+    wait_until(lambda: task.get().attempts[0].outcome, "the attempt has ended")
+    task.signal("open", 1)
+    assert task.result(WAIT_S) == 1
 
 
 def test_suspended_tasks_survive_a_failover(cluster: LocalCluster) -> None:

@@ -410,3 +410,13 @@ async def test_the_waiting_tasks_of_many_users_are_checked_in_one_call(shard: Sh
         await shard.collect()
     assert states.call_count == 1
     assert [(each.id, each.user) for each in shard.requeued] == [("t3", "user3")]
+
+
+async def test_the_head_locates_the_last_commit_point(shard: Shard) -> None:
+    """A seal can depend on it, and then leaves the journal open."""
+    writer, task = await shard.start("a", attempt=2), Task(id="a", user="ann", closing_state=FAILED)
+    await writer.commit_point([JournalEntry(kind="commit")], [])
+    assert not (await shard.journals.seal(task, unless=lambda head: head.is_at_commit_point)).state
+    await writer.append([JournalEntry(kind="wake")])
+    sealed = await shard.journals.seal(task, unless=lambda head: head.is_at_commit_point)
+    assert (sealed.state, sealed.committed_attempt) == (FAILED, 2)

@@ -7,11 +7,13 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
+from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.task_pb2 import WakeCondition
 from coordinator.common.model.errors import TaskFinished
 from coordinator.features.monitoring.samples import Sample
 from coordinator.features.tasks.waits import new_signal
 from tests.support.drivers.dispatch_machine import MachineDriver
+from tests.support.drivers.dispatcher import hello
 from worker_agent.sdk.runtime import Wait
 from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, EXPIRED, FAILED, RUNNING, SUCCEEDED, WAITING
 from worker_agent.tasks.dispatcher.decisions.load import LoadMeter
@@ -138,6 +140,60 @@ def test_a_commit_point_renews_the_attempts(pool: MachineDriver) -> None:
         assert pool.stored[task].state == WAITING
         pool.wait(2)
     assert pool.stored[task].state == RUNNING
+
+
+def crash(pool: MachineDriver, after_s: float = 1) -> None:
+    """Kill the instance together with the dispatcher."""
+    pool.clock.advance(after_s)
+    pool.assigned.clear()
+    pool.restart()
+    frame = hello("w1")
+    frame.hello.incarnation = str(pool.clock.wall_ms())
+    pool.send("w1", frame)
+
+
+@pytest.mark.parametrize(("interval_s", "crashes", "state"), [(DAY_S, 40, RUNNING), (1, 9, RUNNING), (1, 10, FAILED)])
+def test_crashes_of_a_waiter_count_only_in_a_loop(
+    pool: MachineDriver, interval_s: int, crashes: int, state: int
+) -> None:
+    task = pool.submit(attempts_max=1)
+    for _ in range(crashes):
+        pause(pool, is_idle=True)
+        crash(pool, interval_s)
+    assert pool.stored[task].state == state
+
+
+def test_a_crash_after_a_wait_counts(pool: MachineDriver) -> None:
+    task = pool.submit(attempts_max=1)
+    pause(pool, is_idle=True)
+    pause(pool, is_idle=False)
+    crash(pool)
+    assert pool.stored[task].state == FAILED
+
+
+@pytest.mark.parametrize(("is_waiting", "attempts_left"), [(True, 3), (False, 2)])
+def test_unreported_commit_points_renew_the_attempts(pool: MachineDriver, is_waiting: bool, attempts_left: int) -> None:
+    task = pool.submit(attempts_max=3)
+    for number in range(1, 21):
+        pool.open_heads[task] = JournalHead(committed_attempt=number, is_at_commit_point=is_waiting)
+        crash(pool)
+    for _ in range(attempts_left):
+        assert pool.stored[task].state == RUNNING
+        crash(pool)
+    assert pool.stored[task].state == FAILED
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_requests_during_a_recount_are_kept(pool: MachineDriver, is_cancelled: bool) -> None:
+    task, pool.holds_seals = pool.submit(attempts_max=1), True
+    pool.open_heads[task] = JournalHead(committed_attempt=1, is_at_commit_point=True)
+    crash(pool)
+    signal(pool, task, "answer")
+    if is_cancelled:
+        pool.turn(lambda: pool.machine.cancel(task))
+    pool.complete_seals()
+    assert pool.stored[task].state == (CANCELLED if is_cancelled else RUNNING)
+    assert [each.signals[0].name for each in pool.assigned] == ([] if is_cancelled else ["answer"])
 
 
 def test_waiting_tasks_are_not_demand(pool: MachineDriver) -> None:

@@ -14,6 +14,7 @@ from coordinator.common.runtime.backoff import backoff_s
 from coordinator.features.tasks.model import CLASSES, ERROR_CHARS_MAX, REPLAYABLE_STATES, state_name
 from coordinator.features.tasks.settings import TaskSettings
 from coordinator.features.tasks.waits import WAIT_S_MAX
+from worker_agent.tasks.dispatcher.decisions import failures
 
 WAITING = task_pb2.TASK_STATE_WAITING
 RUNNING = task_pb2.TASK_STATE_RUNNING
@@ -30,21 +31,10 @@ TRANSITIONS = {
     WAITING: {RUNNING, TAKEN, SEALING, CANCELLED, EXPIRED},
     TAKEN: {WAITING, SUCCEEDED, FAILED, CANCELLED, EXPIRED},
     RUNNING: {WAITING, SUCCEEDED, FORWARDING, SEALING, CANCELLED},
-    SEALING: {SUCCEEDED, FORWARDING, TAKEN, FAILED, CANCELLED, EXPIRED},
+    SEALING: {WAITING, SUCCEEDED, FORWARDING, TAKEN, FAILED, CANCELLED, EXPIRED},
     FORWARDING: {FORWARDED, FAILED, CANCELLED, EXPIRED},
     FAILED: {WAITING},  # An operator replays a dead letter.
     EXPIRED: {WAITING},
-}
-RETRIED_OUTCOMES = {
-    task_pb2.ATTEMPT_OUTCOME_FAILED,
-    task_pb2.ATTEMPT_OUTCOME_TIMED_OUT,
-    task_pb2.ATTEMPT_OUTCOME_LOST,
-    task_pb2.ATTEMPT_OUTCOME_CRASHED,
-}
-_UNCOUNTED_OUTCOMES = {
-    task_pb2.ATTEMPT_OUTCOME_RELEASED,
-    task_pb2.ATTEMPT_OUTCOME_SUSPENDED,
-    task_pb2.ATTEMPT_OUTCOME_INTERRUPTED,
 }
 ATTEMPTS_KEPT = 10
 SIGNAL_IDS_KEPT = 16
@@ -143,7 +133,7 @@ def begin_sealing(task: Task, state: task_pb2.TaskState.ValueType, error: str) -
 
 
 def end_sealing(task: Task, head: JournalHead, now_ms: int) -> None:
-    """Give a task the outcome in its sealed journal."""
+    """Give a task the outcome in its sealed journal, or queue it again if the journal was left open."""
     task.ClearField("closing_state")
     task.outputs, task.run_unix_ms = head.outputs, max(task.run_unix_ms, head.run_unix_ms)
     if head.state == SUCCEEDED:
@@ -152,6 +142,11 @@ def end_sealing(task: Task, head: JournalHead, now_ms: int) -> None:
         _succeed(task, head.result, now_ms)
     elif head.state == TAKEN:
         take(task, head.taker_id)
+    elif not head.state:
+        task.failures, task.error = failures.recount(task, head), ""
+        _requeue(task, now_ms)
+        if task.cancel_requested:
+            begin_sealing(task, CANCELLED, CANCEL_REASON)
     else:
         finish(task, head.state, now_ms, head.error)
 
@@ -193,11 +188,10 @@ def end_attempt(
         drop_signals(task, result.consumed_signals)
         _succeed(task, result.result, now_ms)
         return
-    is_failure = result.outcome not in _UNCOUNTED_OUTCOMES
+    is_failure = failures.count_last_attempt(task)
     if result.outcome == task_pb2.ATTEMPT_OUTCOME_INTERRUPTED:
         task.interruptions += 1
         task.restarts += not result.steps_aside
-    task.failures += is_failure
     if task.cancel_requested:
         begin_sealing(task, CANCELLED, CANCEL_REASON)
     elif task.has_deadline and now_ms >= task.expires_unix_ms:
@@ -209,15 +203,19 @@ def end_attempt(
     elif result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED:
         _suspend(task, result.wait, now_ms)
     else:
-        _move(task, WAITING)
         delay_s = backoff_s(task.failures, settings.backoff_s * rng.uniform(1, 1.25), settings.backoff_s_max)
         if result.retry_after_s > 0:
             delay_s = result.retry_after_s
         elif not is_failure or not backs_off:
             delay_s = 0
-        task.due_unix_ms = now_ms + math.ceil(round(delay_s * 1000, 3))
-        if not task.has_deadline:  # The time to live limits only the time for which it is due but does not run.
-            task.expires_unix_ms += max(0, task.due_unix_ms - attempt.started_unix_ms)
+        _requeue(task, now_ms + math.ceil(round(delay_s * 1000, 3)))
+
+
+def _requeue(task: Task, due_ms: int) -> None:
+    _move(task, WAITING)
+    task.due_unix_ms = due_ms
+    if not task.has_deadline:  # The time to live limits only the time for which it is due but does not run.
+        task.expires_unix_ms += max(0, due_ms - task.attempts[-1].started_unix_ms)
 
 
 def _suspend(task: Task, wait: task_pb2.WakeCondition, now_ms: int) -> None:

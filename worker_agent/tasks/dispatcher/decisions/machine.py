@@ -38,7 +38,7 @@ from coordinator.common.model.errors import (
 from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
 from coordinator.features.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Priority
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.tasks.dispatcher.decisions import deadlines, latency, lifecycle, messages, waits
+from worker_agent.tasks.dispatcher.decisions import deadlines, failures, latency, lifecycle, messages, waits
 from worker_agent.tasks.dispatcher.decisions.generations import Generations
 from worker_agent.tasks.dispatcher.decisions.queues import WAITING_PHASES, Entry, Lane, Phase
 from worker_agent.tasks.dispatcher.decisions.table import TaskTable
@@ -58,7 +58,7 @@ ROOM_FACTOR = 9
 """A user may hold this many times the room that is left in a queue or buffer. One user alone can thus fill 90 %."""
 SHARED_S = 600.0
 """A pool counts as shared for this long after another user's submission."""
-_ERROR_OUTCOMES = {*lifecycle.RETRIED_OUTCOMES, task_pb2.ATTEMPT_OUTCOME_REJECTED}
+_ERROR_OUTCOMES = {*failures.RETRIED_OUTCOMES, task_pb2.ATTEMPT_OUTCOME_REJECTED}
 
 Report = dispatch_pb2.AttemptRef | dispatch_pb2.AttemptPause | dispatch_pb2.AttemptResult | dispatch_pb2.AttemptTiming
 
@@ -359,7 +359,7 @@ class DispatchMachine:
         )
 
     def on_sealed(self, task_id: str, head: JournalHead) -> None:
-        """Record the outcome in a task's journal, which no attempt can change any more."""
+        """Record the final outcome in a task's journal. A head without one means that the task has attempts left."""
         entry = self.table.entries[task_id]
         lifecycle.end_sealing(entry.task, head, self._now_ms)
         self.table.update(entry, self._now_ms)
@@ -511,7 +511,7 @@ class DispatchMachine:
         self._end_attempt(instance, entry, result)
 
     def _lose(self, instance: Instance, entry: Entry, why: str) -> None:
-        """Retry a dead process's attempt at once. It counts as a failure, because the task may be the cause."""
+        """Retry a dead process's attempt at once. Unless it was idle it counts, as the task may be the cause."""
         outcome, error = task_pb2.ATTEMPT_OUTCOME_LOST, f"instance {instance.id} {why}"
         self._end_attempt(instance, entry, dispatch_pb2.AttemptResult(outcome=outcome, error=error), backs_off=False)
 
@@ -524,7 +524,7 @@ class DispatchMachine:
         succeeded = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
         if succeeded or result.outcome in _ERROR_OUTCOMES:
             self._observe("error_rate", entry, 0 if succeeded else 100)
-        if succeeded or result.outcome in lifecycle.RETRIED_OUTCOMES:
+        if succeeded or result.outcome in failures.RETRIED_OUTCOMES:
             duration_ms = max(0, self._now_ms - entry.task.attempts[-1].started_unix_ms)
             totals = self._totals[entry.priority]
             totals.service_s_total += duration_ms / 1000
@@ -736,7 +736,7 @@ class DispatchMachine:
 
     def _pick(self, entry: Entry, free: Mapping[str, Instance]) -> Instance | None:
         attempts = entry.task.attempts
-        avoid = attempts[-1].instance_id if attempts and attempts[-1].outcome in lifecycle.RETRIED_OUTCOMES else ""
+        avoid = attempts[-1].instance_id if attempts and attempts[-1].outcome in failures.RETRIED_OUTCOMES else ""
         primary = self._primary_of(entry.user) if entry.user and len(free) > 1 else ""
         request = Request(key=entry.user or entry.id, priority=entry.priority - P0, avoid=avoid, primary=primary)
         algorithm = self.pool.balancer or CLASSES[entry.priority].balancer

@@ -130,7 +130,7 @@ class TaskTable:
         has_delay = task.due_unix_ms > task.submitted_unix_ms
         # Tasks that have started return to the head of their lines.
         is_in_line, is_suspended = is_taken or (bool(task.attempts) and not task.has_left_line), task.HasField("wait")
-        is_head = is_in_line and (task.failures or task.has_waited)
+        is_head = is_in_line and (task.failures or task.has_waited or any(each.is_idle for each in task.attempts))
         place = (is_waiting or is_taken, not is_head, entry.sequence, entry.id, has_delay, is_in_line, is_suspended)
         heapq.heappush(self._recovered, place)
         if is_waiting:

@@ -15,7 +15,7 @@ from coordinator.api.v1.task_pb2 import Task, TaskSignal, WakeCondition
 from coordinator.common.model.errors import TaskFinished
 from coordinator.features.tasks.model import FINAL_STATES, state_name
 from coordinator.features.tasks.waits import check_room
-from worker_agent.tasks.dispatcher.decisions import lifecycle
+from worker_agent.tasks.dispatcher.decisions import failures, lifecycle
 from worker_agent.tasks.dispatcher.decisions.queues import Entry, Phase
 from worker_agent.tasks.dispatcher.decisions.table import TaskTable
 
@@ -24,7 +24,7 @@ def add_signal(table: TaskTable, task: Task, signal: TaskSignal, now_ms: int) ->
     """Buffer a signal and pass it on, unless the task has had it. Raises TaskFinished or QueueFull."""
     if signal.id in task.signal_ids or any(each.id == signal.id for each in task.signals):
         return
-    if task.state in FINAL_STATES or task.state == lifecycle.SEALING:
+    if task.state in FINAL_STATES or (task.state == lifecycle.SEALING and not failures.is_out_of_attempts(task)):
         state = state_name(task.closing_state or task.state)
         raise TaskFinished(f"task {task.id} has already ended as {state}, so it cannot take signal {signal.name!r}")
     entry = table.entries[task.id]
@@ -60,6 +60,8 @@ def on_pause(table: TaskTable, entry: Entry, pause: AttemptPause, now_ms: int) -
     table.hold_line(entry, now_ms)
     if lifecycle.drop_signals(task, pause.consumed) or (pause.has_progressed and task.failures):
         table.turn.changed[task.id] = task
+    if task.attempts[-1].is_idle != pause.is_idle:  # Stored, because the dispatcher may die with the instance.
+        task.attempts[-1].is_idle, table.turn.changed[task.id] = pause.is_idle, task
     if pause.has_progressed:  # Otherwise a few unrelated failures over months would end it.
         task.failures = task.interruptions = 0
 

@@ -39,16 +39,14 @@ def test_a_kill_before_the_third_tool_repeats_nothing(
 
 @pytest.mark.parametrize("is_moved", [False, pytest.param(True, marks=pytest.mark.campaign)])
 def test_five_approvals_out_of_five(cluster: LocalCluster, model: ScriptedModel, is_moved: bool) -> None:
-    """If `is_moved`, the workers are killed in turn while the task waits."""
+    """If `is_moved`, the task's worker is killed right after each question."""
     client, job = cluster.client(), unique_name("job")
     message = script(job, *([call("pay", place=f"{job}/{number}")] for number in range(5)), "paid")
     task, asked = client.tasks.submit("langgraph_invoke", {"message": message}, user=job), []
     for request in task.stream():
         asked.append(request["interrupt"]["pay"])
         if is_moved:
-            # Killing a task that is still in memory uses up one of its three attempts.
-            wait_until(lambda: task.get().HasField("wait"), "the task has left memory")
-            cluster.kill(worker := cluster.worker_ids[len(asked) % 2])
+            cluster.kill(worker := task.get().attempts[-1].instance_id)
             cluster.start([worker])
             cluster.wait_ready()
         task.signal(request["signal"], True)
