@@ -672,6 +672,8 @@ class Task(_message.Message):
     STARTED_UNIX_MS_FIELD_NUMBER: _builtins.int
     LATENCY_ORIGIN_UNIX_MS_FIELD_NUMBER: _builtins.int
     HAS_OUTPUT_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
+    OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Opaque and safe in URLs."""
@@ -755,6 +757,10 @@ class Task(_message.Message):
     """When it was first due, plus the waits that it has asked for since. Set by its first claim."""
     has_output: _builtins.bool
     """An earlier attempt of this run has given output."""
+    tokens: _builtins.float
+    """The sum of TaskAttempt.tokens, including the attempts that are no longer kept."""
+    output_tokens: _builtins.float
+    """The same for TaskAttempt.output_tokens."""
     generation: _builtins.int
     """Its writes are refused once its user has a higher generation; see user.proto."""
     @_builtins.property
@@ -841,11 +847,13 @@ class Task(_message.Message):
         started_unix_ms: _builtins.int = ...,
         latency_origin_unix_ms: _builtins.int = ...,
         has_output: _builtins.bool = ...,
+        tokens: _builtins.float = ...,
+        output_tokens: _builtins.float = ...,
         generation: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation", "interruption", b"interruption", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "generation", b"generation", "has_deadline", b"has_deadline", "has_left_line", b"has_left_line", "has_output", b"has_output", "has_waited", b"has_waited", "id", b"id", "interruption", b"interruption", "interruptions", b"interruptions", "is_keyed", b"is_keyed", "is_surplus", b"is_surplus", "isolate", b"isolate", "latency_origin_unix_ms", b"latency_origin_unix_ms", "name", b"name", "next_task_id", b"next_task_id", "output_offset", b"output_offset", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signal_ids", b"signal_ids", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "generation", b"generation", "has_deadline", b"has_deadline", "has_left_line", b"has_left_line", "has_output", b"has_output", "has_waited", b"has_waited", "id", b"id", "interruption", b"interruption", "interruptions", b"interruptions", "is_keyed", b"is_keyed", "is_surplus", b"is_surplus", "isolate", b"isolate", "latency_origin_unix_ms", b"latency_origin_unix_ms", "name", b"name", "next_task_id", b"next_task_id", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signal_ids", b"signal_ids", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015
@@ -1080,10 +1088,13 @@ class GetTaskRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
+    ADDS_DESCENDANTS_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
     CREDENTIAL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task id."""
+    adds_descendants: _builtins.bool
+    """Add the tokens of its descendants to its own, except for detached ones. Requires `partition`."""
     partition: _builtins.str
     """See TaskService."""
     @_builtins.property
@@ -1094,12 +1105,13 @@ class GetTaskRequest(_message.Message):
         self,
         *,
         id: _builtins.str = ...,
+        adds_descendants: _builtins.bool = ...,
         partition: _builtins.str = ...,
         credential: Global___TaskCredential | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "id", b"id", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds_descendants", b"adds_descendants", "credential", b"credential", "id", b"id", "partition", b"partition"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

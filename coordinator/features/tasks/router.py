@@ -248,6 +248,11 @@ class TaskRouter:
         """Return a task's record. Raises TaskNotFound."""
         return await self._follow(task_id, self._get_stage)
 
+    async def total_tokens(self, task_id: str) -> tuple[float, float]:
+        """Return the model tokens of a task and its descendants, and the generated part. Raises TaskNotFound."""
+        task = await self._task_call("GetTask", task_pb2.GetTaskRequest(id=task_id, adds_descendants=True))
+        return task.tokens, task.output_tokens
+
     async def stages(self, task_id: str) -> list[Task]:
         """Return the retained records of a pipeline item's stages in order, or a plain task's. Raises TaskNotFound."""
         stages = [await self._get_stage(task_id)]

@@ -18,6 +18,14 @@ async def talk(ctx: Context, message: str) -> str:
 
 
 @app.task(pool="gpt", chat=True)
+async def delegate(ctx: Context, message: str) -> None:
+    """Have the model called once for each character, each time one generation further down."""
+    if message:
+        await ctx.call("talk", {"message": message})
+        await ctx.call("delegate", {"message": message[1:]})
+
+
+@app.task(pool="gpt", chat=True)
 def echo(ctx: Context, messages: list[dict[str, Any]], temperature: float = 1) -> str:
     """Show what arrives."""
     return json.dumps([ctx.user, messages, temperature])

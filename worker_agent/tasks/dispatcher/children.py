@@ -1,4 +1,4 @@
-"""Cancel the descendants of a cancelled task.
+"""Find a task's descendants, to cancel them or to add up their tokens.
 
 A parent records each child in its journal before it submits it, so a sealed journal lists them all. The parent stays
 SEALING until they have ended, so the next dispatcher repeats whatever is left. A cancelled child passes the
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from copy import copy
 from functools import partial
 from typing import Protocol, TypeVar
 
@@ -50,15 +51,31 @@ class Relatives(Protocol):
     async def stages(self, task_id: str) -> list[Task]: ...
 
 
-class Cascade:
-    """The cancellation of one task's descendants. `secret` is the key from which task ids derive."""
+class Descendants:
+    """Reaches the descendants that are not detached. `secret` is the key from which task ids derive."""
 
     def __init__(self, router: Relatives, journals: Journals, secret: bytes) -> None:
         self._router = router
         self._journals = journals
         self._secret = secret
 
-    async def run(self, task: Task) -> None:
+    async def add_tokens(self, task: Task) -> Task:
+        """Return a record whose tokens include those that its descendants have reported. Raises in an outage."""
+        total, pending = copy(task), await self._children(task)
+
+        async def visit(child: Task) -> None:
+            with suppress(TaskNotFound):  # It was refused, or has another of its possible ids.
+                for stage in await self._router.stages(child.id):
+                    total.tokens += stage.tokens
+                    total.output_tokens += stage.output_tokens
+                    pending.extend(await self._children(stage))
+
+        while batch := pending[-CONCURRENT_CALLS:]:
+            del pending[-CONCURRENT_CALLS:]
+            await asyncio.gather(*map(visit, batch))
+        return total
+
+    async def cancel(self, task: Task) -> None:
         """Return once the descendants of a task with a sealed journal have ended. Waits through outages."""
         parents = [task]
         if task.pipeline.stage:

@@ -53,7 +53,7 @@ from worker_agent.tasks.backends import brokers
 from worker_agent.tasks.backends.interface import RecordStore
 from worker_agent.tasks.dispatcher.backlog import BacklogPump
 from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch, WatchedStore
-from worker_agent.tasks.dispatcher.children import Cascade, Relatives
+from worker_agent.tasks.dispatcher.children import Descendants, Relatives
 from worker_agent.tasks.dispatcher.decisions import failures, lifecycle, messages
 from worker_agent.tasks.dispatcher.decisions.admission import admit, interrupts
 from worker_agent.tasks.dispatcher.decisions.load import LoadMeter
@@ -678,7 +678,7 @@ class Dispatcher:
         if (head := await self._call_journal(seal)) is None:
             return
         if head.state == lifecycle.CANCELLED and (head.steps or task.pipeline.stage):
-            await Cascade(self._next_stage, self.journals, self._grants.keys().task_id_key).run(task)
+            await Descendants(self._next_stage, self.journals, self._grants.keys().task_id_key).cancel(task)
         self._post(_Event(partial(self._unless_erased, task, partial(self.machine.on_sealed, task.id, head))))
 
     def _unless_erased(self, task: Task, report: Callable[[], object]) -> bool:

@@ -14,7 +14,14 @@ from aiohttp.typedefs import Handler
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
 from coordinator.common.model import Clock
-from coordinator.common.model.errors import Forbidden, InvalidRequest, PayloadTooLarge, TaskFailed, Unreachable
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    Forbidden,
+    InvalidRequest,
+    PayloadTooLarge,
+    TaskFailed,
+    Unreachable,
+)
 from coordinator.common.model.scope import Scope
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import load_value, store_value
@@ -22,19 +29,16 @@ from coordinator.features.tasks.router import TaskRouter, task_result
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.chat import replies
 from worker_agent.tasks.gateway.chat.request import InvalidParameter, make_turn, parse_request
+from worker_agent.tasks.gateway.chat.retries import has_own_key, turn_key
 from worker_agent.tasks.gateway.chat.text import ReplyText
-from worker_agent.tasks.gateway.chat.turns import Turns, has_own_key
 from worker_agent.tasks.gateway.responses import error_headers, json_response
 from worker_agent.tasks.gateway.routes import EVENT_STREAM, KEEPALIVE_S, TaskRoutes, audited, trace_context
 
 QUIET_S = schema.WAIT_S_MAX
 """After this long, a reply that is not streamed begins with white space, so that proxies keep the connection."""
+USAGE_TIMEOUT_S = 10.0
 REPLY_BYTES_MAX = 4 << 20
 """A reply is held and encoded as a whole, on the worker's event loop."""
-
-
-class _Stopping(Unreachable):
-    """The gateway is shutting down. The turn continues, and a retry joins it at another one."""
 
 
 class ChatRoutes:
@@ -43,7 +47,6 @@ class ChatRoutes:
     def __init__(self, tasks: TaskRoutes, clock: Clock) -> None:
         self._tasks = tasks
         self._clock = clock
-        self._turns = Turns(clock)
 
     def table(self) -> list[web.RouteDef]:
         """Return the routes to register."""
@@ -75,21 +78,22 @@ class ChatRoutes:
         submission = task_pb2.TaskSubmission(
             name=chat.model,
             user=user,
+            idempotency_key=turn_key(request.headers, turn.digest),
             arguments=await store_value(router.blobs(user), turn.arguments, PAYLOAD_INLINE_BYTES_MAX),
             trace_context=trace_context(request),
         )
-        async with self._turns.attend(router, submission, turn.digest, request.headers) as task_id:
-            # The Python client also obeys X-Should-Retry when a body is cut off.
-            headers = {"X-Request-Id": task_id, "X-Should-Retry": "false", "X-Accel-Buffering": "no"}
-            if turn.ignored:
-                headers["X-Ignored-Parameters"] = ", ".join(turn.ignored)
-            response = web.StreamResponse(headers=headers)
-            reply = _Reply(router, task_id, chat.model, self._clock.wall_ms() // 1000, response)
-            if chat.stream:
-                await self._stream(request, reply, bool(chat.stream_options and chat.stream_options.include_usage))
-            else:
-                await self._respond(request, reply)
-            return response
+        task_id = (await router.submit(submission)).id
+        # The Python client also obeys X-Should-Retry when a body is cut off.
+        headers = {"X-Request-Id": task_id, "X-Should-Retry": "false", "X-Accel-Buffering": "no"}
+        if turn.ignored:
+            headers["X-Ignored-Parameters"] = ", ".join(turn.ignored)
+        response = web.StreamResponse(headers=headers)
+        reply = _Reply(router, task_id, chat.model, self._clock.wall_ms() // 1000, response)
+        if chat.stream:
+            await self._stream(request, reply, bool(chat.stream_options and chat.stream_options.include_usage))
+        else:
+            await self._respond(request, reply)
+        return response
 
     async def _respond(self, request: web.Request, reply: _Reply) -> None:
         response, quiet_until_s = reply.response, self._clock.monotonic() + QUIET_S
@@ -136,7 +140,7 @@ class ChatRoutes:
                 await self._tasks.authorize(request, "StreamTask")
                 await keep_alive()
             if not running.done():
-                raise _Stopping("the gateway is stopping, and the turn continues; its id is that of the reply")
+                raise Unreachable("the gateway is stopping, and the turn continues; find it with GET /v1/tasks")
             return running.result()
         finally:
             running.cancel()
@@ -166,7 +170,7 @@ class _Reply:
             await self._follow(collect)
             content = self._text.emitted
         choices = [replies.Choice(replies.AssistantMessage(content))]
-        usage = replies.ChatUsage.of(task)
+        usage = await self._usage()
         return schema.encode(replies.ChatCompletion(self._task_id, self._created, self._model, choices, usage)).encode()
 
     async def stream(self, include_usage: bool) -> bytes:
@@ -182,7 +186,7 @@ class _Reply:
         events = [self._delta({"content": rest})] if rest else []
         events.append(self._delta({}, "stop"))
         if include_usage:
-            events.append(self._chunk([], usage=replies.ChatUsage.of(task)))
+            events.append(self._chunk([], usage=await self._usage()))
         return b"".join([*events, b"data: [DONE]\n\n"])
 
     async def _follow(self, take: Callable[[list[task_pb2.TaskOutput]], Awaitable[None]]) -> task_pb2.Task:
@@ -203,6 +207,15 @@ class _Reply:
             raise TaskFailed(f"task {task.id} ({task.name}) did not return text; return a str or None")
         result: str | None = json.loads(text)
         return result
+
+    async def _usage(self) -> replies.ChatUsage | None:
+        """Return the turn's tokens, or None if they cannot be read. That must not cost the caller the reply."""
+        try:
+            async with asyncio.timeout(USAGE_TIMEOUT_S):
+                total, output = map(round, await self._router.total_tokens(self._task_id))
+        except (CoordinatorError, TimeoutError):
+            return None
+        return replies.ChatUsage(total - output, output, total)
 
     def _check_size(self, size_bytes: int) -> None:
         if size_bytes > REPLY_BYTES_MAX:
@@ -245,8 +258,8 @@ async def _report_errors(handler: Handler, request: web.Request) -> web.StreamRe
         raise
     except Exception as error:
         status, body = replies.describe_chat_error(error)
-        # Without a key, the retry of a refused request could be taken for that of an earlier, identical one.
-        is_safe = request.method == "GET" or has_own_key(request.headers) or isinstance(error, _Stopping)
+        # Without a key, the retry would be refused, and that would hide this error.
+        is_safe = request.method == "GET" or has_own_key(request.headers)
         should_retry = is_safe and status in (429, 503, 504)
         return json_response(body, status, error_headers(error, status) | {"X-Should-Retry": json.dumps(should_retry)})
 

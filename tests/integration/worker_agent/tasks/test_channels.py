@@ -34,7 +34,7 @@ from tests.support.webhooks import Signed, sms, standard_request, twilio_request
 from tools.dev.conda_package import CondaPackage
 
 full = pytest.mark.full
-MODELS = ["answer", "echo", "flaky", "held", "talk"]
+MODELS = ["answer", "delegate", "echo", "flaky", "held", "talk"]
 NODE_CLIENT = "openai@6.49.0"
 
 
@@ -299,47 +299,57 @@ async def relay(target: str) -> AsyncIterator[tuple[str, list[asyncio.StreamWrit
 
 
 @full
-@pytest.mark.parametrize("through_nginx", [False, True])
+@pytest.mark.parametrize("headers", [{}, {"Idempotency-Key": "k"}])
 async def test_a_lost_connection_does_not_repeat_a_turn(
-    cluster: LocalCluster, model: ScriptedModel, nginx: str, through_nginx: bool
+    cluster: LocalCluster, model: ScriptedModel, nginx: str, headers: dict[str, str]
 ) -> None:
-    """The client's own retry joins its turn, also when a proxy gives each request another key."""
+    """The client's own retry joins its turn if it has a key. With only the proxy's key, it is refused."""
     model.hold(place := f"{(ann := unique_name('ann'))}/turn")
-    async with (
-        relay(nginx if through_nginx else gateway_address(cluster, "w1")) as (address, connections),
-        chat_client(cluster, ann, address) as client,
-    ):
-        turn = asyncio.create_task(ask(client, "held", place, stream=True))
+    async with relay(nginx) as (address, connections), chat_client(cluster, ann, address) as client:
+        turn = asyncio.create_task(ask(client, "held", place, stream=True, extra_headers=headers))
         await asyncio.to_thread(model.wait_held, place)
         for each in connections:
             each.transport.abort()
-        stream = await turn
+        await asyncio.wait([turn])
         model.release(place)
-        assert text_of([chunk async for chunk in stream]) == tasks_of(cluster, ann)[0].id
+        [task] = tasks_of(cluster, ann)
+        if headers:
+            assert text_of([chunk async for chunk in await turn]) == task.id
+        else:
+            assert isinstance(turn.exception(), openai.ConflictError)
     assert model.visits(ann) == {"turn": 1}
 
 
 @full
 async def test_an_identical_message_is_a_new_turn(cluster: LocalCluster, model: ScriptedModel) -> None:
-    """It joins no running turn. A retry that could be either is refused, unless it has a key or nothing is like it."""
+    """A retry without a key neither overtakes its original nor joins a turn that runs at another gateway."""
     ann, retry = unique_name("ann"), {"X-Stainless-Retry-Count": "1"}
-    model.hold(place := f"{ann}/turn")
+    place = f"{ann}/turn"
     async with chat_client(cluster, ann) as client:
+        other = client.with_options(base_url=f"http://{gateway_address(cluster, 'w2')}/v1")
+        with pytest.raises(openai.ConflictError, match="automatic retry"):
+            await ask(other, "held", place, extra_headers=retry)
+        model.hold(place)
         first = asyncio.create_task(ask(client, "held", place))
         await asyncio.to_thread(model.wait_held, place)
         with pytest.raises(openai.ConflictError, match="automatic retry"):
-            await ask(client, "held", place, extra_headers=retry)
+            await ask(other, "held", place, stream=True, extra_headers=retry)
         second = await ask(client, "held", place)
         model.release(place)
         assert (await first).id != second.id
-        with pytest.raises(openai.ConflictError, match=second.id):
-            await ask(client, "held", place, extra_headers=retry)
-        keyed = [await ask(client, "held", place, extra_headers=retry | {"Idempotency-Key": "k"}) for _ in range(2)]
-        assert keyed[0].id == keyed[1].id
-        await ask(client, "held", f"{ann}/other", extra_headers=retry)
+        keyed = await ask(other, "held", place, extra_headers=retry | {"Idempotency-Key": "k"})
+        assert (await ask(client, "held", place, extra_headers={"Idempotency-Key": "k"})).id == keyed.id
     async with chat_client(cluster, unique_name("eve")) as client:
         await ask(client, "held", place, extra_headers=retry | {"Idempotency-Key": "k"})
-    assert model.visits(ann) == {"turn": 4, "other": 1}
+    assert model.visits(ann) == {"turn": 4}
+
+
+@full
+async def test_usage_includes_the_descendants(cluster: LocalCluster) -> None:
+    """A child and a grandchild call the model, and the gateway is a stateless instance."""
+    async with chat_client(cluster, unique_name("ann"), gateway_address(cluster, "w3")) as client:
+        usage = (await ask(client, "delegate", "ab")).usage
+    assert (usage.prompt_tokens, usage.completion_tokens) == (2 * 30, 2 * 12)
 
 
 @full
@@ -371,8 +381,9 @@ def test_the_node_client(cluster: LocalCluster, tmp_path: Path) -> None:
 @full
 async def test_a_killed_gateway_does_not_repeat_a_turn(cluster: LocalCluster, model: ScriptedModel) -> None:
     """A retry at another gateway streams the turn that the dead one had started. This test must be the last."""
+    key = {"Idempotency-Key": "k"}
     model.hold(place := f"{(ann := unique_name('ann'))}/turn")
-    async with chat_client(cluster, ann, gateway_address(cluster, "w3")) as client:
+    async with chat_client(cluster, ann, gateway_address(cluster, "w3"), default_headers=key) as client:
         first = await ask(client, "held", place, stream=True)
         await asyncio.to_thread(model.wait_held, place)
         cluster.kill("w3")

@@ -174,6 +174,8 @@ def end_attempt(
     attempt = task.attempts[-1]
     attempt.finished_unix_ms, attempt.outcome, attempt.tokens = now_ms, result.outcome, result.tokens
     attempt.output_tokens = result.output_tokens
+    task.tokens += result.tokens
+    task.output_tokens += result.output_tokens
     attempt.cost_usd, attempt.unpriced_calls = result.cost_usd, result.unpriced_calls
     attempt.error, task.outputs = result.error[:ERROR_CHARS_MAX], max(task.outputs, result.outputs)
     if result.throttle:

@@ -19,6 +19,7 @@ from coordinator.common.tls.interceptor import caller_of, terms_of_caller
 from coordinator.common.tls.terms import require_pools
 from coordinator.features.tasks import model
 from coordinator.features.tasks.waits import check_signal
+from worker_agent.tasks.dispatcher.children import Descendants
 from worker_agent.tasks.dispatcher.host import Dispatchers
 from worker_agent.tasks.dispatcher.rpc import moves, queries, replays
 from worker_agent.tasks.dispatcher.rpc.callers import Caller, Callers
@@ -69,9 +70,11 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         if not request.partition:
             return task_pb2.GetTaskResponse(task=await self._router.get(request.id))
         dispatcher = await self._dispatchers.get(request.partition)
-        return task_pb2.GetTaskResponse(
-            task=caller.redact(await queries.get_task(dispatcher, request.id, caller.scope))
-        )
+        task = await queries.get_task(dispatcher, request.id, caller.scope)
+        if request.adds_descendants:
+            descendants = Descendants(self._router, dispatcher.journals, self._dispatchers.task_id_key())
+            task = await descendants.add_tokens(task)
+        return task_pb2.GetTaskResponse(task=caller.redact(task))
 
     async def ReadJournal(self, request: task_pb2.ReadJournalRequest, context: Context) -> task_pb2.ReadJournalResponse:
         caller = await self._caller(request, context, "ReadJournal")

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal, Self
+from typing import Literal
 
-from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.errors import QuotaExceeded
 from worker_agent.tasks.gateway.chat.request import InvalidParameter
 from worker_agent.tasks.gateway.responses import describe_error
@@ -33,18 +32,11 @@ class ModelList:
 
 @dataclass(frozen=True)
 class ChatUsage:
-    """The tokens of the task's own model calls, without those of its children."""
+    """The tokens of the model calls of the task and its descendants."""
 
     prompt_tokens: int
     completion_tokens: int
     total_tokens: int
-
-    @classmethod
-    def of(cls, task: Task) -> Self:
-        """Add up a task's attempts."""
-        total = round(sum(each.tokens for each in task.attempts))
-        output = round(sum(each.output_tokens for each in task.attempts))
-        return cls(total - output, output, total)
 
 
 @dataclass(frozen=True)
@@ -74,7 +66,7 @@ class ChatCompletion:
     created: int
     model: str
     choices: list[Choice]
-    usage: ChatUsage
+    usage: ChatUsage | None
     object: Literal["chat.completion"] = "chat.completion"
 
 
