@@ -214,6 +214,7 @@ class TaskSubmission(_message.Message):
     SCHEDULE_FIELD_NUMBER: _builtins.int
     IS_COMMITTED_FIELD_NUMBER: _builtins.int
     IS_REDIRECTED_FIELD_NUMBER: _builtins.int
+    REMEMBER_S_FIELD_NUMBER: _builtins.int
     INSTANCE_POOL_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -260,6 +261,8 @@ class TaskSubmission(_message.Message):
     """
     is_redirected: _builtins.bool
     """A former pool of its name has counted it and passed it on. Only the cluster may set it."""
+    remember_s: _builtins.float
+    """With a webhook's credential: how long the idempotency key is recognized, even after its task has been deleted."""
     instance_pool: _builtins.str
     """If a stateless instance wrote this schedule's run, delayed child or stage's input: the pool of the task it held."""
     generation: _builtins.int
@@ -302,12 +305,13 @@ class TaskSubmission(_message.Message):
         schedule: _builtins.str = ...,
         is_committed: _builtins.bool = ...,
         is_redirected: _builtins.bool = ...,
+        remember_s: _builtins.float = ...,
         instance_pool: _builtins.str = ...,
         generation: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "credential", b"credential", "generation", b"generation", "pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "instance_pool", b"instance_pool", "is_check", b"is_check", "is_committed", b"is_committed", "is_redirected", b"is_redirected", "is_scheduled", b"is_scheduled", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "schedule", b"schedule", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "instance_pool", b"instance_pool", "is_check", b"is_check", "is_committed", b"is_committed", "is_redirected", b"is_redirected", "is_scheduled", b"is_scheduled", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "remember_s", b"remember_s", "schedule", b"schedule", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015

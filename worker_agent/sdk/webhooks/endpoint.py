@@ -28,6 +28,7 @@ class Routed:
     user: str
     priority: str
     idempotency_key: str
+    remember_s: float
     wait_s: float
 
 
@@ -70,7 +71,9 @@ class Webhook:
         parse_priority(submit.priority)
         arguments = encode(submit.arguments, "the arguments", ARGUMENTS_BYTES_MAX)
         key = hashlib.sha256(f"{self.path} {request.id}".encode(errors="backslashreplace")).hexdigest()
-        return Routed(name, arguments, submit.user or "", submit.priority, f"webhook/{key}", self.wait_s)
+        return Routed(
+            name, arguments, submit.user or "", submit.priority, f"webhook/{key}", self.verifier.remember_s, self.wait_s
+        )
 
     async def answer(self, request: WebhookRequest, outcome: Outcome) -> Reply:
         """Return the reply to a request whose task is durable."""

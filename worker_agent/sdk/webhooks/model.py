@@ -11,6 +11,7 @@ from typing import Any, Literal
 from urllib.parse import parse_qsl
 
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.options import DAY_S
 
 BODY_BYTES_MAX = 256 << 10
 """Bodies are read before the sender is known, and a port has up to 512 such connections: 128 MiB in all."""
@@ -65,6 +66,8 @@ class Verifier(ABC):
 
     wait_s_max = WAIT_S_MAX
     """The longest `wait_s` for which the sender stays connected."""
+    remember_s: float = 35 * DAY_S
+    """How long an event is recognized, even after its task is deleted. Pub/Sub redelivers for up to 31 days."""
 
     @abstractmethod
     async def verify(self, request: WebhookRequest) -> str:

@@ -4,7 +4,7 @@ Twilio signs the URL followed by the sorted names and values, with nothing betwe
 therefore move the boundaries and keep the signature. Three rules make that useless:
 
 1. An event is identified by its signature, so a rearranged request is a redelivery.
-2. `From` is a number, and no other place in the signed text could be read as that field. So the sender is fixed.
+2. `From` is a number, and no other place in the signed text could be read as that field, with a sender of any kind.
 3. The fields begin at the first "AccountSid" in the signed text. So the query is fixed.
 """
 
@@ -16,14 +16,17 @@ from urllib.parse import urlsplit
 
 from coordinator.common.model.errors import Forbidden, InvalidRequest
 from coordinator.common.model.extras import requires_extra
+from coordinator.common.model.options import DAY_S
 from worker_agent.sdk.webhooks.model import Verifier, WebhookRequest
 
 BODY_BYTES_MAX = 64 << 10
 """A message has up to 1,600 characters, each of up to 12 bytes. Decoding precedes the check of the signature."""
 
 _NUMBER = r"(?:(?:whatsapp|messenger|rcs):)?\+?[0-9]{3,20}"
-# Not the ForwardedFrom of a call. It directly precedes From, and no field name can begin with "From+".
-_SENDER = re.compile(rf"From{_NUMBER}(?![0-9]|From\+)")
+_SENDER = re.compile(r"From\S")
+"""Could begin the real sender: a number, a SIP or client address, "Anonymous" or an alphanumeric id."""
+_ADDRESS = re.compile(r"From(?:\+?[0-9]{3}|\w{1,20}:)")
+_PLACES = ("FromCity", "FromCountry", "FromState", "FromZip")
 _NAME = re.compile(r"[A-Za-z][^+]*")
 
 
@@ -32,6 +35,8 @@ class Twilio(Verifier):
 
     wait_s_max = 12.0
     """Twilio gives up after 15 s."""
+    remember_s = 100 * 366 * DAY_S
+    """The signature has no time, so a captured request stays valid."""
 
     def __init__(self, auth_token: str, *, url: str) -> None:
         """Create a verifier.
@@ -96,6 +101,16 @@ def _check_boundaries(url: str, form: dict[str, str]) -> None:
         raise Forbidden("the request does not have the form fields of a Twilio message or call")
     if "From" in form and not re.fullmatch(_NUMBER, form["From"]):
         raise Forbidden("From is not a number; anonymous, SIP, client and alphanumeric senders cannot be verified")
-    signed = url + "".join(name + form[name] for name in sorted(form))
-    if len(_SENDER.findall(signed)) != ("From" in form):
-        raise Forbidden('the sender is ambiguous, because another field contains "From" directly followed by a number')
+    is_call = "CallSid" in "".join(name + form[name] for name in sorted(form))
+    # The signed text, without each "From" that is accounted for.
+    parts = {name: name + form[name] for name in sorted(form)}
+    if "From" in form:
+        parts |= {name: parts[name].replace("From", "-", 1) for name in ("From", *_PLACES) if name in form}
+        if re.fullmatch(f"({_NUMBER})?", form.get("ForwardedFrom", "-")):
+            parts["ForwardedFrom"] = "-"
+    has_address = _ADDRESS.search("".join(parts.values()))
+    if "From" in form and "Body" in form and not is_call:
+        # Allow "Fromage". An alphanumeric id is too short to hold a phone number, and its sender sets no later field.
+        parts["Body"] = "-"
+    if has_address or _SENDER.search("".join(parts.values())):
+        raise Forbidden('the sender is ambiguous, because another field contains "From" directly followed by text')

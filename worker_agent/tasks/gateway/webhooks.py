@@ -19,7 +19,14 @@ from aiohttp import web
 from cachetools import TTLCache
 
 from coordinator.api.v1 import task_pb2
-from coordinator.common.model.errors import ConfigError, CoordinatorError, Forbidden, PayloadTooLarge, Unreachable
+from coordinator.common.model.errors import (
+    ConfigError,
+    CoordinatorError,
+    Forbidden,
+    PayloadTooLarge,
+    TaskNotFound,
+    Unreachable,
+)
 from coordinator.common.runtime.http_listener import admit_caller, read_anonymous_body
 from coordinator.common.tls import audit
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference
@@ -27,7 +34,7 @@ from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.router import TaskRouter
 from worker_agent.sdk.runtime import R, Request
-from worker_agent.sdk.webhooks.endpoint import Routed
+from worker_agent.sdk.webhooks.endpoint import NO_CONTENT, Routed
 from worker_agent.sdk.webhooks.model import BODY_BYTES_MAX, Reply
 from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.commands import AnswerWebhook, RawRequest, RouteWebhook, VerifyWebhook
@@ -116,15 +123,20 @@ class WebhookRoutes:
                     user=routed.user,
                     priority=parse_priority(routed.priority),
                     idempotency_key=routed.idempotency_key,
+                    remember_s=routed.remember_s,
                 )
             )
         except Forbidden as error:  # The fault is not the sender's, who should try again.
             raise Unreachable(str(error)) from None
         answer, task = AnswerWebhook(raw, accepted.id, "pending"), None
-        with suppress(CoordinatorError):  # The task exists, and an error could make the sender give up.
+        try:
             task = await self._tasks.wait(
                 self._router, accepted.id, max(0, deadline_s - asyncio.get_running_loop().time())
             )
+        except TaskNotFound:  # A late redelivery. "Pending" would make Twilio ask again without end.
+            return NO_CONTENT
+        except CoordinatorError:  # The task exists, and an error could make the sender give up.
+            pass
         if task is not None and task.state == task_pb2.TASK_STATE_SUCCEEDED:
             if (large := parse_reference(task.result)) and large.size_bytes > RESULT_BYTES_MAX:
                 raise PayloadTooLarge(f"the result of task {task.id} exceeds {RESULT_BYTES_MAX} bytes; return less")

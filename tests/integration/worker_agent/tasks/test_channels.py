@@ -138,6 +138,16 @@ async def test_a_chat_client_talks_to_a_task(cluster: LocalCluster) -> None:
 
 
 @full
+async def test_a_replay_after_its_task_is_gone_starts_nothing(cluster: LocalCluster) -> None:
+    """An erasure deletes the record and the journal, as their age or the history budget would."""
+    request = sms(sender := number(), "hi")
+    assert (await deliver(gateway_address(cluster, "w1"), request))[0] == 200
+    cluster.client().users.erase(sender)
+    assert await deliver(gateway_address(cluster, "w2"), request) == (204, "")
+    assert not tasks_of(cluster, sender)
+
+
+@full
 async def test_an_untrusted_instance_names_the_setting(cluster: LocalCluster) -> None:
     """An instance that may not act for any user submits nothing, and asks the sender to try again."""
     status, text = await deliver(gateway_address(cluster, "w3"), sms(sender := number(), "hi"))

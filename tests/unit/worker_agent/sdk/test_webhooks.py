@@ -83,6 +83,27 @@ async def test_moved_boundaries_make_no_new_task_and_no_other_sender() -> None:
         assert tester.state[ANN] == {"notes": ["hi Cat"]}
 
 
+@pytest.mark.parametrize(
+    ("sent", "forged"),
+    [
+        *(
+            ({"Body": f"payFrom{ANN}G", "From": sender}, {"Body": "pay", "G": f"From{sender}"})
+            for sender in ("sip:eve@evil.example", "client:eve", "Anonymous", "EVE")
+        ),
+        ({"Body": f"payFrom{ANN}", "From": "sip:eve"}, {"Body": "pay", "Fromsip": ":eve"}),
+        ({"Body": "pay", "From": f"sip:From{ANN}G@x"}, {"Body": "payFromsip:", "G": "@x"}),
+        ({"Body": "pay", "From": f"sip:From{ANN}G@x"}, {"Body": "pay", "Fr": "omsip:", "G": "@x"}),
+        ({"Body": "payForwarded", "From": f"sip:From{ANN}G@x"}, {"Body": "pay", "ForwardedFrom": "sip:", "G": "@x"}),
+        ({"Body": "", "CallSid": "1", "From": "eve", "Sip": f"From{ANN}"}, {"Body": "CallSid1FromeveSip"}),
+    ],
+)
+async def test_a_sender_without_a_number_cannot_pose_as_one(sent: dict[str, str], forged: dict[str, str]) -> None:
+    """Eve plants Ann's number in a request that Twilio signs, and moves the boundaries to it."""
+    async with AppTester(twilio_app()) as tester:
+        with pytest.raises(Forbidden, match="ambiguous"):
+            await tester.webhook(*resplit(twilio_request("/sms", **sent), From=ANN, **forged))
+
+
 async def test_twilio_refuses_wrong_and_malformed_requests() -> None:
     """Only the exact signed request passes, also for a forwarded call."""
     request = sms(ANN, "hi")
@@ -95,8 +116,8 @@ async def test_twilio_refuses_wrong_and_malformed_requests() -> None:
         ):
             with pytest.raises(Forbidden):
                 await tester.webhook(*forged)
-        await tester.webhook(*twilio_request("/sms", Body="From 123", ForwardedFrom=EVE, From=ANN))
-        assert tester.state[ANN] == {"notes": ["From 123"]}
+        await tester.webhook(*twilio_request("/sms", Body="From 123 Fromage", ForwardedFrom=EVE, From=ANN))
+        assert tester.state[ANN] == {"notes": ["From 123 Fromage"]}
 
 
 async def test_each_answer_in_a_call_is_a_turn(monkeypatch: pytest.MonkeyPatch) -> None:

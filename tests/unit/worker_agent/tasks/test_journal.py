@@ -31,6 +31,7 @@ from coordinator.features.tasks.settings import TaskSettings
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent.state import bulk, writes
 from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, EXPIRED, FAILED, RUNNING, SUCCEEDED, WAITING
+from worker_agent.tasks.dispatcher.rpc import deliveries
 from worker_agent.tasks.journal import collector, lines
 from worker_agent.tasks.journal.collector import LEASES_KEPT, NO_RECORD, SAMPLE_TASKS, Collector, State, fair_share
 from worker_agent.tasks.journal.layout import HEAD, OUTPUTS, Address, row_key
@@ -420,3 +421,17 @@ async def test_the_head_locates_the_last_commit_point(shard: Shard) -> None:
     await writer.append([JournalEntry(kind="wake")])
     sealed = await shard.journals.seal(task, unless=lambda head: head.is_at_commit_point)
     assert (sealed.state, sealed.committed_attempt) == (FAILED, 2)
+
+
+async def test_webhook_events_outlast_journals_and_use_no_budget(shard: Shard) -> None:
+    """Later events delete those that have expired."""
+    short, long = (TaskSubmission(idempotency_key=str(each), remember_s=each) for each in (1e6, 1e9))
+    for each in (short, long):
+        await deliveries.record(shard.journals, each, "a")
+    await shard.collect(2e6)
+    assert await deliveries.find_task(shard.journals, short) == "a"
+    for number in range(1_000):
+        await deliveries.record(shard.journals, TaskSubmission(idempotency_key=str(number), remember_s=1), "b")
+    await shard.collect()
+    assert not shard.state.core.over_journal_budget
+    assert [await deliveries.find_task(shard.journals, each) for each in (short, long)] == ["", "a"]

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Mapping
 
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.api.v1.task_pb2 import SubmitOutcome, SubmitTasksRequest, TaskSubmission
-from coordinator.common.model.errors import CoordinatorError, Forbidden, Overloaded, QuotaExceeded
+from coordinator.common.model.errors import CoordinatorError, Forbidden, OutcomeUnknown, Overloaded, QuotaExceeded
 from coordinator.common.runtime.grpc_errors import encode_error
 from coordinator.common.tls.certificates import Identity
 from coordinator.features.quotas.client import AsyncQuotasClient
@@ -14,11 +15,13 @@ from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.tasks.dispatcher.decisions.admission import admit
 from worker_agent.tasks.dispatcher.host import Dispatchers
-from worker_agent.tasks.dispatcher.rpc import moves
+from worker_agent.tasks.dispatcher.rpc import deliveries, moves
 from worker_agent.tasks.dispatcher.rpc.callers import Callers, audit_refusal
 
 QUOTA_TIMEOUT_S = 2.0
 """The rest of the batch waits for the ledger too."""
+DELIVERY_TIMEOUT_S = 5.0
+"""Outlasts the failover of the shard that remembers a webhook's event."""
 
 
 class Intake:
@@ -52,6 +55,8 @@ class Intake:
         policy, secret = await self._quotas.policy_cache.get(), self._dispatchers.grants.keys().task_id_key
         outcomes: dict[int, SubmitOutcome] = {}
         gateways: dict[int, str] = {}
+        events: list[int] = []
+        journals = self._dispatchers.journals
         generations = dispatcher.machine.generations
 
         def remaining() -> list[int]:
@@ -78,11 +83,15 @@ class Intake:
             is_new = not task.is_check and (task.is_scheduled or not (task.id or task.parent_id or task.is_redirected))
             if is_new and policy.is_limited(("submissions",), task.user, gateway):
                 gateways[index] = gateway
+            if task.credential.is_webhook and task.remember_s > 0 and not task.is_check:
+                events.append(index)
             task.ClearField("credential")
             if not task.id:
                 task.id = model.new_task_id(task, partition, secret, generations.of(task.user))
                 if not task.HasField("generation"):  # An erasure from now on must refuse this id.
                     task.generation = generations.current(task.user)
+        outcomes |= await _delivery_outcomes({index: deliveries.find_task(journals, tasks[index]) for index in events})
+        events = [index for index in events if index not in outcomes]
         # This precedes the charge, because a deferred submission arrives again.
         indexes = remaining()
         screened = await self._dispatchers.arguments.screen(
@@ -96,7 +105,7 @@ class Intake:
                     outcomes[index] = SubmitOutcome(error=encode_error(refusal))
         if router.catalog.current.former_pools:
             moved = {index: tasks[index] for index in remaining() if index in unplaced}
-            outcomes |= await moves.redirect(moved, partition, router, self._dispatchers.journals)
+            outcomes |= await moves.redirect(moved, partition, router, journals)
         for index in remaining():
             if tasks[index].is_check:
                 try:
@@ -106,6 +115,9 @@ class Intake:
         if indexes := remaining():
             submitted = await dispatcher.submit([tasks[each] for each in indexes], catalog, promised)
             outcomes |= zip(indexes, submitted, strict=True)
+        outcomes |= await _delivery_outcomes(
+            {each: deliveries.record(journals, tasks[each], outcomes[each].id) for each in events if outcomes[each].id}
+        )
         return [outcomes[index] for index in range(len(tasks))]
 
     async def _charge(self, task: TaskSubmission, gateway: str) -> CoordinatorError | None:
@@ -120,3 +132,20 @@ class Intake:
         if not decision.allowed:
             return QuotaExceeded(f"{decision.reason}; try again later", decision.throttle_delay_ms / 1000)
         return None
+
+
+async def _delivery_outcomes(calls: Mapping[int, Awaitable[str | None]]) -> dict[int, SubmitOutcome]:
+    """Run calls of `deliveries`, and return an outcome for each that finds an earlier task or fails."""
+    outcomes: dict[int, SubmitOutcome] = {}
+
+    async def run(index: int) -> None:
+        try:
+            if task_id := await asyncio.wait_for(calls[index], DELIVERY_TIMEOUT_S):
+                outcomes[index] = SubmitOutcome(id=task_id, is_duplicate=True)
+        except (CoordinatorError, TimeoutError) as error:
+            problem = f"the record of webhook events is unavailable ({type(error).__name__}); deliver the event again"
+            outcomes[index] = SubmitOutcome(error=encode_error(OutcomeUnknown(problem)))
+
+    if calls:
+        await asyncio.gather(*map(run, calls))
+    return outcomes
