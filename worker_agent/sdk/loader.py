@@ -12,11 +12,23 @@ from pathlib import Path
 
 import coordinator
 from coordinator.common.model.errors import ConfigError
+from coordinator.common.model.extras import install_advice
 from worker_agent.sdk.app import App
 from worker_agent.sdk.runner import describe_error
 
 _SDK = Path(__file__).parent
 _FRAMEWORK = ("<", str(_SDK), str(_SDK.parent / "tasks"), str(Path(coordinator.__file__).parent))
+_EXTRAS = {
+    "agents": "openai-agents",
+    "langchain_core": "langgraph",
+    "langgraph": "langgraph",
+    "openai": "llm",
+    "playwright": "browser",
+    "pydantic_ai": "pydantic-ai",
+    "standardwebhooks": "webhooks",
+    "twilio": "webhooks",
+}
+"""By module. An app usually imports its framework before the adapter that would name the extra."""
 
 
 def add_app_directory(target: str) -> None:
@@ -45,6 +57,8 @@ def load_app(target: str) -> App:
         reason = locate_error(error)
         if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
             reason = f"no module named {module!r}; install it, set PYTHONPATH, or start the worker in its directory"
+        elif isinstance(error, ModuleNotFoundError) and error.name in _EXTRAS:
+            reason += f"; {install_advice(_EXTRAS[error.name])}"
         raise ConfigError([f"cannot load app {target}: {reason}"]) from None
     return app
 

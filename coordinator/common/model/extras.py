@@ -14,6 +14,9 @@ def requires_extra(extra: str, feature: str) -> Iterator[None]:
     try:
         yield
     except ImportError as error:
-        raise ConfigError(
-            [f"{feature} needs the {extra} extra ({error}); run `pip install 'fleet-coordinator[{extra}]'`"]
-        ) from None
+        raise ConfigError([f"{feature} needs the {extra} extra ({error}); {install_advice(extra)}"]) from None
+
+
+def install_advice(extra: str) -> str:
+    """Say how to install an extra."""
+    return f"run `pip install 'fleet-coordinator[{extra}]'`"

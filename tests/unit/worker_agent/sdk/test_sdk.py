@@ -215,3 +215,26 @@ def test_a_broken_app_is_reported_with_its_location(module: Path, source: str, m
     module.write_text(f"from worker_agent import App\napp = App()\n{source}\n")
     with pytest.raises(ConfigError, match=message):
         load_app("my_agent:app")
+
+
+@pytest.mark.parametrize(
+    ("imported", "missing", "extra"),
+    [
+        ("langgraph", "langgraph", "langgraph"),
+        ("agents", "agents", "openai-agents"),
+        ("pydantic_ai", "pydantic_ai", "pydantic-ai"),
+        ("twilio", "twilio", "webhooks"),
+        ("worker_agent.sdk.integrations.langgraph", "langgraph.graph", "langgraph"),
+        ("worker_agent.sdk.integrations.openai_agents", "agents", "openai-agents"),
+        ("worker_agent.sdk.integrations.pydantic_ai", "pydantic_ai", "pydantic-ai"),
+    ],
+)
+def test_a_missing_extra_is_one_line(
+    module: Path, monkeypatch: pytest.MonkeyPatch, imported: str, missing: str, extra: str
+) -> None:
+    """The line has the install command, whether the app imports the framework or its adapter first."""
+    monkeypatch.delitem(sys.modules, imported, raising=False)
+    monkeypatch.setitem(sys.modules, missing, None)
+    module.write_text(f"import {imported}\n")
+    with pytest.raises(ConfigError, match=rf"^.*my_agent.py:1: .*pip install 'fleet-coordinator\[{extra}\]'`$"):
+        load_app("my_agent:app")

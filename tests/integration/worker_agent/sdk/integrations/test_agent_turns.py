@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import importlib
 import json
-import sys
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
-from coordinator.common.model.errors import ConfigError, TaskFailed
+from coordinator.common.model.errors import TaskFailed
 from tests.support.apps.frameworks import app, openai_agents, pydantic_ai
 from tests.support.cluster import unique_name
 from tests.support.servers.scripted_model import ScriptedModel, call, script
@@ -173,14 +172,6 @@ async def test_the_journal_of_a_turn_that_waits_does_not_grow_with_the_conversat
         sizes.append(sum(len(entry.value) for entry in tester._tasks[task_id].steps))
         await tester.run(chat, {"message": "long" * 25_000}, user="ann")
     assert sizes[1] < sizes[0] + 1000
-
-
-@pytest.mark.parametrize(("module", "package"), [("pydantic_ai", "pydantic_ai"), ("openai_agents", "agents")])
-def test_a_missing_extra_names_its_install_command(monkeypatch: pytest.MonkeyPatch, module: str, package: str) -> None:
-    monkeypatch.setitem(sys.modules, package, None)
-    monkeypatch.delitem(sys.modules, name := f"worker_agent.sdk.integrations.{module}")
-    with pytest.raises(ConfigError, match=rf"pip install 'fleet-coordinator\[{module.replace('_', '-')}\]'"):
-        importlib.import_module(name)
 
 
 @pytest.mark.filterwarnings("ignore:Model .* is deprecated")

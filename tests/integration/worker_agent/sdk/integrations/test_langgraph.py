@@ -7,8 +7,6 @@ import json
 import operator
 import random
 import re
-import subprocess
-import sys
 import threading
 import warnings
 from collections import Counter
@@ -590,9 +588,3 @@ async def test_the_example_and_the_guide(model: ScriptedModel, monkeypatch: pyte
         task_id = await tester.start("chat", {"message": "hi"}, user="ann")
         await answer_all(tester, task_id, lambda _: True)
         assert await tester.result(task_id) == "Sent."
-
-
-def test_a_missing_extra_gives_the_install_command() -> None:
-    code = "import sys; sys.modules['langgraph'] = None; import worker_agent.sdk.integrations.langgraph"
-    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert "pip install 'fleet-coordinator[langgraph]'" in result.stderr.splitlines()[-1]
