@@ -53,7 +53,7 @@ async def visit(place: str) -> None:
     """Count a visit at the server in OPENAI_BASE_URL, and wait if the place is held. Call this from a tool."""
     async with aiohttp.ClientSession() as session:
         url = f"{os.environ['OPENAI_BASE_URL']}/visit"
-        async with session.post(url, json={"place": place, "process_id": os.getpid()}) as response:
+        async with session.post(url, json={"place": place}) as response:
             response.raise_for_status()
 
 
@@ -63,8 +63,6 @@ class ScriptedModel:
     def __init__(self, port: int) -> None:
         self.environment = {"OPENAI_BASE_URL": f"http://127.0.0.1:{port}/v1", "OPENAI_API_KEY": "test"}
         self.requests: list[Json] = []
-        self.process_ids: dict[str, int] = {}
-        """The process that last called `visit` for each place."""
         self._visits: Counter[str] = Counter()
         self._holds: set[str] = set()
         self._held: set[str] = set()
@@ -104,7 +102,6 @@ class ScriptedModel:
         body = await request.clone(client_max_size=2**28).json()
         if request.path == "/v1/visit":
             self._visits[body["place"]] += 1
-            self.process_ids[body["place"]] = body["process_id"]
             await self._pause(body["place"])
             return web.Response()
         self.requests.append(body)

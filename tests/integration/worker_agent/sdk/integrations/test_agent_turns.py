@@ -12,7 +12,6 @@ import pytest
 
 from coordinator.common.model.errors import TaskFailed
 from tests.support.apps.frameworks import app, openai_agents, pydantic_ai
-from tests.support.cluster import unique_name
 from tests.support.servers.scripted_model import ScriptedModel, call, script
 from tests.support.waiting import eventually
 from worker_agent import PermanentError, Throttled
@@ -33,11 +32,6 @@ def chat(framework: str) -> str:
 async def tester() -> AsyncIterator[AppTester]:
     async with AppTester(app) as running:
         yield running
-
-
-@pytest.fixture
-def job() -> str:
-    return unique_name("job")
 
 
 async def requests_of(tester: AppTester, task_id: str, count: int = 1) -> list[dict[str, Any]]:

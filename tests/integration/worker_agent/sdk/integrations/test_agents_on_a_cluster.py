@@ -1,20 +1,34 @@
-"""Pydantic AI and the OpenAI Agents SDK on a real cluster: killed workers, output, quotas and storage."""
+"""The agent frameworks on one real cluster: killed workers, output, quotas and storage."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import random
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
+import psutil
 import pytest
 
 from coordinator.api.v1.state_pb2 import ScanRequest
 from coordinator.client import ClusterClient, Retraction
 from coordinator.dev.local_cluster import LocalCluster
+from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import unique_name
 from tests.support.servers.scripted_model import TOKENS, ScriptedModel, call, script
 from tests.support.waiting import WAIT_S, wait_until
 
-both = pytest.mark.parametrize("chat", ["pydantic_ai.chat", "openai_agents.chat"])
+CHATS = ["pydantic_ai.chat", "openai_agents.chat"]
+
+pytestmark = pytest.mark.full
+both = pytest.mark.parametrize("chat", CHATS)
+
+
+@pytest.fixture(scope="module")
+def cluster(model: ScriptedModel, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    """Run two workers with the tasks of `tests.support.apps.frameworks`."""
+    with app_cluster(tmp_path_factory.mktemp("frameworks"), "tests.support.apps.frameworks.everything:app") as running:
+        yield running
 
 
 @pytest.fixture
@@ -38,44 +52,77 @@ def text_of(output: Iterable[Any]) -> str:
     return "".join(values)
 
 
-@pytest.mark.full
-@both
-@pytest.mark.parametrize("is_parallel", [False, True], ids=["sequential", "parallel"])
-def test_a_kill_in_the_third_tool_repeats_nothing_finished(
-    client: ClusterClient, model: ScriptedModel, kill_worker_at: Callable[[str], None], chat: str, is_parallel: bool
-) -> None:
+@contextmanager
+def third_tool(client: ClusterClient, model: ScriptedModel, chat: str, is_parallel: bool) -> Iterator[None]:
+    """Hold a turn in its third tool. Afterwards, check that nothing finished was repeated."""
     job = unique_name("job")
     calls = [call("work", place=f"{job}/{place}") for place in ("twin", "twin", "third")]
     replies = [calls] if is_parallel else [[each] for each in calls]
     model.hold(f"{job}/third")
     task = client.tasks.submit(chat, {"message": script(job, *replies, "all three done")}, user=job)
     wait_until(lambda: sum("work" in step.name for step in task.steps()) == 2, "two tools have finished")
-    kill_worker_at(f"{job}/third")
+    model.wait_held(f"{job}/third")
+    yield
     assert list(task.stream(WAIT_S)) == ["all ", "three ", "done"]
     model_calls = {f"model/{turn}": 1 for turn in range(len(replies) + 1)}
     assert model.visits(job) == {"twin": 2, "third": 2, **model_calls}
     assert client.tasks.submit(chat, {"message": "more"}, user=job).result(WAIT_S)["text"] == "2: more"
 
 
-@pytest.mark.full
-@both
-def test_a_kill_in_a_streamed_reply_retracts_its_first_half(
-    client: ClusterClient, model: ScriptedModel, kill_worker_at: Callable[[str], None], chat: str
-) -> None:
+@contextmanager
+def third_tool_of_graph(client: ClusterClient, model: ScriptedModel, name: str, is_parallel: bool) -> Iterator[None]:
+    """Do the same for LangGraph, whose tools also give output."""
+    job = unique_name("job")
+    calls = [call("work", place=f"{job}/{number}") for number in "123"]
+    message = script(job, *([calls] if is_parallel else [[each] for each in calls]), "all is done")
+    model.hold(f"{job}/3")
+    task = client.tasks.submit(name, {"message": message}, user=job)
+    model.wait_held(f"{job}/3")
+    wait_until(
+        lambda: sum(step.name == "langgraph result" for step in task.steps()) == 2, "two tool calls are recorded"
+    )
+    yield
+    whole = task.result(timeout_s=2 * WAIT_S)
+    assert sorted(whole) == sorted("<1><2><3>all is done")
+    assert "".join(each for each in task.stream() if not isinstance(each, Retraction)) == whole
+    assert {place: count for place, count in model.visits(job).items() if count != 1} == {"3": 2}
+    assert client.tasks.submit("langgraph_invoke", {"message": "hi"}, user=job).result(timeout_s=WAIT_S) == ["2: hi"]
+
+
+@contextmanager
+def streamed_reply(client: ClusterClient, model: ScriptedModel, chat: str) -> Iterator[None]:
+    """Hold a reply in the middle. Afterwards, check that its first half was retracted."""
     job = unique_name("job")
     model.hold(f"{job}/model/1")
     message = script(job, [call("work", place=f"{job}/work")], "a b c d e f")
-    stream = client.tasks.submit(chat, {"message": message}, user=job).stream(WAIT_S)
+    stream = client.tasks.submit(chat, {"message": message}, user=job).stream()
     first = next(stream)
-    model.process_ids[f"{job}/model/1"] = model.process_ids[f"{job}/work"]
-    kill_worker_at(f"{job}/model/1")
+    model.wait_held(f"{job}/model/1")
+    yield
     output = [first, *stream]
     assert sum(isinstance(each, Retraction) for each in output) == 1
     assert text_of(output) == "a b c d e f"
     assert model.visits(job) == {"model/0": 1, "work": 1, "model/1": 2}
 
 
-@pytest.mark.full
+def test_a_kill_repeats_nothing_finished(cluster: LocalCluster, client: ClusterClient, model: ScriptedModel) -> None:
+    """All cases share one kill, because a new worker takes long to import the frameworks."""
+    with ExitStack() as cases:
+        for chat in CHATS:
+            cases.enter_context(third_tool(client, model, chat, is_parallel=False))
+            cases.enter_context(third_tool(client, model, chat, is_parallel=True))
+            cases.enter_context(streamed_reply(client, model, chat))
+        cases.enter_context(third_tool_of_graph(client, model, "langgraph_stream", is_parallel=False))
+        cases.enter_context(third_tool_of_graph(client, model, "langgraph_blocking", is_parallel=True))
+        for worker in cluster.worker_ids:  # Or the second could take over a turn before it is killed.
+            psutil.Process(cluster.process(worker).process_id).suspend()
+        for worker in cluster.worker_ids:
+            cluster.kill(worker)
+        cluster.start(cluster.worker_ids)
+        cluster.wait_ready()
+        wait_for_instances(cluster)
+
+
 @both
 def test_a_replayed_turn_is_charged_once(client: ClusterClient, model: ScriptedModel, chat: str) -> None:
     job = unique_name("job")
@@ -121,3 +168,43 @@ def test_storage_is_proportional_to_the_turns(
         sizes.append(stored_bytes(client, user))
     print(f"\n{chat}: bytes of state and of journals after 100 and 200 turns: {sizes}")  # noqa: T201
     assert all(1.9 < second / first < 2.1 for first, second in zip(*sizes, strict=True))
+
+
+@pytest.mark.parametrize("is_moved", [False, pytest.param(True, marks=pytest.mark.campaign)])
+def test_a_graph_gets_five_approvals_out_of_five(cluster: LocalCluster, model: ScriptedModel, is_moved: bool) -> None:
+    """If `is_moved`, the task's worker is killed right after each question."""
+    client, job = cluster.client(), unique_name("job")
+    message = script(job, *([call("pay", place=f"{job}/{number}")] for number in range(5)), "paid")
+    task, asked = client.tasks.submit("langgraph_invoke", {"message": message}, user=job), []
+    for request in task.stream():
+        asked.append(request["interrupt"]["pay"])
+        if is_moved:
+            cluster.kill(worker := task.get().attempts[-1].instance_id)
+            cluster.start([worker])
+            cluster.wait_ready()
+        task.signal(request["signal"], True)
+    assert asked == [f"{job}/{number}" for number in range(5)]
+    assert task.result(timeout_s=WAIT_S) == [*(f"{place}: True" for place in asked), "paid"]
+    assert set(model.visits(job).values()) == {1}
+
+
+def test_concurrent_graphs_and_a_large_message_lose_no_history(cluster: LocalCluster) -> None:
+    tasks, user = cluster.client().tasks, unique_name("ann")
+    turns = [tasks.submit("langgraph_unordered", {"message": "hi"}, user=user) for _ in range(3)]
+    assert sorted(each.result(timeout_s=WAIT_S) for each in turns) == ["1: hi", "2: hi", "3: hi"]
+    for number, message in enumerate([random.Random(0).randbytes(600_000).hex(), "hi"], 4):
+        reply = tasks.submit("langgraph_unordered", {"message": message}, user=user).result(timeout_s=WAIT_S)
+        assert reply == f"{number}: {message}"
+
+
+@pytest.mark.campaign
+def test_200_turns_of_a_graph_take_twice_the_storage_of_100(cluster: LocalCluster) -> None:
+    client, user, words, sizes = cluster.client(), unique_name("ann"), random.Random(0), []
+    for number in range(1, 201):
+        message = words.randbytes(100).hex()
+        task = client.tasks.submit("langgraph_invoke", {"message": message}, user=user)
+        assert task.result(timeout_s=WAIT_S) == [f"{number}: {message}"]
+        if number % 100 == 0:
+            sizes.append((summary := client.users.show(user)).state_bytes + summary.blob_bytes)
+    print(f"bytes after 100 and 200 turns: {sizes}")  # noqa: T201
+    assert sizes[1] < 2.4 * sizes[0]

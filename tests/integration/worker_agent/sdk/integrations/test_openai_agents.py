@@ -6,7 +6,7 @@ import asyncio
 import json
 import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from datetime import date
 from typing import Any
 
@@ -20,33 +20,11 @@ from pydantic import BaseModel
 
 from tests.support.apps import mcp_server
 from tests.support.apps.frameworks.openai_agents import agent, pay, work
-from tests.support.cluster import unique_name
+from tests.support.drivers.turn import approve_later, make_tester, run_turn
 from tests.support.servers.scripted_model import TOKENS, ScriptedModel, call, script
 from tests.support.waiting import WAIT_S, eventually
-from worker_agent import App, BlockingContext, Context, PermanentError
+from worker_agent import BlockingContext, Context, PermanentError
 from worker_agent.sdk.integrations.openai_agents import StateSession, run
-from worker_agent.sdk.testing import AppTester
-
-
-@pytest.fixture
-def job() -> str:
-    return unique_name("job")
-
-
-async def approve_later(ctx: Context, _request: object) -> bool:
-    await ctx.sleep(3600)
-    return True
-
-
-def make_tester(handler: Callable[..., Any]) -> AppTester:
-    app = App()
-    app.task(name="turn")(handler)
-    return AppTester(app)
-
-
-async def run_turn(handler: Callable[[Context], Awaitable[Any]]) -> Any:
-    async with make_tester(handler) as tester:
-        return await tester.run("turn", user="ann")
 
 
 @pytest.mark.parametrize("stream", [True, False])

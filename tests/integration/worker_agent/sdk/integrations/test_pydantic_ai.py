@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -14,39 +13,17 @@ from pydantic_ai.models.test import TestModel
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset
 
 from tests.support.apps.frameworks.tools import work_at
-from tests.support.cluster import unique_name
+from tests.support.drivers.turn import approve_later, make_tester, run_turn
 from tests.support.servers.scripted_model import ScriptedModel, call, script
 from tests.support.waiting import eventually
-from worker_agent import App, BlockingContext, Context, PermanentError
+from worker_agent import BlockingContext, Context, PermanentError
 from worker_agent.sdk.integrations.pydantic_ai import Durability, History, emit_text
-from worker_agent.sdk.testing import AppTester
-
-
-@pytest.fixture
-def job() -> str:
-    return unique_name("job")
-
-
-async def approve_later(ctx: Context, _request: object) -> bool:
-    await ctx.sleep(3600)
-    return True
 
 
 def make_agent(*capabilities: Any, **options: Any) -> Agent[None, str]:
     tools = [Tool(work_at, name="work"), Tool(work_at, name="pay", requires_approval=True)]
     durability = Durability[None](approve=approve_later)
     return Agent("openai-chat:gpt-4o", name="shop", tools=tools, capabilities=[*capabilities, durability], **options)
-
-
-def make_tester(handler: Callable[..., Any]) -> AppTester:
-    app = App()
-    app.task(name="turn")(handler)
-    return AppTester(app)
-
-
-async def run_turn(handler: Callable[..., Any]) -> Any:
-    async with make_tester(handler) as tester:
-        return await tester.run("turn", user="ann")
 
 
 async def test_outside_a_task_the_agent_runs_as_usual() -> None:
