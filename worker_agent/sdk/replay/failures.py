@@ -110,6 +110,7 @@ def _is_plain(value: object) -> bool:
     try:
         with limited(PART_CHARS_MAX):
             text = to_json(value)
-        return len(text) <= PART_CHARS_MAX and bool(json.loads(text) == value)
-    except (ValueError, OverBudget):
+        # `to_json` also takes other mappings, such as HTTP headers, which `store_failure` could not encode.
+        return len(text) <= PART_CHARS_MAX and bool(json.loads(json.dumps(value)) == value)
+    except (TypeError, ValueError, OverBudget):
         return False

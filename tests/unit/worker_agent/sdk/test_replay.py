@@ -10,6 +10,7 @@ import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import date
+from types import MappingProxyType
 from typing import Any
 
 import pytest
@@ -306,6 +307,7 @@ async def test_a_result_that_would_change_is_refused(hint: Any, value: Any) -> N
         json.JSONDecodeError("bad", "{", 1),
         UnicodeDecodeError("utf-8", BINARY, 0, 1, "bad"),
         ExceptionGroup("several", [HttpError(status=503)]),
+        ValueError(MappingProxyType({"like": "the headers in an HTTP client's error"})),
     ],
 )
 def test_a_failure_keeps_its_class_and_message(error: Exception) -> None:
