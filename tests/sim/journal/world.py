@@ -499,7 +499,7 @@ class World(logging.Handler):
                 await pause()
 
         async def pick(pool: str) -> object:
-            return SimpleNamespace(run=partial(_run_handler, runner), call=interrupt)
+            return SimpleNamespace(is_disconnected=False, run=partial(_run_handler, runner), call=interrupt)
 
         def interrupt(command: AnnounceMessage) -> asyncio.Future[None]:
             runner.interrupt(**vars(command))
