@@ -11,8 +11,9 @@ from worker_agent import App, Context, PermanentError
 
 TURN_S_MAX = 900
 HEARTBEAT_S = 1800
-NO_REPLY = "NO_REPLY"
-HEARTBEAT_PROMPT = f"Heartbeat: does anything in your notes need attention now? If not, reply {NO_REPLY}."
+ALL_QUIET = "ALL_QUIET"
+"""Not OpenClaw's own NO_REPLY, which `openclaw agent` reports as a failed turn."""
+HEARTBEAT_PROMPT = f"Heartbeat: does anything in your notes need attention now? If not, reply {ALL_QUIET}."
 PRIVATE_LOCKS = """
 const path = require("node:path"), { join } = path;
 path.join = (first, ...rest) =>
@@ -65,7 +66,7 @@ async def run_turn(ctx: Context, message: str) -> str:
             reason = errors.decode(errors="replace")[-1000:]
             raise RuntimeError(f"openclaw exited with status {process.returncode}: {reason}")
     texts = [payload.get("text") for payload in json.loads(output)["payloads"]]
-    return "\n\n".join(text for text in texts if text and text.strip() != NO_REPLY)
+    return "\n\n".join(text for text in texts if text and text.strip() != ALL_QUIET)
 
 
 def configuration(base_url: str, api_key: str, model: str) -> dict[str, object]:
