@@ -114,6 +114,16 @@ class HttpConnection(asyncio.Protocol):
         # The next head must start right after the bytes passed on. Only aiohttp knows where a chunked body ends.
         return self.is_authenticated and (not request.body_exists or request.content_length == self._passed_bytes)
 
+    @property
+    def awaits_request(self) -> bool:
+        """Whether the client may be sending a request whose handler has not started."""
+        return self.request is None and self._phase is not _Phase.CLOSING
+
+    @property
+    def awaits_body(self) -> bool:
+        """Whether a request's head has arrived, and its handler does not have the whole body yet."""
+        return self._phase is _Phase.BODY and not (self.request and self.request.content.is_eof())
+
     def begin(self, request: web.Request) -> None:
         """Note that a handler starts, and pass it a small body."""
         self.request = request

@@ -11,6 +11,7 @@ import logging
 import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from aiohttp import web
@@ -32,6 +33,9 @@ PAUSE_S = 0.04
 """After 10 ms of a flood. A heartbeat takes many loop iterations, so most of them must be short."""
 LINGER_S = 2.0
 """How long a refused body may keep arriving. Closing sooner could reset the connection before the refusal is read."""
+LAST_REQUEST_S = 1.0
+"""How long a closing port waits for one more request on each open connection. It may already be on its way."""
+CLOSE_POLL_S = 0.01
 
 OnRefusal = Callable[[str, str, str, str], None]
 """Receives the caller, action, reason and remote address, like `audit.refused`."""
@@ -84,6 +88,7 @@ class HttpListener:
         self._tls = tls
         self._budget = LoopBudget(PAUSE_S)
         self._runner: web.AppRunner | None = None
+        self._is_closing = False
         self._sockets: list[socket.socket] = []
         self._acceptors = BackgroundTasks()
         self._openings = BackgroundTasks()
@@ -115,22 +120,39 @@ class HttpListener:
             shutdown_timeout=self._stop_timeout_s,
         )
         await self._runner.setup()
+        self._is_closing = False
         for each in self._sockets:
             self._acceptors.spawn(accept_forever(each, self._accept, self._limits.accepts_per_s))
         return join_address(host, self._sockets[0].getsockname()[1])
 
     async def close(self) -> None:
         """Stop listening, give open requests `stop_timeout_s` to finish, and close all connections. Idempotent."""
+        self._is_closing = True
         self._acceptors.cancel()
         await self._acceptors.wait()
         for each in self._sockets:
-            each.close()
+            with each, suppress(OSError):  # Closing would reset the connections that the kernel has accepted.
+                for _ in range(BACKLOG if self._runner else 0):
+                    accepted, remote = each.accept()
+                    self._accept(accepted, f"{remote[0]}:{remote[1]}")
         if runner := self._runner:
             self._runner = None
+            await self._finish_reading()
             await runner.cleanup()
         for connection in list(self._connections.values()):
             connection.abort()
         await self._openings.wait()
+
+    async def _finish_reading(self) -> None:
+        """Wait for the requests that are still arriving, because aiohttp ignores all input once it shuts down."""
+        loop, connections = asyncio.get_running_loop(), self._connections.values()
+        started_s = loop.time()
+        while (waited_s := loop.time() - started_s) < self._stop_timeout_s:
+            if not any(each.awaits_body or (each.awaits_request and waited_s < LAST_REQUEST_S) for each in connections):
+                return
+            await asyncio.sleep(CLOSE_POLL_S)
+        for connection in [each for each in connections if each.awaits_body]:
+            connection.abort()
 
     # Connections
 
@@ -224,7 +246,7 @@ class HttpListener:
 
     async def _announce_close(self, request: web.Request, response: web.StreamResponse) -> None:
         connection = self._connections.get(request.protocol)
-        if connection is None or not connection.is_reusable:
+        if connection is None or self._is_closing or not connection.is_reusable:
             response.force_close()
             response.headers["Connection"] = "close"
 

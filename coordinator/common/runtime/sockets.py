@@ -12,6 +12,7 @@ import logging
 import os
 import socket
 from collections.abc import Callable
+from typing import Any
 
 ACCEPT_INTERVAL_S = 0.01
 ACCEPT_RETRY_S = 1.0
@@ -58,7 +59,7 @@ async def accept_forever(
         accepted = 0
         try:
             while accepted < batch_size:
-                connection, remote = listener.accept() if accepted else await loop.sock_accept(listener)
+                connection, remote = listener.accept() if accepted else await _accept(listener)
                 accepted += 1
                 on_accept(connection, f"{remote[0]}:{remote[1]}")
         except (BlockingIOError, ConnectionError):
@@ -71,6 +72,21 @@ async def accept_forever(
         late_at_s = loop.time() + ACCEPT_INTERVAL_S + LATE_S
         await asyncio.sleep(accepted / accepts_per_s if batch_size == batch_size_max else ACCEPT_INTERVAL_S)
         batch_size = max(1, batch_size // 4) if loop.time() > late_at_s else min(batch_size + 1, batch_size_max)
+
+
+async def _accept(listener: socket.socket) -> tuple[socket.socket, Any]:
+    """Accept a connection. Unlike `sock_accept`, this drops none that arrives just before a cancellation."""
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    if os.name == "nt":  # Its event loop cannot report readiness.
+        return await loop.sock_accept(listener)
+    with contextlib.suppress(BlockingIOError):
+        return listener.accept()
+    loop.add_reader(listener, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(listener)
+    return listener.accept()
 
 
 def disconnect(connection: socket.socket) -> None:

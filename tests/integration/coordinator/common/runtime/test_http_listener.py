@@ -6,6 +6,8 @@ import asyncio
 import gzip
 import os
 import random
+import select
+import socket
 import ssl
 import time
 from collections.abc import AsyncIterator
@@ -41,13 +43,15 @@ class Port(AsyncExitStack):
     address = ""
     waiting = 0
 
-    async def start(self, tls: ssl.SSLContext | None = None) -> None:
+    async def start(self, tls: ssl.SSLContext | None = None, stop_timeout_s: float = 0.01) -> None:
         self.refusals: list[str] = []
         application = web.Application(client_max_size=BODY_BYTES_MAX)
         application.router.add_post("/{action}", self._handle)
-        listener = HttpListener(application, PUBLIC_PORT, lambda *each: self.refusals.append(each[2]), 0.01, tls)
-        self.address = await listener.start("127.0.0.1:0")
-        self.push_async_callback(listener.close)
+        self.listener = HttpListener(
+            application, PUBLIC_PORT, lambda *each: self.refusals.append(each[2]), stop_timeout_s, tls
+        )
+        self.address = await self.listener.start("127.0.0.1:0")
+        self.push_async_callback(self.listener.close)
 
     async def send(self, data: bytes = b"") -> Stream:
         reader, writer = await asyncio.open_connection(*split_address(self.address))
@@ -195,3 +199,42 @@ async def test_fuzzed_requests_are_cheap(port: Port, caplog: pytest.LogCaptureFi
         assert time.thread_time() - started_s < 1, data[:200]
     assert b" 200 " in await port.ask(request(caller="ann"))
     assert not caplog.records
+
+
+@pytest.mark.parametrize("sent_bytes", [0, 10, -1], ids=["idle", "in the head", "in the body"])
+async def test_a_closing_port_answers_a_request_that_is_arriving(
+    port: Port, monkeypatch: pytest.MonkeyPatch, sent_bytes: int
+) -> None:
+    """The response also tells the client not to send another."""
+    monkeypatch.setattr(http_listener, "LAST_REQUEST_S", 0 if sent_bytes < 0 else WAIT_S)
+    await port.start(stop_timeout_s=WAIT_S)
+    data = request(caller="ann", body=b"abc")
+    reader, writer = stream = await port.send(data + data[:sent_bytes])
+    await reader.readuntil(b"bytes.")
+    closing = asyncio.create_task(port.listener.close())
+    await eventually("the port is closed", lambda: port.listener._sockets[0].fileno() < 0)
+    writer.write(data[sent_bytes:])
+    response = await closed(stream)
+    await closing
+    assert response.endswith(b"3 bytes.")
+    assert b"Connection: close" in response
+
+
+@pytest.mark.skipif(os.name == "nt", reason="cancelling an accept can drop its connection")
+@pytest.mark.parametrize("iterations", range(5))
+async def test_a_closing_port_answers_a_connection_that_it_is_accepting(
+    port: Port, monkeypatch: pytest.MonkeyPatch, iterations: int
+) -> None:
+    """The client has sent its request, so it could not safely try another server."""
+    monkeypatch.setattr(http_listener, "LAST_REQUEST_S", WAIT_S)
+    await port.start(stop_timeout_s=WAIT_S)
+    await asyncio.sleep(0)
+    with socket.socket() as client:
+        client.setblocking(False)
+        client.connect_ex(split_address(port.address))
+        select.select(port.listener._sockets, [], [], WAIT_S)  # Without letting the event loop run.
+        client.send(request())
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await port.listener.close()
+        assert b" 200 " in await asyncio.get_running_loop().sock_recv(client, 100)
