@@ -365,7 +365,7 @@ class WorkerAgent:
         self._keys = KeyCache(masters, self._directory, lambda: self._session.cluster_id)
         grants = Grants(self._keys.current, self._cluster_clock, self._config.tasks.lease_s)
         self._state = StateService(self._shards, state, node.id, credentials, partial(check_access, grants))
-        self._upkeep = Upkeep(lambda: self._shards.shards, self._state.core, state)
+        self._upkeep = Upkeep(self._shards, self._state.core, state)
         self._launcher = self._make_launcher()
         launches = LaunchService(self._launcher, self._settings.id)
         journals = Journals(self._cluster.state.send, self._cluster_clock)
@@ -429,7 +429,7 @@ class WorkerAgent:
             discovery=discovery,
             clock=self._cluster_clock,
             assignment_path=self._assignment_path,
-            metrics=lambda: heartbeat_metrics(self._status()),
+            metrics=self._on_heartbeat,
             reporter=self._reporter,
             digests=masters.digests,
             credentials=credentials,
@@ -498,9 +498,9 @@ class WorkerAgent:
             await next_tick(max(self._heartbeat_s, SAMPLE_INTERVAL_S))
 
     async def _refresh_registration(self, discovery: Discovery) -> None:
-        """Keep the shard and job counts in the discovery registration up to date."""
+        """Keep the shard and job counts in Consul up to date."""
         registered = self._registration()
-        while True:
+        while discovery.consul_state is not None:
             await next_tick(REGISTRATION_INTERVAL_S)
             current = self._registration()
             if current != registered:
@@ -532,6 +532,12 @@ class WorkerAgent:
         if abs(skew_ms := self._cluster_clock.skew_ms) > 1000 * self._config.raft.clock_offset_warn_s:
             metrics.clock_skew_ms = skew_ms
         return metrics
+
+    def _on_heartbeat(self) -> session_pb2.NodeMetrics:
+        status = self._status()
+        if self._probes is not None:
+            self._probes.publish(status.verdict)
+        return heartbeat_metrics(status)
 
     async def _drain_tasks(self) -> None:
         if self._executor is not None:

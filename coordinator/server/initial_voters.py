@@ -21,14 +21,16 @@ _log = logging.getLogger(__name__)
 
 
 async def admit_initial_voters(master: MasterContext) -> None:
-    """Keep admitting initial members that are still learners. The caller cancels this when leadership ends."""
+    """Admit initial members until none can still be a learner. The caller cancels this when leadership ends."""
     raft = master.raft
-    while True:
-        for other in master.config.masters:
-            progress = raft.peer_progress(other.id) if other.id != master.self_id else None
-            if progress is None or not (progress.is_initial_member and progress.is_learner and progress.matched_index):
+    pending = [other for other in master.config.masters if other.id != master.self_id]
+    while pending:
+        for other in list(pending):
+            if (progress := raft.peer_progress(other.id)) is None or not progress.matched_index:
                 continue
-            if other.id not in raft.state.masters:
+            if not (progress.is_initial_member and progress.is_learner):
+                pending.remove(other)
+            elif other.id not in raft.state.masters:
                 _log.info("%s was present at bootstrap but is still a learner: admitting it", other.id)
                 admit = command_pb2.AdmitMaster(master_id=other.id, disk_id=progress.disk_id)
                 try:

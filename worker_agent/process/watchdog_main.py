@@ -46,7 +46,7 @@ HAS_PROC = sys.platform == "linux"
 RUN_ID_VARIABLE = "LAUNCH_RUN_ID"
 """Marks every process of a run. Defined here because finder.py imports psutil."""
 LISTEN_S = 1.0
-"""Longest single wait. Timers stop while the machine is suspended, but leases keep expiring."""
+"""Longest single wait for a lease. Timers stop while the machine is suspended, but leases keep expiring."""
 POLL_S = 0.1
 """Polling interval while waiting for processes to exit."""
 READ_BYTES = 1 << 16
@@ -97,7 +97,7 @@ def listen(descriptor: int, grace_s: float) -> AgentState:
     while True:
         hung_in_s = agent_state.hung_in_s(now_s(), late_s)
         # Read pending input first: it may contain a renewal that was sent in time.
-        if not wait_readable(descriptor, max(0.0, min(hung_in_s, LISTEN_S))):
+        if not wait_readable(descriptor, None if hung_in_s == float("inf") else max(0.0, min(hung_in_s, LISTEN_S))):
             if hung_in_s <= 0.0:
                 log_stopped("is unresponsive", stop_runs(agent_state.runs, grace_s))
                 agent_state.mark_stopped()
@@ -110,7 +110,7 @@ def listen(descriptor: int, grace_s: float) -> AgentState:
             agent_state.apply(line)
 
 
-def wait_readable(descriptor: int, timeout_s: float) -> bool:
+def wait_readable(descriptor: int, timeout_s: float | None) -> bool:
     """Return whether the pipe has data or is closed. Wait at most `timeout_s` if not."""
     if sys.platform == "win32":  # `select` supports only sockets.
         try:
@@ -118,7 +118,7 @@ def wait_readable(descriptor: int, timeout_s: float) -> bool:
                 return True
         except win32pipe.error:
             return True
-        time.sleep(min(timeout_s, POLL_S))
+        time.sleep(POLL_S if timeout_s is None else min(timeout_s, POLL_S))
         return False
     return bool(select.select([descriptor], [], [], timeout_s)[0])
 

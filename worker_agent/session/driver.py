@@ -20,6 +20,7 @@ from coordinator.common.rpc.digests import SHARD_MAP, LeaderDigests
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.files import write_durably
 from coordinator.common.runtime.threads import in_thread
+from coordinator.common.runtime.ticks import SLACK_S
 from coordinator.common.tls.credentials import Credentials
 from worker_agent.replication.interface import ShardView
 from worker_agent.session import interface
@@ -254,7 +255,7 @@ class SessionDriver:
             self._timer = None
         if step.next_wake is not None:
             delay_s = max(0.0, step.next_wake - self._clock.monotonic())
-            self._timer = self._loop.call_later(delay_s, self._advance)
+            self._timer = self._loop.call_later(delay_s and delay_s + SLACK_S, self._advance)
 
     def _perform(self, action: interface.Action) -> None:
         match action:

@@ -174,10 +174,10 @@ class Shards:
                 shard.assign(view)
         self._by_range = sorted(self._shards.values(), key=lambda shard: shard.view.lo)
         self._lows = [shard.view.lo for shard in self._by_range]
-        if self._shards and self._renewing is None:  # A stateless worker never needs this frequent timer.
-            self._renewing = self._tasks.spawn(self._renew_leases(), "renew leases")
         if self._sweeping is None:
             self._sweeping = self._tasks.spawn(self._sweep(), "sweep old stores")
+        if self._shards and self._renewing is None:  # A stateless worker never needs these timers.
+            self._renewing = self._tasks.spawn(self._renew_leases(), "renew leases")
             if self._settings.scrub_interval_s:
                 scrub = Scrub(
                     lambda: [shard.integrity for shard in self.shards],

@@ -79,6 +79,7 @@ class StateCore:
         collector sets this."""
         self.on_task_write: Callable[[int, int], None] = lambda shard_id, size_bytes: None
         """Called for each write that an attempt submits."""
+        self.upkeep_due = asyncio.Event()
         self.marked_users: set[str] = set()
         """The users who may be near a limit or have log rows to sweep. `Upkeep` takes them from here."""
         self._refusals = Refusals()
@@ -461,6 +462,7 @@ class StateCore:
             del self._submitted[write]
             if write.needs_upkeep:
                 self.marked_users.add(write.user)
+                self.upkeep_due.set()
             if write.frees_space:
                 self._refusals.clear(write.user)
             _retrieve_exception(future)

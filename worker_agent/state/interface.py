@@ -6,7 +6,7 @@ Use them only on the event loop. A shard's properties can change at any `await`,
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -134,6 +134,11 @@ class HostedShard(Protocol):
 
 class ShardHost(Protocol):
     """The shards of this worker."""
+
+    @property
+    def shards(self) -> Sequence[HostedShard]:
+        """The shards that are assigned to this worker."""
+        ...
 
     def locate(self, key_hash: int) -> HostedShard | Elsewhere:
         """Find the shard whose range contains the hash in the current assignment."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from coordinator.api.v1.session_pb2 import ShardStatsReport
@@ -19,7 +18,7 @@ from coordinator.common.model.errors import CoordinatorError, NotPrimary
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.runtime.ticks import next_tick
 from worker_agent.state.core import StateCore
-from worker_agent.state.interface import HostedShard
+from worker_agent.state.interface import HostedShard, ShardHost
 from worker_agent.state.limits import NEAR_SHARE, state_size, used_share
 from worker_agent.state.logs import read_totals
 from worker_agent.state.operations import request_deadline_s
@@ -37,25 +36,38 @@ _log = logging.getLogger(__name__)
 class Upkeep:
     """The background work on the users of one worker's primary shards."""
 
-    def __init__(self, shards: Callable[[], Iterable[HostedShard]], core: StateCore, settings: StateSettings) -> None:
-        self._shards = shards
+    def __init__(self, host: ShardHost, core: StateCore, settings: StateSettings) -> None:
+        self._host = host
         self._core = core
         self._settings = settings
         self._near: dict[tuple[int, int], dict[str, float]] = {}
         """The used share of each user near a limit, by the id and epoch of the shards that have been examined."""
 
     async def run(self) -> None:
-        """Make passes until cancelled."""
+        """Make passes while there is work, until cancelled."""
+        due = self._core.upkeep_due
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._follow_shards())
+            while await due.wait():
+                await next_tick(INTERVAL_S)
+                try:
+                    await self.make_pass()
+                except Exception:
+                    _log.exception("internal error while sweeping logs")
+                if not self._core.marked_users and self._near.keys() == self._primaries().keys():
+                    due.clear()
+
+    async def _follow_shards(self) -> None:
         while True:
-            await next_tick(INTERVAL_S)
-            try:
-                await self.make_pass()
-            except Exception:
-                _log.exception("internal error while sweeping logs")
+            self._core.upkeep_due.set()
+            await self._host.changed()
+
+    def _primaries(self) -> dict[tuple[int, int], HostedShard]:
+        return {(each.shard_id, each.epoch): each for each in self._host.shards if each.is_primary}
 
     async def make_pass(self) -> None:
         """Examine new shards and marked users. What fails is left for the next pass."""
-        shards = {(each.shard_id, each.epoch): each for each in self._shards() if each.is_primary}
+        shards = self._primaries()
         self._near = {term: users for term, users in self._near.items() if term in shards}
         for term, shard in shards.items():
             if term not in self._near:

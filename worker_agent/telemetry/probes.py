@@ -11,7 +11,6 @@ import aiohttp
 
 from coordinator.common.config.addresses import split_address
 from coordinator.common.discovery.interface import LayerCheck
-from coordinator.common.runtime.ticks import next_tick
 from coordinator.features.tasks.balancing.health import Check, Verdict, layers
 from coordinator.features.tasks.balancing.settings import HealthSettings
 
@@ -44,6 +43,7 @@ class HealthProbes:
         self._errors: Mapping[str, str] = {}
         self._published: Verdict | None = None
         self._has_started = asyncio.Event()
+        self._was_published = asyncio.Event()
         application.set_health("starting", "not checked yet")
 
     @property
@@ -65,8 +65,8 @@ class HealthProbes:
             *(LayerCheck(layer.name, f"/health/{layer.name}") for layer in deep),
         )
 
-    async def run(self, grpc_address: str, http_address: str, publish_interval_s: float) -> None:
-        """Probe until cancelled. Changes that no probe reports, such as a lost session, are published periodically."""
+    async def run(self, grpc_address: str, http_address: str, heartbeat_s: float) -> None:
+        """Probe until cancelled. Heartbeats `publish` the changes that no probe reports; this does if they stop."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._repeat("tcp", lambda: _probe_tcp(grpc_address)))
             group.create_task(self._repeat("http", lambda: _probe_http(http_address)))
@@ -74,8 +74,12 @@ class HealthProbes:
             await self._has_started.wait()  # Dependency checks may use what the startup hooks create.
             group.create_task(self._repeat("dependencies", self._probe_dependencies))
             while True:
-                await next_tick(publish_interval_s)
-                self._publish()
+                self._was_published.clear()
+                try:
+                    async with asyncio.timeout(1.5 * heartbeat_s):
+                        await self._was_published.wait()
+                except TimeoutError:
+                    self.publish(self._verdict())
 
     async def _repeat(self, name: str, probe: Callable[[], Awaitable[str]]) -> None:
         check, loop = self._checks[name], asyncio.get_running_loop()
@@ -90,7 +94,7 @@ class HealthProbes:
                 if check.has_passed and not check.failures:
                     _log.warning("%s health check failed: %s", name, error)
                 check.record(f"probe failed ({type(error).__name__})")
-            self._publish()
+            self.publish(self._verdict())
             await asyncio.sleep(started_s + check.interval_s - loop.time())
 
     async def _probe_application(self) -> str:
@@ -113,8 +117,9 @@ class HealthProbes:
         self._errors = errors
         return f"{', '.join(failed)} failed" if failed else ""
 
-    def _publish(self) -> None:
-        verdict = self._verdict()
+    def publish(self, verdict: Verdict) -> None:
+        """Pass the worker's current verdict to the application if it has changed."""
+        self._was_published.set()
         if verdict == self._published:
             return
         reason = "; ".join(verdict.reasons)

@@ -53,6 +53,8 @@ class TableCache(ABC):
         self._polling: asyncio.Task[None] | None = None
         self._fetch_wanted = asyncio.Event()
         self._next_fetch_done = asyncio.Event()
+        self.updated = asyncio.Event()
+        """Set and replaced after each successful fetch."""
 
     @abstractmethod
     async def _update(self) -> None:
@@ -116,6 +118,8 @@ class TableCache(ABC):
             self._problem = str(error)
             raise
         self._problem = None
+        self.updated.set()
+        self.updated = asyncio.Event()
 
 
 async def read_or_stale(

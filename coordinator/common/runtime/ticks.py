@@ -7,10 +7,16 @@ cold. Loops that wait with `next_tick` share their wake-ups whenever one interva
 from __future__ import annotations
 
 import asyncio
+import math
 from weakref import WeakKeyDictionary
 
 EARLY_SHARE = 0.1
 """A timer can fire slightly early. A tick that is closer than this share of the interval is therefore skipped."""
+SLACK_S = 0.002
+"""uvloop counts whole milliseconds. A timer for a deadline on another clock needs this much more to fire only once."""
+IDLE_AFTER_S = 5.0
+IDLE_INTERVAL_S = 10.0
+"""The default interval of metrics."""
 
 _origins_s: WeakKeyDictionary[asyncio.AbstractEventLoop, float] = WeakKeyDictionary()
 """Each event loop counts from its first use, so that the processes of one machine do not all wake together."""
@@ -27,3 +33,27 @@ def until_tick_s(interval_s: float) -> float:
 async def next_tick(interval_s: float) -> None:
     """Sleep for `until_tick_s(interval_s)`."""
     await asyncio.sleep(until_tick_s(interval_s))
+
+
+class Activity:
+    """Paces the checks that must be frequent only while there is work."""
+
+    def __init__(self) -> None:
+        self._idle_at_s = -math.inf
+        self._noted = asyncio.Event()
+
+    def note(self) -> None:
+        """Count the next `IDLE_AFTER_S` as busy."""
+        self._idle_at_s = asyncio.get_running_loop().time() + IDLE_AFTER_S
+        self._noted.set()
+
+    async def next_tick(self, interval_s: float) -> None:
+        """Sleep until the next tick of `interval_s`, or of `IDLE_INTERVAL_S` for as long as there is no work."""
+        if asyncio.get_running_loop().time() >= self._idle_at_s:
+            self._noted.clear()
+            try:
+                async with asyncio.timeout(until_tick_s(IDLE_INTERVAL_S)):
+                    await self._noted.wait()
+            except TimeoutError:
+                return
+        await next_tick(interval_s)

@@ -30,6 +30,7 @@ from coordinator.api.v1.metrics_pb2_grpc import MetricsServiceStub
 from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.common.model.errors import CoordinatorError, NoLeader, Overloaded
 from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.common.runtime.ticks import next_tick
 from coordinator.core.machine.restarts import count_under_replicated, restart_explains_missing_replicas
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
@@ -156,7 +157,7 @@ class Monitor:
         try:
             while True:
                 self.refresh(await self._master.read(CONSISTENCY_STALE, None))
-                await asyncio.sleep(min(REFRESH_S, self._interval_ms / 1000))
+                await next_tick(min(REFRESH_S, self._interval_ms / 1000))
         finally:
             self._aggregator = Aggregator(self._master.config)
             self.snapshot, self._bucket = {}, []

@@ -52,6 +52,14 @@ class CatalogCache(TableCache):
         await asyncio.shield(self.start_fetch())
         return self.current
 
+    async def wait_for_change(self, known: catalog_pb2.Catalog) -> None:
+        """Return once `current` is no longer `known`. Fetches whenever that is due, and waits through outages."""
+        while self.current is known:
+            updated = self.updated
+            await self._digests.wait_for_poll(self._name, self._digest, self._interval_s, updated)
+            if not updated.is_set():
+                await asyncio.wait([self.start_fetch()])
+
     def start_fetch(self) -> asyncio.Task[None]:
         check_not_forked()
         return super().start_fetch()

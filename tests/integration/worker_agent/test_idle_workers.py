@@ -1,9 +1,13 @@
-"""What idle workers cost the masters."""
+"""What an idle cluster costs."""
 
+import os
 import re
+import shutil
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
@@ -19,12 +23,40 @@ from tests.support.waiting import WAIT_S, wait_until
 POLLS = "GetAccessPolicy|GetCatalog|GetQuotaPolicy|SyncTokens"
 QUIET_S = 2.5
 """Longer than the interval of each poll."""
+WINDOW_S = 6.0
+WORKER_TIMERS = {
+    "SessionDriver._set_timer",
+    "Shards._renew_leases",
+    "DispatcherStream._keep_lease",
+    "InstanceQuotas.keep_renewing",
+    "HealthProbes._repeat",
+    "WorkerAgent._sample_metrics",
+    "WorkerAgent._report_shard_stats",
+    "StallMonitor._tick",
+}
+MASTER_TIMERS = {
+    "RaftNode._set_timer",
+    "LeaderDriver._run_step",
+    "Monitor.lead",
+    "Histograms.lead",
+    "Histograms.watch",
+    "Histograms.write",
+    "TableCache._poll",
+    "LeaderDigests.wait_for_poll.<locals>.reschedule",
+    "StallMonitor._tick",
+}
+"""The timers that may fire more than twice in a window. worker_agent/README.md gives the reasons."""
 
 
 @pytest.fixture(scope="module")
 def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with gateway_cluster(tmp_path_factory.mktemp("idle"), {}, {"stateless": True}) as cluster:
-        yield cluster
+    site = tmp_path_factory.mktemp("site")
+    if sys.platform != "win32":
+        shutil.copy(Path(__file__).parents[2] / "support" / "timer_log.py", site / "sitecustomize.py")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(site), prepend=os.pathsep)
+        with gateway_cluster(tmp_path_factory.mktemp("idle"), {}, {"stateless": True}) as cluster:
+            yield cluster
 
 
 @pytest.fixture
@@ -73,6 +105,30 @@ def test_idle_workers_stop_polling_and_still_learn_of_changes(cluster: LocalClus
     wait_until_polls_stop(cluster)
     tokens.revoke("website")
     wait_until(lambda: not any(is_accepted(cluster, name, token) for name in cluster.worker_ids), "refusal")
+
+
+@pytest.mark.full
+@pytest.mark.skipif(sys.platform == "win32", reason="needs uvloop")
+def test_idle_processes_have_only_the_known_frequent_timers(cluster: LocalCluster) -> None:
+    """A poll fires in every window, unlike a timeout on a slow machine. A worker's log includes its handlers'."""
+
+    def count() -> Counter[tuple[str, str]]:
+        logs = {name: cluster.process(name).log.read_text() for name in (*cluster.master_ids, *cluster.worker_ids)}
+        return Counter((name, timer) for name, log in logs.items() for timer in re.findall(r"timer fired: (\S+)", log))
+
+    polls: set[tuple[str, str]] | None = None
+    for _ in range(int(WAIT_S / WINDOW_S)):
+        before = count()
+        time.sleep(WINDOW_S)
+        frequent = {
+            (name, timer)
+            for (name, timer), fired in (count() - before).items()
+            if fired > 2 and timer not in (MASTER_TIMERS if name in cluster.master_ids else WORKER_TIMERS)
+        }
+        if not (polls := frequent if polls is None else polls & frequent):
+            break
+    assert not polls
+    assert count()["w1", "SessionDriver._set_timer"], "timers are being logged"
 
 
 @pytest.mark.full

@@ -192,6 +192,8 @@ class Dispatchers:
 
     async def _follow_catalog(self) -> None:
         while True:
+            while not self._shards.shards:
+                await self._shards.changed()
             await next_tick(CHECK_INTERVAL_S)
             with suppress(CoordinatorError):
                 await self.router.catalog.get()

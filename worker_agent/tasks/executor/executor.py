@@ -23,7 +23,6 @@ from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.backoff import Backoff
-from coordinator.common.runtime.ticks import next_tick
 from coordinator.common.tls.terms import allows_pool
 from coordinator.features.tasks import model
 from coordinator.features.tasks.ownership import own_part
@@ -42,7 +41,6 @@ from worker_agent.tasks.executor.supervisor import WEBHOOKS, Supervisor
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.telemetry.recorded import RecordedMetrics
 
-POLL_S = 1.0
 CACHE_MEMORY_FACTOR = 4
 ACK_TIMEOUT_S = 1.0
 """How long shutdown waits for the dispatchers to take back interrupted tasks."""
@@ -124,6 +122,7 @@ class Executor:
         """Return the process that serves webhooks. Raises ConfigError."""
         process = await self._supervisor.pick(WEBHOOKS)
         process.has_worked = True
+        process.activity.note()
         return process
 
     def start(self, incarnation: str, grpc_address: str, gateway_address: str = "", gateway_tls: bool = False) -> None:
@@ -133,7 +132,7 @@ class Executor:
         instance.gateway_address, instance.gateway_tls = gateway_address, gateway_tls
         self._background = [
             asyncio.create_task(self._follow_catalog()),
-            asyncio.create_task(self._clean_up()),
+            asyncio.create_task(self._follow_limits()),
             asyncio.create_task(self._quotas.keep_renewing()),
         ]
 
@@ -218,14 +217,15 @@ class Executor:
         await self._register()
         self._attach()
         while True:
-            instance = (await self._catalog.get()).instances.get(self._settings.id)
+            catalog = self._catalog.current
+            instance = catalog.instances.get(self._settings.id)
             # The masters removed this worker while it was away, or another pool has completed one of its pipelines.
             if instance is None or self._has_new_pipeline():
                 await self._register()
             elif instance != self._instance:
                 self._adopt(instance)
                 self._send_status()
-            await next_tick(POLL_S)
+            await self._catalog.wait_for_change(catalog)
 
     def _has_new_pipeline(self) -> bool:
         sent = len(self._registered.pipelines)
@@ -318,8 +318,7 @@ class Executor:
             if stream.pool == source.pool and stream is not source:
                 stream.pause_pool(delay_s)
 
-    async def _clean_up(self) -> None:
+    async def _follow_limits(self) -> None:
         while True:
-            await next_tick(POLL_S)
-            self._supervisor.trim()
             self._supervisor.confine(self._quotas.limits.get("cpu_cores"), self._quotas.limits.get("memory_gb"))
+            await self._cluster.quotas.policy_cache.updated.wait()

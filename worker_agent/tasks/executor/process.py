@@ -25,7 +25,7 @@ from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, InvalidRequest, TaskCancelled
 from coordinator.common.runtime.files import remove_tree
 from coordinator.common.runtime.threads import in_thread
-from coordinator.common.runtime.ticks import next_tick
+from coordinator.common.runtime.ticks import Activity
 from worker_agent.process.child import RunProcess, describe_exit
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.confinement.private import create_directory
@@ -56,10 +56,7 @@ CANCEL_GRACE_S = 2.0
 """How long a cancelled handler may take to stop."""
 BLOCKED_S_MAX = 10.0
 MONITOR_INTERVAL_S = 0.5
-IDLE_MONITOR_INTERVAL_S = 1.0
 METRICS_INTERVAL_S = 1.0
-IDLE_METRICS_TICKS = 5
-"""Without attempts, only the app's background work records metrics, so they are collected this much less often."""
 EXIT_GRACE_S = 1.0
 """Time for `atexit` functions, such as a trace exporter's flush."""
 RETIRE_MEMORY_SHARE = 0.75
@@ -135,8 +132,6 @@ class HandlerProcess:
         self._limits: tuple[float | None, float | None] = (None, None)
         self._is_started = False
         self._log_reader = LogReader()
-        self._has_new_metrics = False
-        """Whether an attempt has run since the metrics were last collected."""
         self._log_ends: dict[int, asyncio.Future[None]] = {}
         self._output = ""
         """The tail of what it wrote outside any attempt, such as the stack trace of a crash."""
@@ -145,6 +140,7 @@ class HandlerProcess:
         self.retired = asyncio.Event()
         self.has_worked = False
         """Whether it has been given any attempt or webhook."""
+        self.activity = Activity()
         self.serves_webhooks = False
         self.exit_reason = ""
         self.ended = asyncio.create_task(self._live())
@@ -163,10 +159,10 @@ class HandlerProcess:
         return await self._set_up(ListWebhooks())
 
     async def start(self) -> None:
-        """Wait for the import and run the startup hooks. Raises ConfigError."""
-        await self.load()
+        """Run the loaded app's startup hooks. Raises ConfigError."""
         await self._set_up(Start())
         self._is_started = True
+        self.activity.note()
         self._background.append(asyncio.create_task(self._monitor()))
         self._background.append(asyncio.create_task(self._poll_metrics()))
 
@@ -202,7 +198,7 @@ class HandlerProcess:
         number, output_start = next(self._numbers), self._output_chars
         reply = self.call(Run(number, invocation))
         self.attempts[number], self._log_ends[number] = attempt, self._loop.create_future()
-        self._has_new_metrics = True
+        self.activity.note()
         self.has_worked = True
         try:
             await asyncio.wait([reply])
@@ -367,11 +363,9 @@ class HandlerProcess:
     async def _poll_metrics(self) -> None:
         try:
             with contextlib.suppress(ChannelClosed):
-                for tick in itertools.count():
-                    await next_tick(METRICS_INTERVAL_S)
-                    if self._has_new_metrics or tick % IDLE_METRICS_TICKS == 0:
-                        self._has_new_metrics = bool(self.attempts)
-                        await self._collect_metrics()
+                while True:
+                    await self.activity.next_tick(METRICS_INTERVAL_S)
+                    await self._collect_metrics()
         finally:
             self._recorded.set_gauges(self, [])
 
@@ -405,4 +399,6 @@ class HandlerProcess:
                     ping, blocked_s = self.call(Ping()) if self.attempts or self.serves_webhooks else None, 0.0
                 elif (blocked_s := blocked_s + MONITOR_INTERVAL_S) >= BLOCKED_S_MAX:
                     self.retire(f"its event loop has been blocked for {blocked_s:g} s")
-                await next_tick(MONITOR_INTERVAL_S if self.attempts else IDLE_MONITOR_INTERVAL_S)
+                if self.attempts or blocked_s:
+                    self.activity.note()
+                await self.activity.next_tick(MONITOR_INTERVAL_S)

@@ -66,6 +66,7 @@ class DispatcherStream:
         self._lease_s = lease_s
         self._lease_until_s = -math.inf
         self._heard_at_s = -math.inf
+        self._next_frame: asyncio.Future[None] | None = None
         self._written_s = self._echoed_s = -math.inf
         """The last heartbeat that was sent, and the last that was answered."""
         self._backoff = Backoff(0.05, 0.5, random.Random(), jitter=0.5)
@@ -124,7 +125,8 @@ class DispatcherStream:
         """Send the status, and wait for the dispatcher's answer, which follows all assignments made before it."""
         sent_s = self._clock.monotonic()
         while self._echoed_s <= sent_s:
-            if self.detached_since_s is not None and self._clock.monotonic() > self.detached_since_s + HANDOFF_S:
+            is_away = self.detached_since_s is not None and self._clock.monotonic() > self.detached_since_s + HANDOFF_S
+            if is_away and self._outbox is None:  # The answer to a hello can have assignments too.
                 return
             if self._written_s <= sent_s:
                 self.send_status()
@@ -189,16 +191,23 @@ class DispatcherStream:
 
         moved = asyncio.create_task(self._services.router.until_moved(self._hello.partition, link.address, pause))
         try:
-            silent_s = 0.0
+            silent_s, is_waiting = 0.0, True
             while True:
-                wait_s = until_tick_s(self._silence_check_s)
-                if (await asyncio.wait([reader, moved], timeout=wait_s, return_when=asyncio.FIRST_COMPLETED))[0]:
+                ends: list[asyncio.Future[None]] = [reader, moved]
+                if is_waiting:
+                    wait_s = until_tick_s(self._silence_check_s)
+                else:  # The answer to the next heartbeat normally ends this wait, so the timer does not fire.
+                    wait_s = self._heartbeat_s + min(self._heartbeat_s, WATCH_S) - silent_s
+                    self._next_frame = asyncio.get_running_loop().create_future()
+                    ends.append(self._next_frame)
+                await asyncio.wait(ends, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+                if reader.done() or moved.done():
                     break
                 # Time that this process spent waiting for a CPU does not count, because frames may be waiting too.
                 silent_s = min(silent_s + wait_s, self._clock.monotonic() - self._heard_at_s)
                 if silent_s > max(2 * self._heartbeat_s, SILENCE_S_MIN):
                     raise TimedOut(f"{link.address} sent nothing for {silent_s:.1f} s")
-                is_waiting = self.held or self.detached_since_s is not None or silent_s > self._heartbeat_s
+                is_waiting = bool(self.held) or self.detached_since_s is not None or silent_s > self._heartbeat_s
                 (is_urgent.set if is_waiting else is_urgent.clear)()
             (reader if reader.done() else moved).result()
             raise NotPrimary(f"{link.address} no longer hosts the partition")
@@ -252,6 +261,9 @@ class DispatcherStream:
 
     def _apply(self, frame: dispatch_pb2.DispatcherFrame) -> None:
         self._heard_at_s = self._clock.monotonic()
+        if self._next_frame is not None:
+            self._next_frame.set_result(None)
+            self._next_frame = None
         if frame.lease_s:
             self._lease_s, self.detached_since_s = frame.lease_s, None
             self._backoff.reset()

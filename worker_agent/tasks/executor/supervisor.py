@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Mapping
 from weakref import WeakValueDictionary
 
@@ -17,7 +18,7 @@ from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, TimedOut
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.threads import in_thread
-from coordinator.common.runtime.ticks import next_tick
+from coordinator.common.runtime.ticks import Activity, next_tick
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.sdk.resources import SdkSettings
@@ -32,6 +33,7 @@ WEBHOOKS = "/webhooks"
 ISOLATED_MAX = 4
 """Processes that run one attempt each. Those whose attempt waits do not count, which prevents a deadlock."""
 ISOLATED_POLL_S = 0.05
+TRIM_INTERVAL_S = 1.0
 COVER_CHECK_INTERVAL_S = 1.0
 FORGET_TIMEOUT_S = 8.0
 RETIRED_MAX = 4
@@ -65,6 +67,13 @@ class Supervisor:
         self._problems: dict[str, str] = {}
         self._keepers: list[asyncio.Task[None]] = []
         self._isolated: list[HandlerProcess] = []
+        self._has_isolated = asyncio.Event()
+        self._limits: tuple[float | None, float | None] = (None, None)
+        self._activity = Activity()
+        self._covered: set[tuple[str, int]] = set()
+        self._covered_until_s = math.inf
+        """After this time, the private files must be checked before a process gets work."""
+        self._covering = asyncio.Lock()
         self.webhook_paths: list[str] = []
         self._isolating = asyncio.Lock()
         self._isolating_users: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -72,9 +81,10 @@ class Supervisor:
     async def load(self) -> tuple[catalog_pb2.RegisterAppRequest, dict[str, tuple[int, int]]]:
         """Import the app in the first process. See `HandlerProcess.load`."""
         self._watchdog.start()
+        self._keepers.append(asyncio.create_task(self._trim_isolated()))
         if self._confinement.covered:
-            identities = await in_thread(self._confinement.identities)
-            self._keepers.append(asyncio.create_task(self._keep_covered(identities)))
+            await self._check_covers()
+            self._keepers.append(asyncio.create_task(self._keep_covered()))
         self._first = self._spawn()
         loaded = await self._first.load()
         self.webhook_paths = await self._first.list_webhooks()
@@ -126,6 +136,7 @@ class Supervisor:
 
     async def pick(self, pool: str) -> HandlerProcess:
         """Return the pool's least busy process, waiting for a replacement. Raises ConfigError if that fails."""
+        await self._prepare_for_work()
         while not (usable := self._usable(pool)):
             if problem := self._problems.get(pool if pool in self._groups else SHARED):
                 raise ConfigError([problem])
@@ -137,6 +148,7 @@ class Supervisor:
 
         Users take turns, and none gets all of these processes.
         """
+        await self._prepare_for_work()
         async with self._isolating_users.setdefault(user, asyncio.Lock()):
             while user and self._isolated_users().count(user) >= ISOLATED_MAX - 1:  # noqa: ASYNC110
                 await asyncio.sleep(ISOLATED_POLL_S)
@@ -158,6 +170,7 @@ class Supervisor:
                     break
             process = await self._start_process()
             self._isolated.append(process)
+            self._has_isolated.set()
             return process
 
     def restart(self) -> None:
@@ -166,14 +179,19 @@ class Supervisor:
             for process in self._usable(group):
                 process.retire()
 
-    def trim(self) -> None:
+    async def _trim_isolated(self) -> None:
         """Stop the isolated processes that are no longer needed."""
-        for process in self._isolated:
-            if not process.attempts and not self._isolating.locked():
-                process.retire()
+        while await self._has_isolated.wait():
+            await next_tick(TRIM_INTERVAL_S)
+            for process in self._isolated:
+                if not process.attempts and not self._isolating.locked():
+                    process.retire()
+            if all(process.retired.is_set() for process in self._isolated):
+                self._has_isolated.clear()
 
     def confine(self, cpu_cores: float | None, memory_gb: float | None) -> None:
-        """Apply the instance's limits to the current processes. See `limit_process`."""
+        """Apply the instance's limits to the current and future processes. See `limit_process`."""
+        self._limits = cpu_cores, memory_gb
         for process in self._processes:
             process.confine(cpu_cores, memory_gb)
 
@@ -194,6 +212,8 @@ class Supervisor:
         process, self._first = self._first, None
         try:
             process = process or self._spawn()
+            await process.load()
+            process.confine(*self._limits)
             await process.start()
         except BaseException as error:
             if process is not None:
@@ -208,14 +228,31 @@ class Supervisor:
         self._changed.clear()
         self._on_change()
 
-    async def _keep_covered(self, identities: set[tuple[str, int]]) -> None:
-        """Replace all processes when a private file is replaced, because their mounts do not cover the new one."""
+    async def _prepare_for_work(self) -> None:
+        self._activity.note()
+        if self._is_cover_check_due:
+            async with self._covering:
+                if self._is_cover_check_due:  # A burst of tasks shares one check.
+                    await self._check_covers()
+
+    @property
+    def _is_cover_check_due(self) -> bool:
+        return asyncio.get_running_loop().time() > self._covered_until_s
+
+    async def _keep_covered(self) -> None:
         while True:
-            await next_tick(COVER_CHECK_INTERVAL_S)
-            before, identities = identities, await in_thread(self._confinement.identities)
-            if uncovered := identities - before:
-                for process in self._processes:
-                    process.retire(f"{min(uncovered)[0]} was replaced, and must be hidden again")
+            await self._activity.next_tick(COVER_CHECK_INTERVAL_S)
+            async with self._covering:
+                await self._check_covers()
+
+    async def _check_covers(self) -> None:
+        """Replace all processes if a private file was replaced, because their mounts do not cover the new one."""
+        before, self._covered = self._covered, await in_thread(self._confinement.identities)
+        # A little over the interval, so that a busy instance's tasks do not wait for the periodic check.
+        self._covered_until_s = asyncio.get_running_loop().time() + 1.2 * COVER_CHECK_INTERVAL_S
+        if uncovered := self._covered - before:
+            for process in self._processes:
+                process.retire(f"{min(uncovered)[0]} was replaced, and must be hidden again")
 
     async def _keep_running(self, group: str) -> None:
         backoff = Backoff(0.5, 30.0)

@@ -9,7 +9,7 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Any
 
 from coordinator.api.v1.state_pb2 import ReadRequest, ScanRequest, WriteRequest
 from coordinator.common.model import Clock, key_hash
@@ -43,13 +43,6 @@ PAGE_USERS = 100
 _log = logging.getLogger(__name__)
 
 
-class Shards(ShardHost, Protocol):
-    """The shards of this worker."""
-
-    @property
-    def shards(self) -> Iterable[HostedShard]: ...
-
-
 class Timers:
     """The timers of one worker. Pass every write on a primary to `on_write`.
 
@@ -57,7 +50,7 @@ class Timers:
         secret: Returns the key of task ids. It raises CoordinatorError until that and the cluster's time are known.
     """
 
-    def __init__(self, host: Shards, journals: Journals, queues: Queues, secret: Callable[[], bytes]) -> None:
+    def __init__(self, host: ShardHost, journals: Journals, queues: Queues, secret: Callable[[], bytes]) -> None:
         self._host = host
         self._journals = journals
         self._queues = queues

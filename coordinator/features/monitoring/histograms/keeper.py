@@ -62,7 +62,7 @@ class Histograms:
         try:
             while True:
                 self.refresh(await self._master.read(CONSISTENCY_STALE, None))
-                await asyncio.sleep(min(REFRESH_S, self._master.config.monitoring.interval_s))
+                await next_tick(min(REFRESH_S, self._master.config.monitoring.interval_s))
         finally:
             self._start_term()
 

@@ -84,6 +84,8 @@ class ScalingLeader:
         while True:
             await asyncio.sleep(INTERVAL_S)
             state = await self._state()
+            if not autoscalers and not POOL_SCALES.of(state):
+                return  # Pools come only from the configuration.
             if state.cluster_version < CLUSTER_VERSION:
                 continue
             is_settled = self._master.clock.monotonic() >= grace_ends_s

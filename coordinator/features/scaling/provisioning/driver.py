@@ -15,6 +15,7 @@ from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.api.v1.provisioning_types_pb2 import ReplaceInstance
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.ticks import IDLE_INTERVAL_S
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
 from coordinator.features.auth.enrolment.signing import read_ca_hash
@@ -68,7 +69,9 @@ class Reconciler:
             await self.reconcile()
             with suppress(TimeoutError):
                 is_settled = all(pool.is_settled for pool in self._pools.values())
-                async with asyncio.timeout(SETTLED_ROUND_S if is_settled else ROUND_S):
+                round_s = SETTLED_ROUND_S if is_settled else ROUND_S
+                is_used = self._pools or self._desired
+                async with asyncio.timeout(round_s if is_used else IDLE_INTERVAL_S):
                     await self._wake.wait()
 
     async def reconcile(self) -> None:

@@ -38,7 +38,7 @@ class Ann:
         return await self.state.send(ReadRequest(user="ann", keys=["log"], log=LogRange(limit=1_000)))
 
     def upkeep(self) -> Upkeep:
-        return Upkeep(lambda: [self.shard], self.state.core, SETTINGS)
+        return Upkeep(FakeHost(self.shard), self.state.core, SETTINGS)
 
 
 @pytest.fixture
@@ -102,6 +102,19 @@ async def test_a_long_log_is_deleted_at_once_and_swept_by_the_next_primary(ann: 
     ann.state.core.marked_users.clear()
     await ann.upkeep().make_pass()
     assert ann.shard.rows.size("ann").keys == 0
+
+
+async def test_a_write_wakes_the_idle_upkeep(ann: Ann) -> None:
+    """It goes back to sleep afterwards."""
+    upkeep = ann.upkeep()
+    running = asyncio.create_task(upkeep.run())
+    await asyncio.sleep(5)
+    await ann.append(*[b"x" * 968] * 90)
+    await asyncio.sleep(5)
+    assert upkeep.users_near_limit == 1
+    assert not ann.state.core.upkeep_due.is_set()
+    running.cancel()
+    await asyncio.wait([running])
 
 
 async def test_a_user_is_reported_while_near_a_limit(ann: Ann) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -12,7 +14,7 @@ from worker_agent.tasks.executor import supervisor
 
 async def test_replacement_continues_after_any_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """The error is reported as the pool's problem, and the failed process is retired."""
-    process = Mock(start=AsyncMock(side_effect=KeyError("odd")), attempts={})
+    process = Mock(load=AsyncMock(side_effect=KeyError("odd")), attempts={})
     monkeypatch.setattr(supervisor, "HandlerProcess", Mock(return_value=process))
     owner = supervisor.Supervisor(Mock(), Mock(), Mock(), lambda: None, Mock())
     owner.start({"default": 0})
@@ -22,3 +24,29 @@ async def test_replacement_continues_after_any_error(monkeypatch: pytest.MonkeyP
     (keeper,) = owner._keepers
     assert process.retire.called
     assert keeper.cancel(), "it has ended"
+
+
+async def test_an_idle_instance_checks_its_private_files_before_the_next_task(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The task gets a new process, which already has the instance's limits."""
+
+    def spawn(*_: object) -> AsyncMock:
+        retired = asyncio.Event()
+        ended = asyncio.create_task(retired.wait())
+        return AsyncMock(attempts={}, retired=retired, ended=ended, confine=Mock(), retire=lambda *_: retired.set())
+
+    identities = AsyncMock(return_value={("cluster.toml", 1)})
+    monkeypatch.setattr(supervisor, "in_thread", identities)
+    monkeypatch.setattr(supervisor, "HandlerProcess", spawn)
+    monkeypatch.setattr(supervisor, "Watchdog", lambda **_: Mock(stop=AsyncMock()))
+    owner = supervisor.Supervisor(Mock(), Mock(), Mock(), lambda: None, Mock())
+    await owner.load()
+    owner.start({"default": 0})
+    owner.confine(1, 2)
+    await asyncio.sleep(25)
+    (old,) = await owner.serving()
+    assert identities.await_count == 3
+    identities.return_value = {("cluster.toml", 2)}
+    new: Any = await owner.pick("default")
+    assert new is not old
+    new.confine.assert_called_with(1, 2)
+    await owner.close()
