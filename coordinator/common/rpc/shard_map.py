@@ -65,6 +65,8 @@ class ShardTable:
         self._addresses = dict(addresses)
         self._redirects: dict[int, str] = {}
         """Shard ID to the address of a primary that is newer than this generation."""
+        self._targets: dict[int, Target] = {}
+        """By position. Building one costs a tenth of the client's time for a write."""
         self.generation = generation
 
     def __len__(self) -> int:
@@ -84,7 +86,11 @@ class ShardTable:
         position = bisect_right(self._lows, place) - 1
         if position < 0:
             raise NotPrimary("the cluster has no shards yet; wait until it has workers")
-        shard = self._shards[position]
+        if position not in self._targets:
+            self._targets[position] = self._target(self._shards[position])
+        return self._targets[position]
+
+    def _target(self, shard: types_pb2.Shard) -> Target:
         known = (self._addresses.get(node_id, "") for node_id in shard.in_sync)
         return Target(
             shard.id,
@@ -102,11 +108,13 @@ class ShardTable:
         """
         before = self._redirects.get(shard_id, address)
         self._redirects[shard_id] = address
+        self._targets.clear()
         return before == address
 
     def clear_redirects(self) -> None:
         """Discard all redirects."""
         self._redirects.clear()
+        self._targets.clear()
 
 
 class ShardMap(TableCache):

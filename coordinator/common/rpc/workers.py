@@ -65,6 +65,8 @@ class WorkerLink:
     schedules: schedule_pb2_grpc.ScheduleServiceAsyncStub
     used_at_s: float
     local: LocalWorker | None = None
+    answered_at_s: float = float("-inf")
+    """When a routed call last succeeded, on the event loop's clock."""
     streams: int = 0
     """The number of open-ended streams, which keep the connection from being closed as idle."""
 

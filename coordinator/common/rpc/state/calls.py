@@ -6,7 +6,7 @@ after a redirect is exempt. Retrying is safe because every operation is a read o
 
 While an attempt is unanswered, the map is polled every WATCH_S. If the primary has changed, the attempt is
 abandoned. A frozen worker therefore delays clients no longer than a crashed one. Inside a worker, the poll waits for
-the next lease grant to announce the change.
+the next lease grant to announce the change. A worker that answers other calls is only busy, so polls start later.
 
 Attempts in flight are limited (windows.py). One that a worker rejects as overloaded keeps its slot for the worker's
 retry hint, which slows the whole client down.
@@ -314,11 +314,13 @@ class StateCalls:
 
     async def watched(self, call: Awaitable[Any], link: WorkerLink, targets: Sequence[tuple[Key, Target]]) -> Any:
         """Await a call, abandoning it if the primary of any of its keys changes."""
-        watch = _Watch(link.address, targets)
+        watch = _Watch(link, targets)
         timer = asyncio.get_running_loop().call_later(WATCH_S, self._start_watching, watch)
         with translate_rpc_errors(link.address):
             try:
-                return await call
+                response = await call
+                link.answered_at_s = asyncio.get_running_loop().time()
+                return response
             except asyncio.CancelledError:
                 if not watch.has_moved or watch.caller.uncancel() > watch.cancellations:
                     raise
@@ -336,27 +338,36 @@ class StateCalls:
         """Refresh the map once for all slow calls, so that overloaded workers do not also overload the masters."""
         while self._watches:
             watches = list(self._watches)  # A later call may have been routed by a newer map than this fetch returns.
-            with suppress(CoordinatorError):  # Without a newer map, keep waiting for the responses.
-                table = await self.map.poll(WATCH_S * 4)
-                for watch in watches:
-                    if watch in self._watches:  # Otherwise its caller has gone on to something else.
-                        watch.check(table)
+            if any(watch.is_overdue for watch in watches):
+                with suppress(CoordinatorError):  # Without a newer map, keep waiting for the responses.
+                    table = await self.map.poll(WATCH_S * 4)
+                    for watch in watches:
+                        if watch in self._watches:  # Otherwise its caller has gone on to something else.
+                            watch.check(table)
             await asyncio.sleep(WATCH_S)
 
 
 class _Watch:
     """Interrupts the current task, as `asyncio.timeout` does, when the primary that it is calling changes."""
 
-    def __init__(self, address: str, targets: Sequence[tuple[Key, Target]]) -> None:
+    def __init__(self, link: WorkerLink, targets: Sequence[tuple[Key, Target]]) -> None:
         caller = asyncio.current_task()
         assert caller is not None
         self.caller = caller
         self.cancellations = caller.cancelling()
-        self._address = address
+        self._link = link
+        self._address = link.address
+        self._started_s = caller.get_loop().time()
         self._targets = targets
         self._caught_up: set[Key] = set()
         """The keys for which the masters have confirmed the called worker as primary."""
         self.has_moved = False
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the worker has gone silent, or this call has taken too long even for a busy one."""
+        now_s = self.caller.get_loop().time()
+        return now_s - self._link.answered_at_s >= 2 * WATCH_S or now_s - self._started_s >= 6 * WATCH_S
 
     def check(self, table: ShardTable) -> None:
         """Cancel the call if `table` names another primary."""
