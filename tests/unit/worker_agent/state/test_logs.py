@@ -104,6 +104,7 @@ async def test_a_long_log_is_deleted_at_once_and_swept_by_the_next_primary(ann: 
     assert ann.shard.rows.size("ann").keys == 0
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_write_wakes_the_idle_upkeep(ann: Ann) -> None:
     """It goes back to sleep afterwards."""
     upkeep = ann.upkeep()

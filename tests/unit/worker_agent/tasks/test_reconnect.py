@@ -33,7 +33,7 @@ class Call:
 
 
 @pytest.fixture
-async def call() -> AsyncIterator[Call]:
+async def call(virtual_time: None) -> AsyncIterator[Call]:
     yield (opened := Call())
     await opened.stream.close()
 

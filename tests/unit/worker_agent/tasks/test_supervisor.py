@@ -26,6 +26,7 @@ async def test_replacement_continues_after_any_error(monkeypatch: pytest.MonkeyP
     assert keeper.cancel(), "it has ended"
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_an_idle_instance_checks_its_private_files_before_the_next_task(monkeypatch: pytest.MonkeyPatch) -> None:
     """The task gets a new process, which already has the instance's limits."""
 
