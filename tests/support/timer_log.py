@@ -12,7 +12,7 @@ import uvloop
 class Loop(uvloop.Loop):
     """uvloop implements `call_at` with `call_later`."""
 
-    def call_later(self, delay: float, callback: Callable[..., object], *args: Any, **options: Any) -> Any:
+    def call_later(self, delay: float, callback: Callable[..., object], *args: Any, **options: Any) -> Any:  # type: ignore[override]
         name = "library"
         for frame, _ in traceback.walk_stack(sys._getframe()):
             module = frame.f_globals["__name__"]
