@@ -27,7 +27,7 @@ from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.digests import SHARD_MAP
 from coordinator.common.runtime.background import BackgroundTasks
-from coordinator.common.runtime.ticks import SLACK_S, next_tick
+from coordinator.common.runtime.ticks import next_tick
 from coordinator.core.control import interface
 from coordinator.core.control.batches import batches, results_of
 from coordinator.core.control.leader import LeaderControl
@@ -52,6 +52,8 @@ because this master may be partitioned from the others.
 """
 DRAIN_S_MAX = 0.02
 """Event processing yields after this long, so that Raft heartbeats (every 50 ms by default) leave on time."""
+WAKE_DELAY_S_MIN = 0.001
+"""Prevents a wake time in the past from causing a busy loop."""
 
 
 def _is_failover(change: object) -> bool:
@@ -297,7 +299,7 @@ class LeaderDriver:
             self._wake = None
         self._wake_at = step.next_wake
         if step.next_wake is not None:
-            delay_s = max(0.0, step.next_wake - self._clock.monotonic()) + SLACK_S
+            delay_s = max(WAKE_DELAY_S_MIN, step.next_wake - self._clock.monotonic())
             self._wake = asyncio.get_running_loop().call_later(delay_s, self._on_wake)
 
     # Actions out
