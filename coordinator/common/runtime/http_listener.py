@@ -122,7 +122,7 @@ class HttpListener:
         await self._runner.setup()
         self._is_closing = False
         for each in self._sockets:
-            self._acceptors.spawn(accept_forever(each, self._accept, self._limits.accepts_per_s))
+            self._acceptors.spawn(accept_forever(each, self._accept, self._limits.accepts_per_s, is_lossless=True))
         return join_address(host, self._sockets[0].getsockname()[1])
 
     async def close(self) -> None:

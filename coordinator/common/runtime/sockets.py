@@ -11,7 +11,7 @@ import errno
 import logging
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 ACCEPT_INTERVAL_S = 0.01
@@ -45,21 +45,29 @@ async def listen(host: str, port: int) -> list[socket.socket]:
 
 
 async def accept_forever(
-    listener: socket.socket, on_accept: Callable[[socket.socket, str], None], accepts_per_s: int
+    listener: socket.socket,
+    on_accept: Callable[[socket.socket, str], None],
+    accepts_per_s: int,
+    *,
+    is_lossless: bool = False,
 ) -> None:
     """Pass each new socket and its remote address to `on_accept`, until cancelled or the listener is shut down.
 
     The rate bounds the CPU time that a flood can take. It also gives each connection time to authenticate before newer
     ones displace it. Other clients wait in the kernel's backlog. The rate falls while the loop is late, because a
     fixed one would take all the time of a process that gets only a part of a core.
+
+    With `is_lossless`, cancellation drops no connection, except on Windows, whose event loop cannot report readiness.
     """
     loop, batch_size_max = asyncio.get_running_loop(), round(accepts_per_s * ACCEPT_INTERVAL_S)
     batch_size = batch_size_max
+    accept: Callable[[socket.socket], Awaitable[tuple[socket.socket, Any]]]
+    accept = _accept if is_lossless and os.name != "nt" else loop.sock_accept
     while True:
         accepted = 0
         try:
             while accepted < batch_size:
-                connection, remote = listener.accept() if accepted else await _accept(listener)
+                connection, remote = listener.accept() if accepted else await accept(listener)
                 accepted += 1
                 on_accept(connection, f"{remote[0]}:{remote[1]}")
         except (BlockingIOError, ConnectionError):
@@ -77,8 +85,6 @@ async def accept_forever(
 async def _accept(listener: socket.socket) -> tuple[socket.socket, Any]:
     """Accept a connection. Unlike `sock_accept`, this drops none that arrives just before a cancellation."""
     loop, readable = asyncio.get_running_loop(), asyncio.Event()
-    if os.name == "nt":  # Its event loop cannot report readiness.
-        return await loop.sock_accept(listener)
     with contextlib.suppress(BlockingIOError):
         return listener.accept()
     loop.add_reader(listener, readable.set)
