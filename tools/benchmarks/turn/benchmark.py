@@ -1,6 +1,8 @@
 """Measure an agent's turn over HTTP: it reads the user's state, runs steps with 2 KB results, and writes the state.
 
 - `turn_ms`, `turns_per_s`: short turns from one client and from many. The systems run side by side and alternate.
+- `turn_ms_ratio`, `turns_per_s_ratio`: ours divided by a peer's in each round, because the machine's speed varies.
+- `idle_cpu_percent`: the share of a core that a system's processes use after those turns.
 - `step_ms`, `written_kib_per_step`: the same number of steps, divided into short or long turns. Each case has a new
   system to itself, and its bytes are counted until a clean stop, which flushes whatever the system has deferred.
 - `history_turn_ms`, `history_ratio`: our turn with a short and a long history; see history.py.
@@ -18,13 +20,14 @@ import tempfile
 import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import median
 from subprocess import CalledProcessError
 
 import aiohttp
+import psutil
 
 from coordinator.dev.local_cluster import WaitTimeout
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
@@ -69,6 +72,15 @@ class Caller:
     turn: Turn
     turns: Counter[str] = field(default_factory=Counter)
     nodes: Iterator[int] = field(default_factory=itertools.count)
+    processes: set[psutil.Process] = field(default_factory=set)
+
+    def cpu_s(self) -> float:
+        """Return the CPU time that the system's processes have used, including their finished children."""
+        total_s = 0.0
+        for process in self.processes:
+            with suppress(psutil.NoSuchProcess):
+                total_s += sum(process.cpu_times()[:4])
+        return total_s
 
     async def time_ms(self, user: str, steps: int | None) -> float:
         """Run one turn and return its duration. Raises TurnError."""
@@ -130,20 +142,37 @@ async def short_turns(emit: Emit, systems: Sequence[str], sizes: Sizes) -> list[
         cases: list[tuple[str, int | None]] = [(name, SHORT_STEPS) for name in callers]
         cases += [(OURS, None)] if OURS in callers else []
         times_ms, rates = defaultdict[object, list[float]](list), defaultdict[object, list[float]](list)
+        medians_ms = defaultdict[object, list[float]](list)
         for _ in range(sizes.rounds):
             for case in list(cases):
                 name, steps = case
                 cases.remove(case)  # It stays out of the later rounds if it fails.
                 with reporting_failure(emit, name, _short_params(steps)):
                     async with asyncio.timeout(sizes.timeout_s):
-                        times_ms[case] += (await callers[name].load(1, steps, sizes.round_s / 2))[0]
+                        round_ms = (await callers[name].load(1, steps, sizes.round_s / 2))[0]
+                        times_ms[case] += round_ms
+                        medians_ms[case].append(median(round_ms))
                         rates[case].append((await callers[name].load(CLIENTS, steps, sizes.round_s))[1])
                     cases.append(case)
         for case in cases:
             name, params = case[0], _short_params(case[1])
             emit_quantiles(emit, name, "turn_ms", "ms", params, times_ms[case])
             emit(name, "turns_per_s", median(rates[case]), "1/s", {**params, "clients": CLIENTS}, rates[case])
+            if name != OURS and (ours := (OURS, SHORT_STEPS)) in cases:
+                for metric, rounds in (("turn_ms_ratio", medians_ms), ("turns_per_s_ratio", rates)):
+                    ratios = [own / peer for own, peer in zip(rounds[ours], rounds[case], strict=True)]
+                    emit(OURS, metric, median(ratios), "times", {"peer": name}, ratios)
+        await measure_idle(emit, callers, 5 * sizes.round_s)
         return list(callers)
+
+
+async def measure_idle(emit: Emit, callers: dict[str, Caller], duration_s: float) -> None:
+    """Let the systems settle for `duration_s`, and then measure `idle_cpu_percent` for as long."""
+    await asyncio.sleep(duration_s)
+    before_s = {name: caller.cpu_s() for name, caller in callers.items()}
+    await asyncio.sleep(duration_s)
+    for name, caller in callers.items():
+        emit(name, "idle_cpu_percent", 100 * (caller.cpu_s() - before_s[name]) / duration_s, "%", {})
 
 
 def _short_params(steps: int | None) -> Params:
@@ -213,10 +242,13 @@ def scratch() -> Iterator[Path]:
 async def running(name: str, directory: Path) -> AsyncIterator[Caller]:
     """Start a system, warm it up, and stop it cleanly at the end."""
     async with Testbed(directory) as testbed, aiohttp.ClientSession() as http:
+        others = set(psutil.Process().children())
         caller = Caller(await SYSTEMS[name](testbed, http))
         # These turns have no steps, so that they leave no results to flush during a measurement.
         async with asyncio.timeout(START_TIMEOUT_S):
             await asyncio.gather(*(caller.time_ms(f"user{number}", 0) for number in range(CLIENTS)))
+        for root in {*psutil.Process().children(), *testbed.processes.values()} - others:  # PostgreSQL is no child.
+            caller.processes |= {root, *root.children(recursive=True)}
         yield caller
 
 
