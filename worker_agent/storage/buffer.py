@@ -28,6 +28,7 @@ BATCH_BYTES_MAX = 256 << 10
 BUFFER_RECORDS_MAX = 1_024
 BUFFER_BYTES_MAX = 1 << 20
 """A buffer is flushed at either limit, because the shard's writes wait for the whole flush."""
+ABSENT_KEYS_MAX = 32
 
 
 def is_small_batch(records: Sequence[LogRecord]) -> bool:
@@ -44,6 +45,8 @@ class _User:
     rows: dict[str, tuple[int, bytes | None]] = field(default_factory=dict)
     """Version and value by key. A deleted key has no value."""
     requests: dict[str, int] = field(default_factory=dict)
+    absent: set[str] = field(default_factory=set)
+    """Keys that the store was found to lack. Every write asks for some, such as the user's generation."""
 
 
 class WriteBuffer:
@@ -218,7 +221,7 @@ class BufferedReader:
     @contextmanager
     def snapshot(self) -> Iterator[BufferedReader]:
         users = {
-            name: replace(user, rows=dict(user.rows), requests=dict(user.requests))
+            name: replace(user, rows=dict(user.rows), requests=dict(user.requests), absent=set())
             for name, user in self._users.items()
         }
         with self._stored.snapshot() as stored:
@@ -227,8 +230,10 @@ class BufferedReader:
     def get(self, user: str, keys: Sequence[str]) -> list[StateItem]:
         if (buffered := self._users.get(user)) is None:
             return self._stored.get(user, keys)
-        missing = [key for key in keys if key not in buffered.rows]
+        missing = [key for key in keys if key not in buffered.rows and key not in buffered.absent]
         found = {item.key: item for item in self._stored.get(user, missing)} if missing else {}
+        if len(buffered.absent) + len(missing) <= ABSENT_KEYS_MAX:
+            buffered.absent.update([key for key in missing if key not in found])
         for key in keys:
             version, value = buffered.rows.get(key, (0, None))
             if value is not None:

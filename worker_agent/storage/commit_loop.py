@@ -196,7 +196,7 @@ class CommitLoop:
         self._deferred |= self._next_turn
         self._next_turn.clear()
         if self._waiting or self._deferred:
-            self._turn()
+            self._schedule()  # Not at once, so that a backup sends its acks before it applies earlier records.
 
     # Flushes
 

@@ -127,7 +127,7 @@ class StoreReader:
         sizes, rows = {}, {}
         with translate_errors(self._path):
             for number, length, digest, *size in execute_batched(self._connection, _DESCRIBE_ROWS, keys):
-                if size[0] is not None:
+                if size[0] is not None and wanted[number][0] not in sizes:
                     self._check_size(keys[number][2], *size)
                     sizes[wanted[number][0]] = (size[0], size[1])
                 if length is not None:
