@@ -150,6 +150,8 @@ def _return_hint(function: Any) -> Any:
         return function
     function = inspect.unwrap(function if inspect.isroutine(function) else function.__call__)
     hint = getattr(function, "__annotations__", {}).get("return", Any)
+    if isinstance(hint, type):
+        return hint
     # The parameters' hints are left alone, because they may name types that only a type checker imports.
     holder = SimpleNamespace(__annotations__={"return": hint})
     names = getattr(function, "__globals__", {})

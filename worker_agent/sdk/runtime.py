@@ -177,8 +177,11 @@ class ReadJournal(Request[tuple[list[JournalEntry], str]]):
 
 
 @dataclass(frozen=True)
-class Append(Request[None]):
-    """Append entries atomically, in call order. Wait until they are durable, unless all are output or retractions."""
+class Append(Request[int | None]):
+    """Append entries atomically, in call order. Wait until they are durable, unless all are output or retractions.
+
+    Return what `StartStep` would return at that moment, or None if the next step has to ask.
+    """
 
     entries: list[JournalEntry]
 

@@ -61,6 +61,10 @@ from worker_agent.sdk.runtime import (
 )
 from worker_agent.sdk.values import TaskBlobs, is_same_value, store_changes
 
+LEASE_CHECK_S = 0.005
+"""The reply to an append stands for `StartStep` until the handler yields, or has computed for this long."""
+APPEND_REPLY_S_MAX = 0.25
+"""A later reply does not, because it may have waited while this process was frozen or blocked."""
 APPEND_BYTES = 2 << 20
 """Entries beyond this size go into another request."""
 NOTES = "/notes/"
@@ -134,6 +138,7 @@ class Replay:
         self.unsent: list[JournalEntry] = []
         """Entries of the step log that go with the next write."""
         self.is_closed = False
+        self._lease_checked_until_s = 0.0
         self.now_ms = 0
         """The cluster's time when the last step started."""
         self._changes = Changes()
@@ -649,7 +654,8 @@ class Replay:
 
         try:
             await self._append([])
-            self.now_ms = await self._required(self._runtime.call(StartStep(self.changes.frees_space)))
+            if asyncio.get_running_loop().time() >= self._lease_checked_until_s:
+                self.now_ms = await self._required(self._runtime.call(StartStep(self.changes.frees_space)))
             with self._enter(step):
                 try:
                     async with self.files.step(files) if may_change_files else nullcontext():
@@ -807,7 +813,14 @@ class Replay:
             # Output is numbered by now, so the requests must go out in this order even if the caller is cancelled.
             sent = asyncio.gather(*(self._runtime.call(Append(each)) for each in _split(entries)))
             sent.add_done_callback(self._on_appended)
-            await asyncio.shield(sent)
+            loop = asyncio.get_running_loop()
+            stale_at_s = loop.time() + APPEND_REPLY_S_MAX
+            if (now_ms := (await asyncio.shield(sent))[-1]) and loop.time() < stale_at_s:
+                self.now_ms, self._lease_checked_until_s = now_ms, loop.time() + LEASE_CHECK_S
+                loop.call_soon(self._forget_lease_check)
+
+    def _forget_lease_check(self) -> None:
+        self._lease_checked_until_s = 0.0
 
     def _on_appended(self, sent: asyncio.Future[Any]) -> None:
         if not sent.cancelled() and isinstance(error := sent.exception(), Exception):

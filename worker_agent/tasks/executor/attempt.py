@@ -418,7 +418,7 @@ class Attempt:
                 return request.respond(await self._read_journal(cursor))
             case Append(entries):
                 await self._journal.append([task_pb2.JournalEntry(**vars(entry)) for entry in entries])
-                return request.respond(None)
+                return request.respond(self._journals.clock.wall_ms() if self._may_start_step() else None)
             case StartStep(frees_space):
                 if not frees_space:
                     await self._check_room()
@@ -504,6 +504,16 @@ class Attempt:
         answer = await read(self._send, self._assignment.user, question, self._reads)
         await self._journal.open()  # As in `_read_state`.
         return answer
+
+    def _may_start_step(self) -> bool:
+        """Return whether `StartStep` would pass all its checks without waiting."""
+        return (
+            self._stopped is None
+            and not self._journal.is_fence_due
+            and not self._services.full_users.is_suspected(self.user, self._assignment.name)
+            and self._stream.attached.is_set()
+            and self._stream.holds(self)
+        )
 
     async def _check_room(self) -> None:
         """End a task that was just refused for this full user, before it pays for another step."""

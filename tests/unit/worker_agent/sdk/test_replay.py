@@ -22,7 +22,7 @@ from worker_agent import App, BlockingContext, Context, Throttled
 from worker_agent.sdk import testing
 from worker_agent.sdk.errors import NonDeterministic
 from worker_agent.sdk.replay.failures import restore_failure, store_failure
-from worker_agent.sdk.runtime import StartStep
+from worker_agent.sdk.runtime import Append, StartStep
 from worker_agent.sdk.testing import AppTester
 
 BINARY = b"\xfb\xff\xfe"
@@ -334,6 +334,35 @@ async def test_an_attempt_that_lost_its_lease_starts_no_step(monkeypatch: pytest
     with pytest.raises(TaskCancelled):
         await run(serve(handler))
     assert calls == [0]
+
+
+@pytest.mark.parametrize(("delay", "expected"), [("none", 1), ("reply", 3), ("computing", 3), ("yielding", 3)])
+async def test_only_a_fresh_reply_to_an_append_replaces_the_lease_check(
+    monkeypatch: pytest.MonkeyPatch, delay: str, expected: int
+) -> None:
+    checks: list[StartStep] = []
+    original = testing._MemoryRuntime._serve
+
+    async def like_a_worker(self: Any, request: Any) -> Any:
+        reply = await original(self, request)
+        if isinstance(request, StartStep):
+            checks.append(request)
+        return 1 if isinstance(request, Append) else reply
+
+    async def tool(number: int) -> int:
+        return number
+
+    async def handler(ctx: Context) -> None:
+        for number in range(3):
+            await ctx.step("tool", tool, number)
+            if delay == "yielding":
+                await asyncio.sleep(0)
+
+    monkeypatch.setattr("worker_agent.sdk.replay.calls.APPEND_REPLY_S_MAX", 0 if delay == "reply" else 1e9)
+    monkeypatch.setattr("worker_agent.sdk.replay.calls.LEASE_CHECK_S", 0 if delay == "computing" else 1e9)
+    monkeypatch.setattr(testing._MemoryRuntime, "_serve", like_a_worker)
+    await run(serve(handler))
+    assert len(checks) == expected
 
 
 async def test_steps_have_no_total_limit() -> None:
