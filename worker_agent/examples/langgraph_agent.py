@@ -28,7 +28,8 @@ def refund(order: int) -> str:
 
 async def think(state: MessagesState) -> dict[str, Any]:
     """Ask the model what to do next."""
-    return {"messages": [await ChatOpenAI(model="gpt-4o-mini").bind_tools([refund]).ainvoke(state["messages"])]}
+    model = ChatOpenAI(model="gpt-4o-mini", stream_usage=True).bind_tools([refund])
+    return {"messages": [await model.ainvoke(state["messages"])]}
 
 
 builder = StateGraph(MessagesState).add_node(think).add_node(ToolNode([refund]))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
 import re
 import time
@@ -19,6 +20,8 @@ from worker_agent.sdk.llm.reading import Reading
 from worker_agent.sdk.metering.call import ModelRequest
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.metrics import record
+
+_log = logging.getLogger("task")
 
 DETAIL_CHARS_MAX = 600
 _KEY_HEADERS = ("authorization", "x-api-key", "api-key", "x-goog-api-key")
@@ -78,6 +81,12 @@ class Providers:
                 if reading.answered_at_s:
                     record("gpt_first_token_time", 1000 * (reading.answered_at_s - started_s))
             self._pauses.on_success(key)
+            if request.operation == "chat" and request.parameters.get("stream") and not reading.counted:
+                _log.warning(
+                    "the stream of %s had no usage, so the call is charged an estimate; set `include_usage` in its "
+                    "`stream_options`, or `stream_usage=True` in LangChain",
+                    request.model,
+                )
 
     def on_refusal(
         self, request: ModelRequest, account: Account, status: int, headers: Mapping[str, str], detail: str

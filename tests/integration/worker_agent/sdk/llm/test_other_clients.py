@@ -199,7 +199,9 @@ async def test_responses_embeddings_and_media(tasks: Tasks, provider: Provider, 
     assert [each.usage.cost_usd for each in tasks.model_calls] == pytest.approx([each[2] / 1e6 for each in cases])
 
 
-async def test_a_compressed_stream_without_usage_is_estimated_and_unchanged(tasks: Tasks, provider: Provider) -> None:
+async def test_a_compressed_stream_without_usage_is_estimated_and_unchanged(
+    tasks: Tasks, provider: Provider, caplog: pytest.LogCaptureFixture
+) -> None:
     async def handler() -> bytes:
         url = f"{provider.url}/chat/completions"
         async with httpx.AsyncClient() as http, http.stream("POST", url, json=CHAT | {"stream": True}) as response:
@@ -211,6 +213,7 @@ async def test_a_compressed_stream_without_usage_is_estimated_and_unchanged(task
     )
     assert (await tasks.call(handler), provider.requests) == (body, [CHAT | {"stream": True}])
     assert [(call.usage.output_tokens, call.usage.is_estimate) for call in tasks.model_calls] == [(100, True)]
+    assert "is charged an estimate" in caplog.text
 
 
 @pytest.mark.parametrize("ending", ["close", "close blocking", "leave open", "close after the text", "cancel"])
