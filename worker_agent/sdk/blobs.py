@@ -94,8 +94,7 @@ class Blobs:
         return parse_reference(await self._replay.read(key, partial(self._runtime.call, ReadState(key))) or "")
 
     def _writable_key(self, name: str) -> str:
-        if step := self._replay.step_name:
-            raise InvalidRequest(f"step {step!r} changes ctx.blobs, but a retry would skip it; write outside the step")
+        self._replay.refuse_in_step("changes ctx.blobs", "write outside the step")
         return name_key(name)
 
 

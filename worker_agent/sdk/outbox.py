@@ -93,8 +93,7 @@ class Outbox:
 
     def refuse_in_step(self, call: str) -> None:
         """Raise InvalidRequest inside a step, because a retry would skip the step and lose the change."""
-        if step := self._replay.step_name:
-            raise InvalidRequest(f"step {step!r} {call}, but a retry would skip it; do that after the step")
+        self._replay.refuse_in_step(call, "do that after the step")
 
     def _check_schedule(self, name: str) -> None:
         if not self._user:

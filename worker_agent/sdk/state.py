@@ -309,8 +309,7 @@ class State:
 
     def _check_change(self, key: str) -> None:
         self._check(key)
-        if step := self._replay.step_name:
-            raise InvalidRequest(f"step {step!r} changes ctx.state, but a retry would skip it; write after the step")
+        self._replay.refuse_in_step("changes ctx.state", "write after the step")
 
     async def _write_in_order(self, key: str, text: str | None) -> None:
         self._check(key)

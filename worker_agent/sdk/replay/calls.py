@@ -561,6 +561,11 @@ class Replay:
         """Make a request whose failure the handler must not survive."""
         return cast(R, await self._required(self._runtime.call(request)))
 
+    def refuse_in_step(self, action: str, advice: str) -> None:
+        """Inside a step, raise InvalidRequest and fail the task. A framework would catch it and lose the write."""
+        if step := self.step_name:
+            self._fail(InvalidRequest(f"step {step!r} {action}, but a retry would skip it; {advice}"))
+
     def abort(self, error: BaseException) -> None:
         """Make the attempt end with an error, whatever the handler does."""
         self._error = self._error or error

@@ -80,8 +80,7 @@ class Inbox:
         """See `Context.take_pending`."""
         if not self._is_serial:
             raise InvalidRequest(f"task {self._invocation.name!r} has no line to take from; declare it serial=True")
-        if step := self._replay.step_name:
-            raise InvalidRequest(f"step {step!r} calls ctx.take_pending, but a retry would skip it; call it outside")
+        self._replay.refuse_in_step("calls ctx.take_pending", "call it outside")
         self._holds.add(hold := object())
         try:
             async with self._taking:

@@ -68,10 +68,7 @@ class Workspace:
         if self._session and self._session is _enclosing.get():
             yield Path(self._session.copy.tree.path)
             return
-        if step := replay.step_name:
-            raise InvalidRequest(
-                f"step {step!r} opens ctx.workspace, but a retry would skip it; open it around the step"
-            )
+        replay.refuse_in_step("opens ctx.workspace", "open it around the step")
         self._blocks += 1
         question = f" {WORKSPACE_KEY}/{self._blocks}"
         with replay.waits.hold():

@@ -39,7 +39,6 @@ def make_tester(body: Callable[[Context], Awaitable[Any]]) -> AppTester:
         (lambda ctx: ctx.state.append("name", 3), "holds a value"),
         (lambda ctx: ctx.state.put("log", 3), "holds a log"),
         (lambda ctx: ctx.state.keys(None), "must be a string"),
-        (lambda ctx: ctx.step("add", ctx.state.append, "log", 3), "write after the step"),
     ],
 )
 async def test_bad_input_changes_nothing(call: Callable[[Context], Awaitable[Any]], message: str) -> None:

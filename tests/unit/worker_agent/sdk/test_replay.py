@@ -316,6 +316,30 @@ def test_a_failure_keeps_its_class_and_message(error: Exception) -> None:
     assert str(restored) == str(error)
 
 
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda ctx: ctx.state.put("key", 1),
+        lambda ctx: ctx.state.append("log", 1),
+        lambda ctx: ctx.blobs.delete("file"),
+        lambda ctx: ctx.unschedule("beat"),
+        lambda ctx: ctx.workspace().__aenter__(),
+    ],
+)
+async def test_a_write_in_a_step_fails_the_task_even_if_the_error_is_caught(write: Callable[[Context], Any]) -> None:
+    """Frameworks show a tool's error to the model and go on."""
+
+    async def handler(ctx: Context) -> None:
+        async def tool() -> None:
+            with contextlib.suppress(InvalidRequest):
+                await write(ctx)
+
+        await ctx.step("tool", tool)
+
+    with pytest.raises(InvalidRequest, match="a retry would skip it"):
+        await run(serve(handler))
+
+
 async def test_an_attempt_that_lost_its_lease_starts_no_step(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[int] = []
     original = testing._MemoryRuntime._serve

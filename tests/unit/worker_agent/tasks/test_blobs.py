@@ -247,8 +247,6 @@ async def test_a_source_that_fails_leaves_the_old_blob() -> None:
     async def download(ctx: Context) -> int | None:
         with pytest.raises(ConnectionError):
             await ctx.blobs.put("a", broken())
-        with pytest.raises(InvalidRequest, match="outside the step"):
-            await ctx.step("store", ctx.blobs.put, "a", b"")
         return await ctx.blobs.size("a")
 
     tester = AppTester(own)
