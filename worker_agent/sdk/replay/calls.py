@@ -514,7 +514,7 @@ class Replay:
         self._start_segment()
         self._recorded_reads.clear()
         self._last_step = ""
-        requests: list[Request[None]] = [*map(Append, earlier), Commit(changes, last)]
+        requests: list[Request[Any]] = [*map(Append, earlier), Commit(changes, last)]
         self._committing = asyncio.gather(*map(self._runtime.call, requests))
         self._committing.add_done_callback(self._on_appended)
         await asyncio.shield(self._committing)
