@@ -25,7 +25,13 @@ from worker_agent.sdk.context import Context
 from worker_agent.sdk.errors import PermanentError
 from worker_agent.sdk.integrations.common.approvals import Approver, ask_caller, decide
 from worker_agent.sdk.integrations.common.history import MessageLog
-from worker_agent.sdk.integrations.common.steps import check_context, draw_token, run_step, unchanged
+from worker_agent.sdk.integrations.common.steps import (
+    check_context,
+    draw_token,
+    letting_tools_finish,
+    run_step,
+    unchanged,
+)
 from worker_agent.sdk.payloads import ResultType
 from worker_agent.sdk.replay.identity import digest
 
@@ -310,9 +316,10 @@ async def _invoke_tool(
         # An agent's own calls are steps, and it may stop for an approval.
         if function_tool._is_agent_tool or hasattr(function_tool, _REPEATABLE):
             with _inside(inner):
-                return await invoke()
+                async with letting_tools_finish(current.ctx):
+                    return await invoke()
         text, is_typed, is_error, context._custom_data = await run_step(
-            current.ctx, f"tool {function_tool.qualified_name}", place, call
+            current.ctx, f"tool {function_tool.qualified_name}", place, call, is_tool=True
         )
     return _FunctionToolInvocationResult(
         (_result_type(function_tool).decode if is_typed else json.loads)(text), is_error

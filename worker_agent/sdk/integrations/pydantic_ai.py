@@ -17,7 +17,13 @@ from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.errors import NonDeterministic, PermanentError, Suspended, Throttled
 from worker_agent.sdk.integrations.common.approvals import Approver, ask_caller, decide
 from worker_agent.sdk.integrations.common.history import MessageLog
-from worker_agent.sdk.integrations.common.steps import check_context, draw_token, run_step, unchanged
+from worker_agent.sdk.integrations.common.steps import (
+    check_context,
+    draw_token,
+    letting_tools_finish,
+    run_step,
+    unchanged,
+)
 from worker_agent.sdk.metering.attribution import current_owner
 from worker_agent.sdk.replay.identity import digest
 
@@ -99,6 +105,10 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
                 return await super().wrap_run(ctx, handler=handler)
         finally:
             _run_token.reset(reset)
+
+    async def wrap_tool_execute(self, ctx: RunContext[Deps], **call: Any) -> Any:
+        async with letting_tools_finish(current_context()) if self.in_durable_context else nullcontext():
+            return await super().wrap_tool_execute(ctx, **call)
 
     async def handle_deferred_tool_calls(
         self, ctx: RunContext[Deps], *, requests: DeferredToolRequests
@@ -182,7 +192,7 @@ class _Steps(durable.JournalCallableOperationBackend[dict[str, Any]]):
                 return await body()
 
         try:
-            return await run_step(ctx, name, _place(operation_id, run, cache_key), call)
+            return await run_step(ctx, name, _place(operation_id, run, cache_key), call, is_tool=is_tool)
         finally:
             durable.record_durable_unit(executed=has_run)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass, field
 from uuid import uuid4
 
@@ -19,4 +20,6 @@ async def work_at(place: str, size: int = 0) -> str:
     await visit(place)
     if place.endswith("/busy") and current_context().attempt == 1:
         raise Throttled(0.01)
+    if place.endswith("/slow"):
+        await asyncio.sleep(0.5)
     return f"worked at {place}: {uuid4()}" + "x" * size

@@ -8,17 +8,21 @@ the run.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 from uuid import uuid4
+from weakref import WeakKeyDictionary
 
 from worker_agent.sdk.context import Context
-from worker_agent.sdk.errors import PermanentError
+from worker_agent.sdk.errors import PermanentError, Throttled
 from worker_agent.sdk.integrations.common.snapshot import first_change, snapshot
 
 _body: ContextVar[Callable[[], Awaitable[Any]]] = ContextVar("body")
+_enclosing: ContextVar[asyncio.Future[None] | None] = ContextVar("enclosing step", default=None)
+_running = WeakKeyDictionary[object, set[asyncio.Future[None]]]()
+"""The ends of the tools' steps that are executing, by their enclosing step or else their task's context."""
 
 
 class Token(NamedTuple):
@@ -29,24 +33,53 @@ class Token(NamedTuple):
     """Whether this attempt drew it, so that nothing under it can be a replay."""
 
 
-async def run_step(ctx: Context, name: str, place: object, body: Callable[[], Awaitable[Any]]) -> Any:
+async def run_step(
+    ctx: Context, name: str, place: object, body: Callable[[], Awaitable[Any]], *, is_tool: bool = False
+) -> Any:
     """Run `body` as the step that `name` and the JSON value `place` identify, and return its result as plain JSON.
 
     If it fails or is cancelled, its output is retracted, because the framework may call the model again.
     """
+    tools, ended = _parallel_tools(ctx), asyncio.get_running_loop().create_future()
 
     async def run() -> Any:
+        if is_tool:
+            tools.add(ended)
+        inside = _enclosing.set(ended)
         try:
             return await body()
         except (Exception, asyncio.CancelledError):
             ctx._replay.retract_step()
             raise
+        finally:
+            _enclosing.reset(inside)
 
-    reset = _body.set(run)
+    async with letting_tools_finish(ctx):
+        reset = _body.set(run)
+        try:
+            return await ctx.step(name, _run_body, place)
+        finally:
+            _body.reset(reset)
+            tools.discard(ended)
+            ended.set_result(None)
+
+
+@asynccontextmanager
+async def letting_tools_finish(ctx: Context) -> AsyncIterator[None]:
+    """Hold back a failure until the tools that run beside the block are recorded.
+
+    The framework would cancel them, perhaps after their effects, and the next attempt would run them again.
+    """
     try:
-        return await ctx.step(name, _run_body, place)
-    finally:
-        _body.reset(reset)
+        yield
+    except (Exception, Throttled):
+        while tools := _parallel_tools(ctx):
+            await asyncio.wait(tools)
+        raise
+
+
+def _parallel_tools(ctx: Context) -> set[asyncio.Future[None]]:
+    return _running.setdefault(_enclosing.get() or ctx, set())
 
 
 async def _run_body(_place: object) -> Any:

@@ -68,6 +68,16 @@ async def test_a_throttle_in_a_tool_is_no_tool_error_and_the_retry_repeats_nothi
     assert len(set(after)) == 3
 
 
+async def test_a_failing_tool_lets_a_parallel_one_finish(
+    tester: AppTester, model: ScriptedModel, chat: str, job: str
+) -> None:
+    arguments = {"message": script(job, [call("work", place=f"{job}/{each}") for each in ("slow", "busy")], "done")}
+    with pytest.raises(Throttled):
+        await tester.run(chat, arguments, user="ann", task_id=job)
+    await tester.run(chat, arguments, user="ann", task_id=job)
+    assert model.visits(job) == {"model/0": 1, "slow": 1, "busy": 2, "model/1": 1}
+
+
 @pytest.mark.parametrize("stream", [True, False])
 async def test_approvals_are_waits_during_which_the_conversation_goes_on(
     tester: AppTester, model: ScriptedModel, chat: str, job: str, stream: bool
