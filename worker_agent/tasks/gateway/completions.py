@@ -179,6 +179,8 @@ class _Reply:
         async def send(outputs: list[task_pb2.TaskOutput]) -> None:
             if text := self._text.advance(outputs):
                 await self.response.write(self._delta({"content": text}))
+            if questions := self._text.questions(outputs):
+                await self.response.write(self._delta({"reasoning_content": questions}))
 
         await self.response.write(self._delta({"role": "assistant", "content": ""}))
         task = await self._follow(send)

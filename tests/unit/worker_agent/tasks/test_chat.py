@@ -53,6 +53,13 @@ def test_a_chat_task_needs_a_message() -> None:
         App().task(lambda text: text, name="chat", chat=True)
 
 
+def test_a_request_for_a_signal_is_shown() -> None:
+    values = ["text", {"progress": 1}, {"signal": "approval-1", "tool": "pay"}]
+    [line] = ReplyText("id").questions(TaskOutput(value=json.dumps(each)) for each in values).splitlines()
+    assert "/v1/tasks/id/signals/" in line
+    assert "approval-1" in line
+
+
 def stream(outputs: list[object], result: str | None) -> str:
     """Return the streamed text. A set stands for the retraction of those indexes."""
     text, sent = ReplyText("id"), ""
@@ -68,6 +75,7 @@ def stream(outputs: list[object], result: str | None) -> str:
     ("outputs", "result", "expected"),
     [
         ([], "whole", "whole"),
+        (['{"a": 1}'], '{"a":1}', '{"a": 1}'),
         (["a", {"progress": 1}, "b"], "abc", "abc"),
         ([" a", "b\n"], "ab", " ab\n"),
         (["Looking."], "Found.", "Looking.\n\nFound."),

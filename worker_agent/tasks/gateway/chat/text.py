@@ -62,10 +62,24 @@ class ReplyText:
             return result[len(sent) :]
         if not self._is_in_step:
             raise self._retracted()
-        return "" if result is None or sent.rstrip().endswith(result.strip()) else f"\n\n{result}"
+        # Structured output comes back with other spacing than the model gave it.
+        is_sent = result is None or _without_spaces(sent).endswith(_without_spaces(result))
+        return "" if is_sent else f"\n\n{result}"
+
+    def questions(self, outputs: Iterable[TaskOutput]) -> str:
+        """Describe the requests for a signal among some output, such as the frameworks' approvals."""
+        return "".join(
+            f"Waiting for POST /v1/tasks/{self._task_id}/signals/SIGNAL to answer {each.value}\n"
+            for each in outputs
+            if each.value.startswith('{"signal":')
+        )
 
     def _retracted(self) -> OutputRetracted:
         return OutputRetracted(
             "the agent was interrupted and is giving another reply; discard the text so far, "
             f"and get the reply from /v1/tasks/{self._task_id}"
         )
+
+
+def _without_spaces(text: str) -> bytes:
+    return text.encode(errors="surrogatepass").translate(None, b" \t\r\n")
