@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -26,6 +27,8 @@ from worker_agent.sdk.runtime import Invocation, Runtime, StopForMessage, TakePe
 from worker_agent.sdk.values import TaskBlobs
 
 STEP_NAME = "ctx.take_pending"
+GRAPH_STEP_NAME = "langgraph input"
+"""A turn that has this step is never interrupted. It could not continue on a thread that another turn has changed."""
 START_GRACE_S = 1.0
 """How long a handler has to reach its first take, or to replay what followed it.
 
@@ -34,6 +37,8 @@ Before that, it is unknown whether the task can start again or must step aside.
 REPLAY_POLL_S = 0.05
 
 Function = Callable[[], Any]
+
+_log = logging.getLogger("task")
 
 
 @dataclass(frozen=True)
@@ -73,6 +78,7 @@ class Inbox:
         """Whether its next calls may come from the journal, as far as the takes tell."""
         self._may_restart = True
         """Whether nothing has had an effect since the last take. With another message, it might be repeated."""
+        self._has_graph = False
         self._interruption: tuple[str, bool] | None = None
         self._stopping: asyncio.Future[None] | None = None
 
@@ -158,6 +164,25 @@ class Inbox:
             self.note_effect()
         finally:
             self._release(hold)
+        await self._let_stop()
+
+    @asynccontextmanager
+    async def uninterrupted(self) -> AsyncIterator[None]:
+        """Make an interruption wait for the end of the block."""
+        await self._let_stop()
+        self._holds.add(hold := object())
+        try:
+            yield
+        finally:
+            self._release(hold)
+        await self._let_stop()
+
+    async def begin_graph(self) -> None:
+        """Let the turn run to its end from here. See GRAPH_STEP_NAME."""
+        await self._let_stop()
+        self._has_graph = True
+
+    async def _let_stop(self) -> None:
         while self._stopping and not self._stopping.done():
             await asyncio.wait([self._stopping])
 
@@ -193,6 +218,11 @@ class Inbox:
             self._stopping.add_done_callback(lambda call: call.cancelled() or call.exception())
 
     async def _stop(self, request: StopForMessage) -> None:
+        if self._invocation.attempt > 1:
+            await self._replay.load()
+        if self._has_graph or any(self._replay.unused(GRAPH_STEP_NAME)):
+            _log.warning("message %s waits for this turn, because a graph cannot be interrupted", request.message_id)
+            return
         if request.steps_aside:
             await self._replay.pin_finished(self._invocation.attempt)
             if self._holds:  # A call has begun meanwhile. Its end tries again.

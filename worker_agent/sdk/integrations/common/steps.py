@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 from uuid import uuid4
@@ -39,6 +39,7 @@ async def run_step(
     """Run `body` as the step that `name` and the JSON value `place` identify, and return its result as plain JSON.
 
     If it fails or is cancelled, its output is retracted, because the framework may call the model again.
+    Neither a newer message nor a failure beside it cuts off a step that `is_tool`.
     """
     tools, ended = _parallel_tools(ctx), asyncio.get_running_loop().create_future()
 
@@ -54,7 +55,7 @@ async def run_step(
         finally:
             _enclosing.reset(inside)
 
-    async with letting_tools_finish(ctx):
+    async with letting_tools_finish(ctx), ctx._inbox.uninterrupted() if is_tool else nullcontext():
         reset = _body.set(run)
         try:
             return await ctx.step(name, _run_body, place)

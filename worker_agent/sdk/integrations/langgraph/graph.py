@@ -26,11 +26,13 @@ from langgraph.types import Command
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.payloads import to_plain
 from worker_agent.sdk.errors import PermanentError
+from worker_agent.sdk.integrations.langgraph.abandoned import with_tool_results
 from worker_agent.sdk.integrations.langgraph.checkpointer import DEFAULT_THREAD_ID, Checkpointer
 from worker_agent.sdk.integrations.langgraph.run import Run, current_run
 from worker_agent.sdk.integrations.langgraph.storage import Threads, block_on
 from worker_agent.sdk.integrations.langgraph.store import Store
 from worker_agent.sdk.integrations.langgraph.tools import record_tool_calls
+from worker_agent.sdk.replay.inbox import GRAPH_STEP_NAME
 
 Graph = TypeVar("Graph", bound=Pregel[Any, Any, Any, Any])
 Source = Callable[[Run, Any, RunnableConfig], AsyncGenerator[Any]]
@@ -161,9 +163,10 @@ class _Durable(Pregel[Any, Any, Any, Any]):
         _lift_thread_limit()
         if step := threads.ctx._replay.step_name:
             raise InvalidRequest(f"step {step!r} calls a durable graph, which records itself; call it outside the step")
+        await threads.ctx._inbox.begin_graph()
         stored = await threads.open(config["configurable"]["thread_id"])
         shown = _without_message_ids(to_plain(input, converts_keys=True, unknown=lambda each: type(each).__name__))
-        run_id = await threads.ctx.step("langgraph input", _new_run_id, stored.id, stored.version, shown)
+        run_id = await threads.ctx.step(GRAPH_STEP_NAME, _new_run_id, stored.id, stored.version, shown)
         saver = cast(Checkpointer, self._apply_checkpointer_allowlist(cast(Checkpointer, self.checkpointer)))
         return Run(threads, stored, run_id, saver.serde)
 
@@ -206,13 +209,17 @@ class _Durable(Pregel[Any, Any, Any, Any]):
             input, config = Command(resume=input.resume) if is_answer else None, _at_latest(config)
         elif isinstance(input, Command) and any(row.kind == "write" and row.info[1] == NULL_TASK_ID for row in rows):
             input = None if input.resume is None else Command(resume=input.resume)
+        if isinstance(input, dict) and "checkpoint_id" not in config["configurable"] and _is_interrupted(run):
+            # With an id, the state leaves out the pending writes, which new input discards.
+            at_interrupt = patch_configurable(config, {"checkpoint_id": run.thread.latest[""].id})
+            input = with_tool_results(self, run, await self.aget_state(at_interrupt), input)
         if isinstance(input, Command) and input.resume is not None and not _is_by_id(input.resume):
             input = await self._answer_by_id(run, input, config)
         async with aclosing(source(run, input, config)) as chunks:
             async for chunk in chunks:
                 yield chunk
         await run.join_tool_calls()
-        if (latest := run.thread.latest.get("")) and any(row.info[3] == INTERRUPT for row in run.thread.writes(latest)):
+        if _is_interrupted(run):
             state = await self.aget_state(_at_latest(config))
             run.interrupts = [(each.id, each.value) for each in state.interrupts]
 
@@ -238,6 +245,11 @@ class _WatchedRuntime(Runtime[Any]):
             merged.stream_writer(payload)
 
         return merged.override(stream_writer=write)
+
+
+def _is_interrupted(run: Run) -> bool:
+    latest = run.thread.latest.get("")
+    return latest is not None and any(row.info[3] == INTERRUPT for row in run.thread.writes(latest))
 
 
 def _lift_thread_limit() -> None:

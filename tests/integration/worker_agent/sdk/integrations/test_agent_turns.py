@@ -68,6 +68,19 @@ async def test_a_throttle_in_a_tool_is_no_tool_error_and_the_retry_repeats_nothi
     assert len(set(after)) == 3
 
 
+async def test_an_interrupting_message_lets_a_tool_finish(
+    tester: AppTester, model: ScriptedModel, chat: str, job: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("worker_agent.sdk.replay.inbox.START_GRACE_S", 0)
+    arguments = {"message": script(job, [call("work", place=f"{job}/slow")], "done")}
+    turn = asyncio.create_task(tester.run(chat, arguments, user="ann"))
+    await eventually("the tool runs", lambda: "slow" in model.visits(job))
+    message_id = tester.send(chat, {"message": "hello"}, user="ann", on_busy="interrupt")
+    assert (await turn)["text"] == "done"
+    await tester.result(message_id)
+    assert model.visits(job)["slow"] == 1
+
+
 async def test_a_failing_tool_lets_a_parallel_one_finish(
     tester: AppTester, model: ScriptedModel, chat: str, job: str
 ) -> None:

@@ -353,6 +353,49 @@ async def test_an_answer_is_void_once_the_thread_has_changed(change: str) -> Non
         assert json.dumps(tester.state["ann"]) == state
 
 
+@pytest.mark.parametrize("is_prebuilt", [False, True])
+async def test_a_message_during_an_approval_leaves_no_tool_call_unanswered(
+    model: ScriptedModel, job: str, is_prebuilt: bool
+) -> None:
+    """Providers refuse every later request of a conversation that has one."""
+    graph = langgraph_tasks.agent()
+    if is_prebuilt:
+        llm = ChatOpenAI(model="scripted", default_headers={"Connection": "close"})
+        with warnings.catch_warnings(action="ignore"):
+            graph = durable(create_react_agent(llm, [langgraph_tasks.pay, langgraph_tasks.work]))
+
+    async def chat(message: str) -> None:
+        await graph.ainvoke({"messages": ("user", message)})
+
+    calls = [call("work", place=f"{job}/1"), call("pay", place=f"{job}/a")]
+    async with serve(graph, chat=chat) as tester:
+        await tester.start("chat", {"message": script(job, calls, "done")}, user="ann")
+        await tester.run("chat", {"message": "never mind"}, user="ann")
+    _, asking, worked, unpaid, last = model.requests[-1]["messages"]
+    assert [worked["tool_call_id"], unpaid["tool_call_id"]] == [each["id"] for each in asking["tool_calls"]]
+    assert (worked["content"], last["content"]) == ("worked", "never mind")
+    assert "no result" in unpaid["content"]
+
+
+async def test_an_interrupting_message_waits_for_a_graph(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def interrupted(state: Log) -> Log:
+        if not sent:
+            sent.append(tester.send("chat", {"message": "second"}, user="ann", on_busy="interrupt"))
+            await asyncio.sleep(0.2)
+        return {"log": ["reply"]}
+
+    app, graph, sent = App(), durable(build(says("paid"), interrupted)), list[str]()
+
+    @app.task(serial=True)
+    async def chat(message: str) -> Any:
+        return (await graph.ainvoke({"log": [message]}))["log"]
+
+    monkeypatch.setattr("worker_agent.sdk.replay.inbox.START_GRACE_S", 0)
+    async with AppTester(app) as tester:
+        await tester.run("chat", {"message": "first"}, user="ann")
+        assert await tester.result(sent[0]) == ["first", "paid", "reply", "second", "paid", "reply"]
+
+
 async def test_leaving_a_stream_keeps_its_history_and_starts_no_node() -> None:
     calls = []
     graph = durable(build(says("one"), says("two"), lambda _: calls.append("three")))
