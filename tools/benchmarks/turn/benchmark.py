@@ -124,7 +124,7 @@ def run(emit: Emit, systems: Sequence[str] = tuple(SYSTEMS), sizes: Sizes = FULL
 
 def run_default(emit: Emit, systems: Sequence[str] = tuple(SYSTEMS)) -> None:
     """Measure short turns in full, and long ones at a tenth of their length."""
-    run(emit, systems, replace(FULL, lengths=(20, 200), steps_total=400, history_turns=300))
+    run(emit, systems, replace(FULL, lengths=(20, 200), steps_total=200, history_turns=150))
 
 
 def run_quick(emit: Emit, systems: Sequence[str] = tuple(SYSTEMS)) -> None:
