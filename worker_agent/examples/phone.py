@@ -37,13 +37,18 @@ async def answer(ctx: Context, message: str) -> str:
     return reply.text
 
 
+def text_of(task: Outcome) -> str:
+    """Return what to tell the sender. A turn that succeeded must not invite a repetition, even if it has no result."""
+    return (task.result or "Done.") if task.state == "succeeded" else APOLOGY
+
+
 def text_back(request: WebhookRequest, task: Outcome) -> Reply:
     """Send the answer as a message. If it is not ready, Twilio asks again."""
     twiml = MessagingResponse()
     if task.state == "pending":
         twiml.redirect(twilio.resume_url(request))
     else:
-        text = task.result or APOLOGY
+        text = text_of(task)
         for start in range(0, len(text), MESSAGE_CHARS_MAX):
             twiml.message(text[start : start + MESSAGE_CHARS_MAX])
     return Reply(str(twiml), "text/xml")
@@ -66,7 +71,7 @@ def say_and_listen(request: WebhookRequest, text: str) -> Reply:
 def speak_back(request: WebhookRequest, task: Outcome) -> Reply:
     """Speak the answer. If it is not ready, Twilio asks again."""
     if task.state != "pending":
-        return say_and_listen(request, task.result or APOLOGY)
+        return say_and_listen(request, text_of(task))
     twiml = VoiceResponse()
     twiml.say("One moment.")
     twiml.redirect(twilio.resume_url(request))

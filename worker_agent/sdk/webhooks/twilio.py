@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
 from coordinator.common.model.errors import Forbidden, InvalidRequest
 from coordinator.common.model.extras import requires_extra
@@ -86,14 +86,19 @@ class Twilio(Verifier):
 
     def next_turn_url(self, request: WebhookRequest, path: str = "") -> str:
         """Return the `action` for a `<Gather>` that answers `request`. It leads to `path`, by default the same one."""
-        return f"{self._url}{path or request.path}?turn={request.id}"
+        return self._link(request, path or request.path, "turn")
 
     def resume_url(self, request: WebhookRequest) -> str:
         """Return the URL for a `<Redirect>` that goes on waiting for the task of `request`.
 
         The webhook's function runs again, and must name the same task and user. Its arguments are then not used.
         """
-        return f"{self._url}{request.path}?resume={request.id}"
+        return self._link(request, request.path, "resume")
+
+    def _link(self, request: WebhookRequest, path: str, name: str) -> str:
+        """Keep the app's own query parameters, by which it may choose the task or the user."""
+        kept = {key: value for key, value in request.query.items() if key not in ("turn", "resume")}
+        return f"{self._url}{path}?{urlencode(kept | {name: request.id})}"
 
 
 def _check_boundaries(url: str, form: dict[str, str]) -> None:

@@ -30,6 +30,7 @@ SHARED = ""
 """The process group of the pools that have no processes of their own."""
 WEBHOOKS = "/webhooks"
 """The process group that serves webhooks and runs no tasks. No pool can have this name."""
+STARTING = "the app is starting"
 ISOLATED_MAX = 4
 """Processes that run one attempt each. Those whose attempt waits do not count, which prevents a deadlock."""
 ISOLATED_POLL_S = 0.05
@@ -94,7 +95,7 @@ class Supervisor:
         """Start the processes of these pools in the background."""
         sizes = {pool if count else SHARED: count or 1 for pool, count in processes_by_pool.items()}
         for group, size in sizes.items():
-            self._groups[group], self._problems[group] = [], "the app is starting"
+            self._groups[group], self._problems[group] = [], STARTING
             self._keepers += [asyncio.create_task(self._keep_running(group)) for _ in range(size)]
 
     async def close(self) -> None:
@@ -138,7 +139,9 @@ class Supervisor:
         """Return the pool's least busy process, waiting for a replacement. Raises ConfigError if that fails."""
         await self._prepare_for_work()
         while not (usable := self._usable(pool)):
-            if problem := self._problems.get(pool if pool in self._groups else SHARED):
+            problem = self._problems.get(pool if pool in self._groups else SHARED)
+            # A task can go to another instance, but a webhook's sender may not try again.
+            if problem and (pool, problem) != (WEBHOOKS, STARTING):
                 raise ConfigError([problem])
             await self._changed.wait()
         return min(usable, key=lambda process: len(process.attempts))

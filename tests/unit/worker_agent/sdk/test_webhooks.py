@@ -243,3 +243,9 @@ def test_a_wrong_declaration_fails_at_import(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setitem(sys.modules, "twilio.request_validator", None)
     with pytest.raises(ConfigError, match=r"fleet-coordinator\[webhooks\]"):
         Twilio(TWILIO_TOKEN, url=PUBLIC_URL)
+
+
+def test_twilios_links_keep_the_apps_query() -> None:
+    twilio, request = Twilio(TWILIO_TOKEN, url=PUBLIC_URL), WebhookRequest("/call", "shop=a%26b&resume=0", id="1")
+    assert twilio.resume_url(request) == f"{PUBLIC_URL}/call?shop=a%26b&resume=1"
+    assert twilio.next_turn_url(request) == f"{PUBLIC_URL}/call?shop=a%26b&turn=1"

@@ -47,6 +47,16 @@ def test_what_cannot_be_served_is_refused(fields: dict[str, Any]) -> None:
         turn(**fields)
 
 
+def test_a_file_in_the_providers_storage_is_refused() -> None:
+    """The task would pass it on with the key that all users share."""
+    app = App()
+    app.task(lambda messages: None, name="chat", chat=True)
+    message = {"role": "user", "content": [{"type": "file", "file": {"file_id": "file-1"}}]}
+    request = parse_request(json.dumps({"model": "chat", "messages": [message]}).encode())
+    with pytest.raises(InvalidParameter, match="file_id"):
+        make_turn(request, app.handlers["chat"].definition)
+
+
 def test_a_chat_task_needs_a_message() -> None:
     """The mistake shows at import."""
     with pytest.raises(TypeError, match="`message: str`"):

@@ -122,6 +122,8 @@ def make_turn(request: ChatRequest, task: TaskDefinition) -> Turn:
             _refuse(name, f"task {task.name} does not take it")
     if "messages" in parameters:
         arguments["messages"] = [each.model_dump(exclude_unset=True) for each in request.messages]
+        if any(map(_names_stored_file, request.messages)):
+            _refuse("file_id", "it could name another user's file at the provider, unlike inline `file_data`")
     elif len(request.messages) > 1:
         ignored.append("messages[:-1]")
     if "message" in parameters:
@@ -131,6 +133,11 @@ def make_turn(request: ChatRequest, task: TaskDefinition) -> Turn:
     except ValueError:
         raise InvalidParameter("the request contains a number that is not finite") from None
     return Turn(text, sorted(ignored), hashlib.sha256(request.model_dump_json().encode()).hexdigest()[:32])
+
+
+def _names_stored_file(message: ChatMessage) -> bool:
+    parts = message.content if isinstance(message.content, list) else []
+    return any(isinstance(each, dict) and each.get("file_id") for part in parts for each in (part, *part.values()))
 
 
 def _text_of(message: ChatMessage, *, allows_others: bool) -> str:
