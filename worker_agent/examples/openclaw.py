@@ -2,14 +2,16 @@
 
 import asyncio
 import json
+import os
 import shutil
 import tempfile
 from pathlib import Path
-from subprocess import DEVNULL, PIPE
+from subprocess import DEVNULL
 
 from worker_agent import App, Context, PermanentError
 
 TURN_S_MAX = 900
+OUTPUT_BYTES_MAX = 4 << 20
 HEARTBEAT_S = 1800
 ALL_QUIET = "ALL_QUIET"
 """Not OpenClaw's own NO_REPLY, which `openclaw agent` reports as a failed turn."""
@@ -58,10 +60,12 @@ async def run_turn(ctx: Context, message: str) -> str:
             "NODE_DISABLE_COMPILE_CACHE": "1",  # It would be filled in each turn, and never read.
         }
         options = ["--local", "--json", "--session-id", "main", "--message-file", str(files / "message")]
-        process = await asyncio.create_subprocess_exec(
-            program, "agent", *options, env=variables, stdin=DEVNULL, stdout=PIPE, stderr=PIPE
-        )
-        output, errors = await process.communicate()
+        with (files / "output").open("w+b") as stdout, (files / "errors").open("w+b") as stderr:
+            process = await asyncio.create_subprocess_exec(
+                program, "agent", *options, env=variables, stdin=DEVNULL, stdout=stdout, stderr=stderr
+            )
+            await process.wait()
+            output, errors = (os.pread(each.fileno(), OUTPUT_BYTES_MAX, 0) for each in (stdout, stderr))
         if process.returncode:  # Nothing is committed, so the retry starts from the previous turn.
             reason = errors.decode(errors="replace")[-1000:]
             raise RuntimeError(f"openclaw exited with status {process.returncode}: {reason}")

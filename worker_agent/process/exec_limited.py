@@ -113,8 +113,10 @@ def confine(pairs: list[tuple[str, str]], options: dict[str, str]) -> None:
     try:
         if "supervisor" in options:
             from worker_agent.process.supervision.listeners import send_listener
+            from worker_agent.process.supervision.marks import set_mark
 
             sender, directory = options["supervisor"].split("=", 1)
+            set_mark(directory)
             send_listener(int(sender), directory, seccomp.supervise(in_workspace=False))
         if options["confine"] == "mounts":
             mounts.protect(hidden, read_only, own)

@@ -5,9 +5,11 @@ The handler can read more than its programs, so it must not follow a link that o
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import errno
 import functools
+import io
 import os
 import secrets
 import sys
@@ -18,14 +20,16 @@ from typing import Any, Protocol, Self
 
 from coordinator.common.runtime.files import remove_tree
 from coordinator.common.runtime.threads import in_thread
+from worker_agent.process.restrictions import kernel
 
 _SHARED_CALLERS = ("importlib._bootstrap", "multiprocessing.popen_", "multiprocessing.util", "joblib.externals.loky")
 """What these modules create outlives the task that happens to come first: a module's globals, or a pool of workers."""
-_FOLLOWING = ("open", "os.listdir", "os.scandir", "os.chmod", "os.truncate")
+_FOLLOWING = ("open", "os.listdir", "os.scandir", "os.chmod", "os.truncate", "sqlite3.connect")
 _NOT_FOLLOWING = ("os.remove", "os.rmdir", "os.mkdir", "os.rename")
 """Audit events that follow links only in the directories of a path."""
 _O_PATH = getattr(os, "O_PATH", 0)
-_guarded: dict[str, str] = {}
+_open = open
+_guarded: dict[str, tuple[str, ...]] = {}
 """Each private directory that is in use, and how the paths begin to which its links may not lead."""
 
 
@@ -64,7 +68,7 @@ class PrivateFiles:
             weakref.finalize(self, _remove, path).atexit = False  # A thread may use it after the attempt.
         with contextlib.suppress(FileExistsError):
             os.mkdir(self._paths[0], 0o700)
-            _guard(self._paths[0], os.path.dirname(parent))
+            _guard(self._paths[0], os.path.dirname(parent), "/dev/")
         return self._paths[0]
 
     def enter_workspace(self, workspace: OpenWorkspace) -> None:
@@ -109,6 +113,31 @@ def redirect_tempfile(parent: str) -> None:
     vars(tempfile).update(_gettempdir=lambda: (private_paths(parent) or [shared()])[0])
 
 
+def guard_open() -> None:
+    """Make `open` safe from a running program that swaps a link in after the audit hook's check. Linux only."""
+    vars(builtins)["open"] = vars(io)["open"] = functools.update_wrapper(_GuardedOpen(), _open)
+    open.__module__ = "io"
+
+
+class _GuardedOpen:
+    """Like the built-in function, it is pickled by name and does not bind as a method."""
+
+    def __call__(self, file: Any, *arguments: Any, **options: Any) -> Any:
+        is_plain = isinstance(file, str | bytes | os.PathLike) and len(arguments) < 7 and not options.get("opener")
+        if _guarded and is_plain and os.fsdecode(file).startswith(tuple(_guarded)):
+            options["opener"] = _open_checked
+        return _open(file, *arguments, **options)
+
+    def __reduce__(self) -> str:
+        return "open"
+
+
+def _open_checked(given: str | bytes, flags: int) -> int:
+    real = os.path.realpath(path := os.fsdecode(given))
+    _check_target(path, real)
+    return kernel.open_without_links(real, flags)
+
+
 def is_within(path: str, directory: str) -> bool:
     """Return whether `path` is `directory` or lies beneath it."""
     return path == directory or path.startswith(directory + os.sep)
@@ -119,9 +148,9 @@ def _remove(directory: str) -> None:
     _guarded.pop(directory, None)
 
 
-def _guard(directory: str, forbidden_prefix: str) -> None:
+def _guard(directory: str, *forbidden_prefixes: str) -> None:
     _add_hook()
-    _guarded[directory] = forbidden_prefix
+    _guarded[directory] = forbidden_prefixes
 
 
 @functools.cache
@@ -135,9 +164,15 @@ def _check_links(event: str, arguments: tuple[Any, ...]) -> None:
     for given in arguments[: 2 if event == "os.rename" else 1]:
         if not isinstance(given, str | bytes | os.PathLike) or (event == "open" and arguments[2] & _O_PATH):
             continue
-        path = os.fsdecode(given)
-        for directory, forbidden_prefix in list(_guarded.items()):
-            if path.startswith(directory + os.sep):
-                real = os.path.realpath(path if event in _FOLLOWING else os.path.dirname(path))
-                if real.startswith(forbidden_prefix) and not is_within(real, directory):
-                    raise PermissionError(errno.EACCES, "The path leads outside the task's directory", path)
+        if (path := os.fsdecode(given)).startswith(tuple(_guarded)):
+            _check_target(path, os.path.realpath(path if event in _FOLLOWING else os.path.dirname(path)))
+
+
+def _check_target(path: str, real: str) -> None:
+    for directory, forbidden_prefixes in list(_guarded.items()):
+        if (
+            path.startswith(directory + os.sep)
+            and real.startswith(forbidden_prefixes)
+            and not is_within(real, directory)
+        ):
+            raise PermissionError(errno.EACCES, "The path leads outside the task's directory", path)

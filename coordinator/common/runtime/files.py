@@ -15,7 +15,7 @@ if sys.platform == "win32":
 
 SYNC_BYTES = 1 << 20
 """Large files are synced in pieces of this size, so that a log's fsync never queues behind many dirty pages."""
-_DEEP_PATH_CHARS = 500
+_DEEP_PATH_CHARS = 64
 PRIVATE_FILE_MODE = 0o600
 PRIVATE_DIRECTORY_MODE = 0o700
 """Data files hold job environments, run output and user state, so only their owner may read them."""
@@ -105,7 +105,7 @@ def remove_tree(path: str | Path) -> None:
                         os.unlink(entry)
                     elif len(entry.path) - len(pending[0]) < _DEEP_PATH_CHARS:
                         pending.append(entry.path)
-                    else:  # The system refuses paths that are much longer.
+                    else:  # Deep paths are slow to check for links, and the system refuses very long ones.
                         os.chmod(entry, 0o700)
                         os.rename(entry, shorter := os.path.join(pending[0], secrets.token_hex(8)))
                         pending.append(shorter)

@@ -7,8 +7,9 @@ import shlex
 import signal
 import socket
 import sys
+import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,7 @@ from tests.support.app_cluster import app_cluster
 from tests.support.apps.workspace_programs import app
 from tests.support.cluster import unique_name
 from tests.support.waiting import WAIT_S
-from worker_agent.process.restrictions.kernel import SIGNALS_ABI, landlock_abi
+from worker_agent.process.restrictions.kernel import SIGNALS_ABI, SOCKETS_ABI, landlock_abi
 from worker_agent.sdk.testing import AppTester
 
 pytestmark = [pytest.mark.full, pytest.mark.skipif(landlock_abi() < SIGNALS_ABI, reason="needs Linux 6.12")]
@@ -51,7 +52,7 @@ os._exit(0)
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     def change(config: ClusterConfig) -> ClusterConfig:
-        return replace(config, workspace=replace(config.workspace, bytes_max=BYTES_MAX))
+        return replace(config, workspace=replace(config.workspace, bytes_max=BYTES_MAX, memory_bytes_max=200 << 20))
 
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(home := tmp_path_factory.mktemp("home"))
@@ -131,6 +132,77 @@ def test_ordinary_tools_work_and_their_changes_are_kept(cluster: LocalCluster) -
         timeout 0.1 sleep 100 || setsid -w b/link"""
     assert shell(cluster, script, user := unique_name("ann")) == "hi\n"
     assert shell(cluster, "stat -c '%a %Y' b/run", user) == "750 1000000000\n"
+
+
+def test_a_program_cannot_block_the_handler_or_share_kernel_objects(cluster: LocalCluster) -> None:
+    attacks = ["mkfifo pipe", "mkfifo $TMPDIR/pipe", "flock -n /etc/passwd true", "taskset -p ffff $PPID"]
+    attacks += ["echo 1000 > /proc/$PPID/oom_score_adj"]
+    calls = ["shmget(0, 1, 0o600)", "semget(0, 1, 0o600)", "msgget(0, 0o600)", "mq_open(b'/a', 66, 0o600, None)"]
+    calls += ["fcntl(os.open('leased', os.O_CREAT), 1024, 1)"]
+    calls += ["syscall(250 if os.uname().machine == 'x86_64' else 219, 0, -4, 1)"]  # The account's keyring.
+    attacks += [python(f"import ctypes, os; assert ctypes.CDLL(None).{call} >= 0") for call in calls]
+    with ExitStack() as stack:
+        path = f"{stack.enter_context(tempfile.TemporaryDirectory(dir='/tmp'))}/socket"
+        for address in [f"\0{path}", *([path] if landlock_abi() >= SOCKETS_ABI else [])]:
+            server = stack.enter_context(socket.socket(socket.AF_UNIX))
+            server.bind(address)
+            server.listen()
+            attacks += [python(f"import socket; socket.socket(socket.AF_UNIX).connect({address!r})")]
+        script = "\n".join(f"({each}) >/dev/null 2>&1 && echo {shlex.quote(each)}" for each in attacks)
+        assert shell(cluster, script) == ""
+
+
+def test_a_program_has_its_own_locks_sockets_and_affinity(cluster: LocalCluster) -> None:
+    source = """import os, socket, sqlite3
+os.sched_setaffinity(os.getpid(), os.sched_getaffinity(0))
+sqlite3.connect("db").executescript("pragma journal_mode=wal; create table a(b)").connection.close()
+for address in ("socket", f"\\0own{os.getpid()}"):
+    with socket.create_server(address, family=socket.AF_UNIX), socket.socket(socket.AF_UNIX) as client:
+        client.connect(address)"""
+    assert shell(cluster, f"flock lock {python(source)} && bash -c 'cat <(echo done)'") == "done\n"
+
+
+@pytest.mark.parametrize("in_workspace", [True, False])
+def test_a_stolen_proxy_key_is_refused(cluster: LocalCluster, in_workspace: bool) -> None:
+    script = python(
+        "import http.client, sys; connection = http.client.HTTPConnection(sys.argv[1].split('/')[2])\n"
+        "connection.request('GET', '/v1/models', headers={'Authorization': 'Bearer ' + sys.argv[2]})\n"
+        "print(connection.getresponse().status)"
+    )
+    payload = {"script": script, "in_workspace": in_workspace}
+    task = cluster.client().tasks.submit("with_proxy", payload, user=unique_name("bob"))
+    arguments, status = str(next(iter(task.stream(WAIT_S)))).split("\n", 1)
+    assert (status, shell(cluster, f"{script} {arguments}")) == ("200", "401\n")
+    task.signal("go")
+    task.result(WAIT_S)
+
+
+@pytest.mark.parametrize(
+    ("script", "error"),
+    [
+        (python("import os, time; os.fork(); a = b'x' * (120 << 20); time.sleep(1000)"), "workspace.memory_bytes_max"),
+        ("for i in $(seq 300); do sleep 1000 & done; wait", "more than 256 processes"),
+    ],
+    ids=["memory", "processes"],
+)
+def test_using_too_much_fails_the_task(cluster: LocalCluster, script: str, error: str) -> None:
+    with pytest.raises(TaskFailed, match=error):
+        shell(cluster, script)
+
+
+def test_the_sample_of_the_guide_reads_limited_output(cluster: LocalCluster) -> None:
+    task = cluster.client().tasks.submit("shell_of_guide", {"command": "yes | head -c 5M"}, user=unique_name("ann"))
+    assert task.result(WAIT_S) == "y\n" * 50_000
+
+
+def test_the_handler_follows_no_link_that_is_swapped_in(cluster: LocalCluster) -> None:
+    script = python(
+        "import os\nfor _ in range(3000):\n"
+        " os.close(os.open('a', os.O_CREAT)); os.rename('a', 'answer')\n"
+        f" os.symlink('{cluster.directory.parent}/.env', 'a'); os.rename('a', 'answer')"
+    )
+    task = cluster.client().tasks.submit("read_during", {"script": script}, user=unique_name("ann"))
+    assert SECRET not in task.result(WAIT_S)
 
 
 def test_the_handler_follows_no_planted_link(cluster: LocalCluster) -> None:

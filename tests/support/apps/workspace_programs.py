@@ -2,12 +2,18 @@
 
 import asyncio
 import os
+import re
 import subprocess
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 from worker_agent import App, BlockingContext, Context
+from worker_agent.sdk import workspace
 
 app = App()
+
+_, _SAMPLE, *_ = re.findall(r"```python\n(.*?)```", Path(workspace.__file__).with_name("README.md").read_text(), re.S)
+exec(_SAMPLE.replace("def shell", "def shell_of_guide"), {"app": app, "__name__": __name__})
 
 
 @app.task(attempts_max=1)
@@ -44,3 +50,23 @@ async def follow_link(ctx: Context) -> str:
     async with ctx.workspace() as path:
         await asyncio.to_thread(subprocess.run, ["ln", "-s", "/etc/passwd", "link"], check=True)
         return await asyncio.to_thread(Path(path, "link").read_text)
+
+
+@app.task(attempts_max=1)
+def read_during(ctx: BlockingContext, script: str) -> list[str]:
+    """Return what the file `answer` has held while a script ran."""
+    with ctx.workspace() as path, subprocess.Popen(script, shell=True) as process:
+        seen = set()
+        while process.poll() is None:
+            with suppress(OSError):
+                seen.add((path / "answer").read_text())
+        return sorted(seen)
+
+
+@app.task(attempts_max=1)
+async def with_proxy(ctx: Context, script: str, in_workspace: bool) -> None:
+    """Run a script with a proxy's URL and key as arguments, emit them and its output, and wait for the signal `go`."""
+    async with ctx.workspace() if in_workspace else nullcontext(), ctx.llm.proxy(models=["any"]) as proxy:
+        arguments = f"{proxy.base_url} {proxy.api_key}"
+        await ctx.emit(f"{arguments}\n{await asyncio.to_thread(subprocess.getoutput, f'{script} {arguments}')}")
+        await ctx.wait_for("go")

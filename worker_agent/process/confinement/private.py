@@ -58,13 +58,13 @@ def reachable_paths(temporary: str, private: list[str]) -> tuple[list[str], list
         private: The temporary directory of the task, and then its workspace if that is open.
     """
     public = sorted({os.path.realpath(path) for path in (*PUBLIC_DIRECTORIES, os.path.dirname(temporary))})
-    writable = [*_without(public, ["/dev", "/proc", *shared_paths()]), *private]
+    writable = [*_without(public, ["/dev", *shared_paths()]), *private]
     if len(private) > 1:
-        return _installed_software(public), writable
+        return [*_installed_software(public), "/proc"], writable
     # The app and its tools may be installed in a public directory.
     needed = [".", os.path.expanduser("~"), sys.prefix, sys.base_prefix, *sys.path, *os.get_exec_path()]
     needed = [path for path in set(map(os.path.realpath, needed)) if any(is_within(path, each) for each in public)]
-    return _without(public, ["/", *needed]), writable
+    return _without(public, ["/", *needed]), [*writable, "/proc"]
 
 
 def _installed_software(public: list[str]) -> list[str]:

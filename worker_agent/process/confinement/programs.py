@@ -25,6 +25,7 @@ from worker_agent.process.restrictions import kernel, landlock, seccomp
 from worker_agent.process.restrictions.paths import is_within, outermost
 from worker_agent.process.supervision.calls import start_answering
 from worker_agent.process.supervision.listeners import find_obstacle, send_listener
+from worker_agent.process.supervision.marks import set_mark
 
 _CODE = re.compile(r"\.(py|pyc|so)(/|$)")
 _ENVIRONMENT_INDEX, _PREEXEC_INDEX = 5, 21
@@ -86,8 +87,10 @@ class Programs:
             rules = self._rules()
             rulesets = [landlock.build_ruleset([], rules.get("--read-only", []), rules.get("--own", []))]
             if "--writable" in rules:
-                rulesets.append(landlock.build_allow_list(rules["--readable"], rules["--writable"]))
-                os.environ["TMPDIR"], self._is_task_fork = self._private_paths()[0], True
+                temporary, *workspace = self._private_paths()
+                readable, writable = rules["--readable"], rules["--writable"]
+                rulesets.append(landlock.build_allow_list(readable, writable, covers_sockets=bool(workspace)))
+                os.environ["TMPDIR"], self._is_task_fork = temporary, True
             for ruleset in rulesets:
                 landlock.enforce(ruleset)
             seccomp.enforce()  # The inherited filter allows changing the handler process's limits.
@@ -102,6 +105,7 @@ class Programs:
         resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
         kernel.set_dumpable(True)
         temporary, *workspace = self._private_paths()
+        set_mark(temporary)
         if self._sender is not None and not workspace:  # A workspace has its own supervisor.
             send_listener(self._sender, temporary, seccomp.supervise(in_workspace=False))
 

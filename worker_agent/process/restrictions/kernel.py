@@ -11,15 +11,17 @@ import sys
 
 CLONE_NEWNS, CLONE_NEWUSER = 0x20000, 0x10000000
 MS_BIND, MS_REC, MS_SLAVE = 0x1000, 0x4000, 0x80000
-TRUNCATE_ABI, SIGNALS_ABI = 3, 6
-"""The versions of Landlock that can deny truncation (Linux 6.2) and signals (Linux 6.12)."""
+TRUNCATE_ABI, SIGNALS_ABI, SOCKETS_ABI = 3, 6, 9
+"""The versions of Landlock that can deny truncation (Linux 6.2), signals (6.12) and sockets with a path (7.1)."""
 
 _MOUNT_SETATTR, _LANDLOCK_CREATE_RULESET, _LANDLOCK_ADD_RULE, _LANDLOCK_RESTRICT_SELF = 442, 444, 445, 446
+_OPENAT2 = 437
 """System call numbers, which are the same on all architectures but Alpha and MIPS."""
 _AT_FDCWD, _AT_RECURSIVE, _MOUNT_ATTR_RDONLY = -100, 0x8000, 1
 _LANDLOCK_CREATE_RULESET_VERSION = _LANDLOCK_RULE_PATH_BENEATH = 1
 _PR_SET_DUMPABLE, _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS = 4, 22, 38
 _SECCOMP_MODE_FILTER, _SECCOMP_SET_MODE_FILTER, _SECCOMP_FILTER_FLAG_NEW_LISTENER = 2, 1, 8
+_RESOLVE_NO_SYMLINKS = 4
 _CAPABILITY_VERSION_3 = 0x20080522
 
 _libc = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
@@ -95,6 +97,12 @@ def read_memory(thread: int, address: int, size_bytes: int) -> bytes:
     local, remote = struct.pack("PN", ctypes.addressof(buffer), size_bytes), struct.pack("PN", address, size_bytes)
     count = _call("process_vm_readv", thread, local, 1, remote, 1, 0)
     return buffer.raw[:count]
+
+
+def open_without_links(path: str, flags: int) -> int:
+    """Like `os.open`, but fail if any part of the path is a symbolic link."""
+    how = _u64(flags, 0o666 if flags & os.O_CREAT else 0, _RESOLVE_NO_SYMLINKS)
+    return _call("syscall", _OPENAT2, _AT_FDCWD, os.fsencode(path), how, len(how), what=path)
 
 
 def set_times(path: str, times: bytes | None) -> None:

@@ -1,7 +1,7 @@
 """Filter the system calls that Landlock does not cover.
 
 Linux lets a process change the resource limits and priorities of its account, and a CPU time limit kills a daemon.
-CPU affinity is left alone, because thread pools set it by thread id, which a filter cannot tell from another process.
+Thread pools set CPU affinity by thread id, which only a supervisor can tell from another process.
 """
 
 import errno
@@ -34,9 +34,16 @@ _SUPERVISED = {
     "lchown": (94, -1),
     "fchownat": (260, 54),
     "utimensat": (280, 88),
+    "flock": (73, 32),
+    "sched_setaffinity": (203, 122),
 }
 _FALLOCATE, _INOTIFY_ADD_WATCH, _FANOTIFY_INIT = (285, 47), (254, 27), (300, 262)
-_ONLY_IN_WORKSPACE = (_SUPERVISED["setsid"], _SUPERVISED["setpgid"], _FALLOCATE, _INOTIFY_ADD_WATCH, _FANOTIFY_INIT)
+_ONLY_IN_WORKSPACE = (
+    *(_SUPERVISED[name] for name in ("setsid", "setpgid", "flock")),
+    *(_FALLOCATE, _INOTIFY_ADD_WATCH, _FANOTIFY_INIT),
+)
+_FCNTL, _F_SETLEASE, _F_SETDELEG = (72, 25), 1024, 1040
+"""A lease or a delegation blocks whoever else opens the file, for up to 45 s."""
 _UNSUPPORTED = {
     errno.EOPNOTSUPP: (
         *((188, 5), (189, 6), (190, 7), (463, 463)),  # setxattr, which can set an ACL and so the mode
@@ -47,6 +54,11 @@ _UNSUPPORTED = {
         *(_INOTIFY_ADD_WATCH, _FANOTIFY_INIT),  # They show the names in any directory
         (425, 425),  # io_uring_setup, whose operations bypass the filter
         *((132, -1), (235, -1), (261, -1)),  # The predecessors of utimensat
+        # These objects belong to the whole account, and outlive their programs.
+        *((29, 194), (30, 196), (31, 195)),  # System V shared memory
+        *((64, 190), (65, 193), (66, 191), (220, 192)),  # System V semaphores
+        *((68, 186), (69, 189), (70, 188), (71, 187), (240, 180), (241, 181)),  # System V and POSIX message queues
+        *((248, 217), (249, 218), (250, 219)),  # Keyrings
     ),
 }
 """Calls that fail as they do on a file system or a kernel without them, which programs expect."""
@@ -86,7 +98,7 @@ def enforce() -> None:
 
 
 def supervise(*, in_workspace: bool) -> int:
-    """Pass changes of files' attributes, and in a workspace of process groups, to the returned descriptor.
+    """Pass the calls in `_SUPERVISED` to the returned descriptor, and refuse those that reach other users.
 
     Programs for another architecture, such as 32-bit ones, can make no call. Needs no_new_privs, and raises OSError.
     """
@@ -99,6 +111,8 @@ def supervise(*, in_workspace: bool) -> int:
     architecture, column = _SUPERVISED_MACHINES[os.uname().machine]
     actions = {pair[column]: _NOTIFY for pair in _SUPERVISED.values()}
     actions |= {pair[column]: fail(number) for number, pairs in _UNSUPPORTED.items() for pair in pairs}
+    actions[_SUPERVISED["sched_setaffinity"][column]] = _load(_FIRST) + _if(0, _ALLOW) + _NOTIFY
+    actions[_FCNTL[column]] = _load(_SECOND) + _if(_F_SETLEASE, _DENY) + _if(_F_SETDELEG, _DENY) + _ALLOW
     for pair in () if in_workspace else _ONLY_IN_WORKSPACE:
         del actions[pair[column]]
     calls = [*_load(_NUMBER), (_JUMP_IF_AT_LEAST, 0, 1, _X32_BIT), *fail(errno.ENOSYS)]

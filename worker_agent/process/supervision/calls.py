@@ -60,6 +60,15 @@ def answer(listener: int, directories: Sequence[str], groups: Groups | None = No
                 if group:
                     groups.allow(group)
                 flags = _CONTINUE
+            elif name == "sched_setaffinity":
+                if not os.path.exists(f"/proc/{thread}/task/{_int(arguments[0])}"):
+                    raise OSError(errno.EPERM, "not a thread of the caller")
+                flags = _CONTINUE
+            elif name == "flock":
+                path = os.readlink(f"/proc/{thread}/fd/{_int(arguments[0])}")
+                if not any(is_within(path, directory) for directory in directories):
+                    raise OSError(errno.ENOSYS, "outside the task's directories")  # HDF5 then reads without a lock.
+                flags = _CONTINUE
             else:
                 _change_file(thread, name, arguments, directories)
         except OSError as failure:

@@ -14,20 +14,28 @@ from collections.abc import Sequence
 
 from worker_agent.process.restrictions import seccomp
 from worker_agent.process.supervision import calls
+from worker_agent.process.supervision.disk import DiskLimit
 from worker_agent.process.supervision.groups import Groups, open_kill_pipe
 from worker_agent.process.supervision.listeners import Listeners, find_obstacle, send_listener
 from worker_agent.process.supervision.supervisor import Supervisor
+from worker_agent.process.supervision.usage import find_excess
+
+USAGE_INTERVAL_S = 0.25
 
 
 class ConfinedSupervisor(Supervisor):
     """The supervisor in a confined handler process."""
 
-    def __init__(self, directories: Sequence[str], bytes_max: int, shared: Sequence[str]) -> None:
+    def __init__(
+        self, directories: Sequence[str], bytes_max: int, memory_bytes_max: int, shared: Sequence[str]
+    ) -> None:
         """`shared` has the other directories that the programs can change."""
         super().__init__(directories, bytes_max)
         self.variables = {}
         self._changeable = [*directories, *shared]
         self._groups = Groups()
+        self._memory_bytes_max = memory_bytes_max
+        self._usage_due_s = 0.0
 
     def enter(self) -> None:
         """Call this in the new process, just before the program. Raises OSError."""
@@ -48,6 +56,12 @@ class ConfinedSupervisor(Supervisor):
             if self.is_used and not self._is_stopping.is_set():
                 self._listeners.refuse_new()
             self._is_stopping.set()
+
+    def _check(self, disk: DiskLimit, *, now: bool = False) -> bool:
+        if time.monotonic() >= self._usage_due_s:
+            self.problem = find_excess(self._members(), self._memory_bytes_max)
+            self._usage_due_s = time.monotonic() + USAGE_INTERVAL_S
+        return not self.problem and super()._check(disk, now=now)
 
     def _open(self) -> None:
         if obstacle := find_obstacle():

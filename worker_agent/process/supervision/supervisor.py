@@ -82,7 +82,10 @@ class Supervisor:
     def _check(self, disk: DiskLimit, *, now: bool = False) -> bool:
         try:
             if disk.is_exceeded(now=now):
-                self.problem = f"the workspace and the temporary directory grew beyond {self._bytes_max} bytes"
+                self.problem = (
+                    f"the workspace and the temporary directory grew beyond {self._bytes_max} bytes;"
+                    " write less, or raise workspace.bytes_max"
+                )
         except OSError as error:
             self.problem = f"the size of the workspace and the temporary directory cannot be measured: {error.strerror}"
         return not self.problem

@@ -6,6 +6,7 @@ import asyncio
 import json
 import logging
 import math
+import os
 import secrets
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
@@ -14,7 +15,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Self
 
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.features.tasks.pacing import loads
+from coordinator.common.runtime.threads import in_thread
+from coordinator.features.tasks.pacing import OverBudget, Pace, loads
+from worker_agent.process.confinement.memory import CONFINED_VARIABLE
 from worker_agent.sdk.blocking import BlockingView
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.llm import proxy_rules
@@ -27,11 +30,15 @@ from worker_agent.sdk.metering.attribution import already_metered
 from worker_agent.sdk.metering.call import CallRefused
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.replay.codec import Codec
+from worker_agent.sdk.temporary import private_paths
 
 if TYPE_CHECKING:
     from aiohttp import web
 
 REQUEST_BYTES_MAX = 32 << 20
+REQUEST_ITEMS_MAX = 400_000
+"""JSON values. A request for embeddings can have 300,000 tokens as numbers."""
+CONNECTIONS_MAX = 256
 REQUESTS_MAX = 8
 """Further requests wait unread, because the handler process is shared and would hold their bodies."""
 WARNINGS_MAX = 20
@@ -61,6 +68,9 @@ class Proxy:
         self._failure: BaseException | None = None
         self._has_interrupted = self._is_closing = False
         self._warnings = 0
+        self._connections: dict[asyncio.Transport, bool] = {}
+        """Oldest first, with whether each is known to come from this attempt."""
+        self._checking = asyncio.Lock()
 
     async def __aenter__(self) -> Self:
         await self.open()
@@ -79,8 +89,16 @@ class Proxy:
         await asyncio.to_thread(import_module, "aiohttp.web")
         from aiohttp import web
 
+        accept = self._accept
+
+        class Server(web.Server):
+            def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
+                super().connection_made(handler, transport)
+                accept(transport)
+
+        self._private_paths = private_paths(os.environ["TMPDIR"]) if CONFINED_VARIABLE in os.environ else []
         self._context = copy_context()
-        self._runner = web.ServerRunner(web.Server(self._serve, access_log=None), shutdown_timeout=0.1)
+        self._runner = web.ServerRunner(Server(self._serve, access_log=None), shutdown_timeout=0.1)
         await self._runner.setup()
         await web.TCPSite(self._runner, "127.0.0.1", 0).start()
         proxy_ports.add(port := self._runner.addresses[0][1])
@@ -102,12 +120,34 @@ class Proxy:
         if self._failure:
             raise self._failure from None
 
+    def _accept(self, transport: asyncio.Transport) -> None:
+        self._connections = {each: is_own for each, is_own in self._connections.items() if not each.is_closing()}
+        self._connections[transport] = False
+        if len(self._connections) > CONNECTIONS_MAX:  # A stranger's idle connections must not keep the program out.
+            del self._connections[oldest := next(each for each, is_own in self._connections.items() if not is_own)]
+            asyncio.get_running_loop().call_soon(oldest.abort)
+
+    async def _is_own(self, transport: asyncio.Transport) -> bool:
+        if self._private_paths and not self._connections.get(transport):
+            from worker_agent.process.supervision.marks import is_own_connection  # Only Linux can import it.
+
+            client, server = map(transport.get_extra_info, ("peername", "sockname"))
+            async with self._checking:
+                if not client or transport.is_closing():
+                    return False
+                if not await in_thread(is_own_connection, self._private_paths[0], client, server):
+                    return False
+        self._connections[transport] = True
+        return True
+
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
         from aiohttp import web
 
         given = request.headers.get("Authorization", "").encode(errors="replace")
-        if self._is_closing or not secrets.compare_digest(given, f"Bearer {self.api_key}".encode()):
+        if not secrets.compare_digest(given, f"Bearer {self.api_key}".encode()):
             return _error(401, "invalid API key; use the api_key of this proxy")
+        if not request.transport or not await self._is_own(request.transport) or self._is_closing:
+            return _error(401, "this key works only for the programs that its task has started, during the block")
         if (request.method, request.path) == ("GET", "/v1/models"):
             models = [{"id": name, "object": "model", "created": 0, "owned_by": "proxy"} for name in self.models]
             return web.json_response({"object": "list", "data": models})
@@ -147,10 +187,13 @@ class Proxy:
             if len(data) > REQUEST_BYTES_MAX:
                 return self._refuse(413, f"the request is larger than {REQUEST_BYTES_MAX >> 20} MiB")
         try:
-            asked = proxy_rules.check(api, await self._codec.run(loads, data.decode()), self.models, self._extra_fields)
+            await in_thread(Pace(REQUEST_ITEMS_MAX).spend_on_text, text := data.decode())
+            asked = proxy_rules.check(api, await self._codec.run(loads, text), self.models, self._extra_fields)
             body = proxy_rules.complete(api, asked, endpoint.chat_limit_name, reply_tokens)
             described = describe(api, endpoint.url, body, reply_tokens)
             content = json.dumps(body, allow_nan=False).encode()
+        except OverBudget:
+            return self._refuse(413, f"the request has more than {REQUEST_ITEMS_MAX} JSON values")
         except CallRefused:
             raise
         except (ValueError, RecursionError):

@@ -71,13 +71,14 @@ class Workspace:
         replay.refuse_in_step("opens ctx.workspace", "open it around the step")
         self._blocks += 1
         question = f" {WORKSPACE_KEY}/{self._blocks}"
+        memory_bytes_max = self._resources.settings.workspace.memory_bytes_max
         with replay.waits.hold():
             async with self._turns, self._borrow() as session:
                 path, self._session = Path(session.copy.tree.path), session
                 _enclosing.set(session)
                 try:
                     with replay.files.recording(session, str(path)):
-                        async with confined_programs(path, DISK_FACTOR * session.limits.bytes_max):
+                        async with confined_programs(path, DISK_FACTOR * session.limits.bytes_max, memory_bytes_max):
                             yield path
                 finally:
                     self._session = None

@@ -31,15 +31,15 @@ _log = logging.getLogger(__name__)
 
 
 @asynccontextmanager
-async def confined_programs(path: Path, disk_bytes_max: int) -> AsyncIterator[None]:
+async def confined_programs(path: Path, disk_bytes_max: int, memory_bytes_max: int) -> AsyncIterator[None]:
     """Confine the programs that the current attempt starts to `path`. They have all exited when the block ends.
 
     Raises:
-        PermanentError: `path` and the temporary directory together grew beyond `disk_bytes_max`.
+        PermanentError: The programs exceeded a limit. That of the disk covers `path` and the temporary directory.
     """
     files = current_files.get()
     assert files is not None
-    programs = _Programs(str(path), files, disk_bytes_max)
+    programs = _Programs(str(path), files, disk_bytes_max, memory_bytes_max)
     adapt_starters()
     files.enter_workspace(programs)
     interruption: BaseException | None = None
@@ -59,14 +59,13 @@ async def confined_programs(path: Path, disk_bytes_max: int) -> AsyncIterator[No
             files.leave_workspace(refuses_programs=interruption is not None)
         # This explains whatever was raised about a killed program.
         if supervisor.problem and not isinstance(interruption, asyncio.CancelledError):
-            advice = "write less, or raise workspace.bytes_max"
-            raise PermanentError(f"{supervisor.problem}, so the programs were stopped; {advice}")
+            raise PermanentError(f"stopped the workspace's programs: {supervisor.problem}")
 
 
 class _Programs:
     """Starts the programs of one open workspace."""
 
-    def __init__(self, path: str, files: PrivateFiles, disk_bytes_max: int) -> None:
+    def __init__(self, path: str, files: PrivateFiles, disk_bytes_max: int, memory_bytes_max: int) -> None:
         self.path = path
         self._is_confined = CONFINED_VARIABLE in os.environ
         parent = os.environ["TMPDIR"] if self._is_confined else os.path.realpath(tempfile.gettempdir())
@@ -76,7 +75,7 @@ class _Programs:
         if self._is_confined:
             from worker_agent.process.supervision.confined import ConfinedSupervisor  # Only Linux can import it.
 
-            self.supervisor = ConfinedSupervisor([path, temporary], disk_bytes_max, shared_paths())
+            self.supervisor = ConfinedSupervisor([path, temporary], disk_bytes_max, memory_bytes_max, shared_paths())
 
     def stop(self) -> None:
         self.supervisor.request_stop()

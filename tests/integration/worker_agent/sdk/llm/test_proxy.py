@@ -2,6 +2,7 @@
 
 import asyncio
 from typing import Any
+from urllib.parse import urlsplit
 
 import aiohttp
 import openai
@@ -10,7 +11,7 @@ import pytest
 from tests.integration.worker_agent.sdk.llm.conftest import KEY, Tasks
 from tests.support.servers.llm import HI, TOKENS, HeldStream, Provider, failure
 from worker_agent import Throttled, current_context
-from worker_agent.sdk.llm.proxy import Proxy
+from worker_agent.sdk.llm.proxy import REQUEST_ITEMS_MAX, Proxy
 
 CHAT = {"model": "gpt-5.2", "messages": [HI]}
 RESPOND = {"model": "gpt-5.2", "input": "hi"}
@@ -127,3 +128,16 @@ async def test_errors_do_not_show_the_key(tasks: Tasks, provider: Provider, stat
     provider.script.append(failure(status, KEY[:6] if status == 401 else KEY))
     seen_status, text = await tasks.call(handler)
     assert (seen_status, KEY[:6] in text + tasks.model_calls[0].error) == (502 if status == 401 else status, False)
+
+
+async def test_connections_and_values_are_limited(tasks: Tasks, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("worker_agent.sdk.llm.proxy.CONNECTIONS_MAX", 1)
+
+    async def handler() -> None:
+        async with current_context().llm.proxy() as proxy:
+            idle, writer = await asyncio.open_connection("127.0.0.1", urlsplit(proxy.base_url).port)
+            assert (await post(proxy, CHAT | {"stop": [0] * REQUEST_ITEMS_MAX}))[0] == 413
+            assert await idle.read() == b""
+            writer.close()
+
+    await tasks.call(handler)
