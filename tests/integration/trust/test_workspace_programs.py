@@ -182,8 +182,9 @@ def test_a_stolen_proxy_key_is_refused(cluster: LocalCluster, in_workspace: bool
     [
         (python("import os, time; os.fork(); a = b'x' * (120 << 20); time.sleep(1000)"), "workspace.memory_bytes_max"),
         ("for i in $(seq 300); do sleep 1000 & done; wait", "more than 256 processes"),
+        (python("import os\nfor _ in range(3000): os.mkdir('d'); os.chdir('d')"), "more than 128 levels"),
     ],
-    ids=["memory", "processes"],
+    ids=["memory", "processes", "levels"],
 )
 def test_using_too_much_fails_the_task(cluster: LocalCluster, script: str, error: str) -> None:
     with pytest.raises(TaskFailed, match=error):

@@ -14,7 +14,6 @@ from collections.abc import Sequence
 
 from worker_agent.process.restrictions import seccomp
 from worker_agent.process.supervision import calls
-from worker_agent.process.supervision.disk import DiskLimit
 from worker_agent.process.supervision.groups import Groups, open_kill_pipe
 from worker_agent.process.supervision.listeners import Listeners, find_obstacle, send_listener
 from worker_agent.process.supervision.supervisor import Supervisor
@@ -57,11 +56,11 @@ class ConfinedSupervisor(Supervisor):
                 self._listeners.refuse_new()
             self._is_stopping.set()
 
-    def _check(self, disk: DiskLimit, *, now: bool = False) -> bool:
+    def _uses_too_much(self) -> bool:
         if time.monotonic() >= self._usage_due_s:
             self.problem = find_excess(self._members(), self._memory_bytes_max)
             self._usage_due_s = time.monotonic() + USAGE_INTERVAL_S
-        return not self.problem and super()._check(disk, now=now)
+        return bool(self.problem)
 
     def _open(self) -> None:
         if obstacle := find_obstacle():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import stat
@@ -11,6 +12,8 @@ from contextlib import suppress
 
 ENTRY_BYTES_MIN = 1024
 """What an empty file counts as, so that the limit also bounds the number of inodes."""
+LEVELS_MAX = 128
+"""Each level makes the paths beneath it slower to measure."""
 MEASURE_INTERVAL_S = 2.0
 MEASURE_TIME_SHARE = 0.05
 """The routine measurements take at most this share of the time. One takes about 60 ms for 10,000 files."""
@@ -26,13 +29,15 @@ class DiskLimit:
         self._due_s = time.monotonic() + MEASURE_INTERVAL_S
         self._free_bytes_min = self._free_bytes() - bytes_max // 4
 
-    def is_exceeded(self, *, now: bool = False) -> bool:
+    def is_exceeded(self, should_stop: Callable[[], bool], *, now: bool = False) -> bool:
         """Measure if that is due, or if the disk has lost enough free space for the limit to be near. Blocks."""
         free_bytes, start_s = self._free_bytes(), time.monotonic()
         if not now and start_s < self._due_s and free_bytes >= self._free_bytes_min:
             return False
         used_bytes, seen = 0, set()
         for status in self._files():
+            if should_stop():
+                return False
             is_new = (identity := (status.st_dev, status.st_ino)) not in seen
             seen.add(identity)
             size_bytes = max(status.st_size, status.st_blocks * 512 - status.st_blksize)  # Space can be reserved.
@@ -66,6 +71,8 @@ class DiskLimit:
 
 
 def _scan(directory: str) -> os._ScandirIterator[str]:
+    if directory.count(os.sep) > LEVELS_MAX:
+        raise OSError(errno.ENAMETOOLONG, f"a path has more than {LEVELS_MAX} levels")
     if not os.access(directory, os.R_OK | os.X_OK) and hasattr(os, "O_PATH"):  # It could hide any amount.
         descriptor = os.open(directory, os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY)
         try:

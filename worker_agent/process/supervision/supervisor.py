@@ -81,7 +81,8 @@ class Supervisor:
 
     def _check(self, disk: DiskLimit, *, now: bool = False) -> bool:
         try:
-            if disk.is_exceeded(now=now):
+            # A program can make the listing slow, which must not suspend the other limits.
+            if not self._uses_too_much() and disk.is_exceeded(self._uses_too_much, now=now):
                 self.problem = (
                     f"the workspace and the temporary directory grew beyond {self._bytes_max} bytes;"
                     " write less, or raise workspace.bytes_max"
@@ -99,6 +100,10 @@ class Supervisor:
                 time.sleep(0.002)
         finally:
             self._close()
+
+    def _uses_too_much(self) -> bool:
+        """Check the limits other than that of the disk, and set `problem`."""
+        return False
 
     def _open(self) -> None:
         pass

@@ -11,7 +11,7 @@ import pytest
 from tests.integration.worker_agent.sdk.llm.conftest import KEY, Tasks
 from tests.support.servers.llm import HI, TOKENS, HeldStream, Provider, failure
 from worker_agent import Throttled, current_context
-from worker_agent.sdk.llm.proxy import REQUEST_ITEMS_MAX, Proxy
+from worker_agent.sdk.llm.proxy import Proxy
 
 CHAT = {"model": "gpt-5.2", "messages": [HI]}
 RESPOND = {"model": "gpt-5.2", "input": "hi"}
@@ -132,11 +132,12 @@ async def test_errors_do_not_show_the_key(tasks: Tasks, provider: Provider, stat
 
 async def test_connections_and_values_are_limited(tasks: Tasks, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("worker_agent.sdk.llm.proxy.CONNECTIONS_MAX", 1)
+    monkeypatch.setattr("worker_agent.sdk.llm.proxy.REQUEST_ITEMS_MAX", 100)
 
     async def handler() -> None:
         async with current_context().llm.proxy() as proxy:
             idle, writer = await asyncio.open_connection("127.0.0.1", urlsplit(proxy.base_url).port)
-            assert (await post(proxy, CHAT | {"stop": [0] * REQUEST_ITEMS_MAX}))[0] == 413
+            assert (await post(proxy, CHAT | {"stop": [0] * 100}))[0] == 413
             assert await idle.read() == b""
             writer.close()
 
