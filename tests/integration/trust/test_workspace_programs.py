@@ -99,6 +99,16 @@ def test_no_way_of_starting_a_program_passes_on_secrets(cluster: LocalCluster) -
     assert output.count("Permission denied") == 2
 
 
+def test_a_program_cannot_open_the_terminal_of_an_operator_or_another_user(cluster: LocalCluster) -> None:
+    controller, terminal = os.openpty()
+    try:
+        name = os.ttyname(terminal)
+        assert shell(cluster, f"(: < {name}); (: > {name})").count("Permission denied") == 2
+    finally:
+        os.close(controller)
+        os.close(terminal)
+
+
 def test_a_program_cannot_see_or_change_what_is_outside(cluster: LocalCluster) -> None:
     task, _, other = hold(cluster, "echo mine > file")
     before = (other / "file").stat()

@@ -27,6 +27,8 @@ _SYSTEM_DATA = ("/etc/resolv.conf", "/var/cache/fontconfig", "/var/lib/ca-certif
 _SERVICE_SETTINGS = "/etc/fleet-coordinator"
 """Where the systemd units of tools/deploy keep the worker's environment."""
 PUBLIC_DIRECTORIES = ("/tmp", "/var/tmp", "/dev/shm", "/dev/mqueue")
+_TERMINALS = ("/dev/pts", "/dev/tty", "/dev/console")
+"""The account's terminals include those of other users' programs, and perhaps an operator's."""
 _PREFIX = "fleet-tmp-"
 """The hyphens keep a directory from being imported."""
 
@@ -58,13 +60,14 @@ def reachable_paths(temporary: str, private: list[str]) -> tuple[list[str], list
         private: The temporary directory of the task, and then its workspace if that is open.
     """
     public = sorted({os.path.realpath(path) for path in (*PUBLIC_DIRECTORIES, os.path.dirname(temporary))})
-    writable = [*_without(public, ["/dev", *shared_paths()]), *private]
+    devices = [path for path in _without(public, ["/dev"]) if not path.startswith(_TERMINALS)]
+    writable = [*devices, *_without(public, shared_paths()), *private]
     if len(private) > 1:
         return [*_installed_software(public), "/proc"], writable
     # The app and its tools may be installed in a public directory.
     needed = [".", os.path.expanduser("~"), sys.prefix, sys.base_prefix, *sys.path, *os.get_exec_path()]
     needed = [path for path in set(map(os.path.realpath, needed)) if any(is_within(path, each) for each in public)]
-    return _without(public, ["/", *needed]), [*writable, "/proc"]
+    return _without([*public, "/dev"], ["/", *needed]), [*writable, "/proc"]
 
 
 def _installed_software(public: list[str]) -> list[str]:
