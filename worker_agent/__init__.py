@@ -1,4 +1,4 @@
-"""The worker agent and its SDK. Agent authors start at sdk/README.md, operators at README.md."""
+"""The worker agent and its SDK. Agent authors start at tools/docs/agents/handlers.md, operators at README.md."""
 
 from importlib import import_module
 

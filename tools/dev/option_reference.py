@@ -31,7 +31,7 @@ read at startup. After a change, restart the masters one at a time, then the wor
 
 An environment variable `CLUSTER__SECTION__KEY` overrides the file, for example `CLUSTER__LOGGING__LEVEL=debug` or
 `CLUSTER__WORKERS__W1__WEIGHT=2`. Write arrays and string tables as JSON. Jobs cannot be overridden. Variables can also
-[replace the file]({_ROOT_LINK}coordinator/common/config/README.md#without-a-file).
+[replace the file]({_ROOT_LINK}tools/docs/deploy/configuration.md#without-a-file).
 
 Option names include the unit: `_s` is seconds and `_ms` is milliseconds. Ranges include both ends. In a table name,
 replace `ID`, `NAME` or `POOL` with a name of your choice.

@@ -1,1 +1,1 @@
-"""The quota ledger, and its use by an instance. See coordinator/features/quotas/README.md."""
+"""The quota ledger, and its use by an instance. See tools/docs/operate/quotas.md."""

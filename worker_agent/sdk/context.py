@@ -134,7 +134,7 @@ class Context(_TaskInfo):
 
         The block's changes commit with `ctx.state`, unless it raises. A replay restores what its steps have changed.
         A wait inside it stays in memory and commits nothing. Programs that start in it are confined to the directory,
-        and are killed when it ends. See workspace/README.md.
+        and are killed when it ends. See tools/docs/agents/workspaces.md.
 
         Raises:
             WorkspaceTooLarge: It exceeds `workspace.bytes_max` or `workspace.files_max`. The last version is kept.

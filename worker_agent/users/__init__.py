@@ -1,1 +1,1 @@
-"""This worker's part in exporting and erasing a user. See coordinator/features/users/README.md."""
+"""This worker's part in exporting and erasing a user. See tools/docs/operate/users.md."""

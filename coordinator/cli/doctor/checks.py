@@ -125,7 +125,7 @@ def _confinement(survey: Survey) -> Results:
     workers = [each for each in survey.daemons if each.role is Role.WORKER and each.disk_percent is not None]
     for gap in dict.fromkeys(gap for each in workers for gap in each.confinement_gaps):
         names = format_names([each.id for each in workers if gap in each.confinement_gaps])
-        yield "warning", f"on {names}, {gap}; see worker_agent/process/confinement/README.md"
+        yield "warning", f"on {names}, {gap}; see tools/docs/secure/confinement.md"
     if workers:
         yield "ok", "handlers and cron jobs cannot reach the workers' files or processes"
 

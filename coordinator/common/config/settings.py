@@ -325,7 +325,7 @@ class WorkerSettings:
     stop_grace_s: Annotated[float, Range(0, 3600)] = 5.0
     """Time between asking a run to stop and killing it. At shutdown, tasks and app hooks each get this long."""
     app: Annotated[str, IMPORT_PATH] = ""
-    """The application whose tasks this worker runs, as "module:app"; empty for none. See worker_agent/sdk/README.md."""
+    """The application whose tasks this worker runs, as "module:app"; empty for none. See tools/docs/agents/handlers.md."""
     pools: tuple[str, ...] = ()
     """Serve only these pools of the app; empty for all."""
     dedicated: bool = False
@@ -334,7 +334,7 @@ class WorkerSettings:
     """Resident memory of one handler process. It is replaced as it approaches this limit, and killed above it."""
     confine: bool = True
     """Deny handlers and cron jobs access to the daemons' files and processes. Turn it off only on a worker for trusted
-    jobs that need privileges, such as sudo. See worker_agent/process/confinement/README.md."""
+    jobs that need privileges, such as sudo. See tools/docs/secure/confinement.md."""
     hidden_paths: tuple[str, ...] = ()
     """More files and directories to hide from handlers and cron jobs, such as "~/.ssh" or the cluster's backups."""
     shared_paths: tuple[str, ...] = ()

@@ -7,12 +7,12 @@ import subprocess
 from contextlib import nullcontext, suppress
 from pathlib import Path
 
+from tools.dev.environment import ROOT
 from worker_agent import App, BlockingContext, Context
-from worker_agent.sdk import workspace
 
 app = App()
 
-_, _SAMPLE, *_ = re.findall(r"```python\n(.*?)```", Path(workspace.__file__).with_name("README.md").read_text(), re.S)
+_, _SAMPLE, *_ = re.findall(r"```python\n(.*?)```", (ROOT / "tools/docs/agents/workspaces.md").read_text(), re.S)
 exec(_SAMPLE.replace("def shell", "def shell_of_guide"), {"app": app, "__name__": __name__})
 
 

@@ -1,4 +1,4 @@
-# A whole cluster on one Docker host. See ../CONTAINERS.md.
+# A whole cluster on one Docker host. See tools/docs/deploy/containers.md.
 name: fleet
 
 x-fleet: &fleet

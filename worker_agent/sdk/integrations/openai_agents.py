@@ -1,4 +1,4 @@
-"""Run an agent of the OpenAI Agents SDK durably in a handler. See openai_agents.md.
+"""Run an agent of the OpenAI Agents SDK durably in a handler. See tools/docs/frameworks/openai-agents.md.
 
 The SDK has no hook around a tool call, and copies of the agents would miss those that guardrails and tools run. So
 this module wraps two functions of its run loop: the one that picks the `Model`, and the one that calls a function tool.

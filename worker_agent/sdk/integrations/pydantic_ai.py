@@ -1,4 +1,4 @@
-"""Run a Pydantic AI agent durably in a handler. See pydantic_ai.md."""
+"""Run a Pydantic AI agent durably in a handler. See tools/docs/frameworks/pydantic-ai.md."""
 
 from __future__ import annotations
 

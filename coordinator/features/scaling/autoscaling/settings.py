@@ -102,7 +102,7 @@ class PoolScalingSettings:
 
 @dataclass(frozen=True, slots=True)
 class ScalingSettings:
-    """Autoscaling; see coordinator/features/scaling/autoscaling/README.md. Give every master the same tables."""
+    """Autoscaling; see tools/docs/scale/autoscaling.md. Give every master the same tables."""
 
     pools: tuple[PoolScalingSettings, ...] = ()
 

@@ -34,7 +34,7 @@ SIGNATURES = (PROVIDER, GPT, MEMORY, CPU, NETWORK, DISK)
 
 @dataclass(frozen=True, slots=True)
 class BottleneckSettings:
-    """Bottleneck detection; see coordinator/features/scaling/bottlenecks/README.md. A signature matches when two of
+    """Bottleneck detection; see tools/docs/scale/bottlenecks.md. A signature matches when two of
     its indicators are true. An empty list disables it. Give every master the same values."""
 
     remediation: Literal["on", "dry-run", "off"] = "on"

@@ -11,7 +11,7 @@ from coordinator.common.model.options import IMPORT_PATH, Range, StringMap, Tabl
 @dataclass(frozen=True, slots=True)
 class ProvisionerSettings:
     """How the instances of autoscaled pools are started. [provisioner] holds the defaults; a [provisioners.POOL] table
-    overrides them for one pool. See coordinator/features/scaling/provisioning/README.md."""
+    overrides them for one pool. See tools/docs/scale/provisioning.md."""
 
     pool: Annotated[str, TableName()] = ""
     kind: Literal["local", "kubernetes", "docker", "command", "windows-service"] = "local"

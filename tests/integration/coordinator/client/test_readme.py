@@ -19,7 +19,7 @@ from tools.dev.environment import ROOT
 
 pytestmark = pytest.mark.full
 
-GUIDE = ROOT / "coordinator" / "client" / "README.md"
+GUIDE = ROOT / "tools/docs/calling/client.md"
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 
 

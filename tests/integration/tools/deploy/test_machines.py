@@ -25,9 +25,9 @@ pytestmark = [
 INSTALL = "fleet/tools/deploy/systemd/install"
 
 
-def block(heading: str, document: str = "README.md") -> str:
+def block(heading: str, document: str = "deploy/machines.md") -> str:
     """Return the shell blocks of one section."""
-    section = (DEPLOY / document).read_text().split(f"# {heading}\n")[1].split("\n##")[0]
+    section = (DEPLOY.parent / "docs" / document).read_text().split(f"# {heading}\n")[1].split("\n##")[0]
     found = "".join(re.findall(r"```sh\n(.*?)```", section, re.DOTALL))
     assert found
     return found
@@ -94,13 +94,13 @@ def test_the_guide_builds_and_repairs_a_cluster(network: Network) -> None:
     running = process_ids(first)
     first.run(f"kill -KILL {running[1]}")
     wait_until(lambda: process_ids(first)[1] not in ("0", running[1]), "systemd restarts the worker", BOOT_S)
-    site.run(block("A master lost its data", "RECOVERY.md"))
+    site.run(block("A master lost its data", "operate/recovery.md"))
     # "A machine is lost"
     site.machines[2].run(f"systemctl stop fleet-worker fleet-master; rm -r /var/lib/fleet-*; {INSTALL} 10.0.0.3")
     site.run("until clusterctl masters list | grep learner; do :; done; clusterctl masters replace m3; clusterctl wait")
     assert "Message 2" in site.chat()
 
-    site.run(block("Backups", "RECOVERY.md") + block("Quorum is lost", "RECOVERY.md"))
+    site.run(block("Backups", "operate/recovery.md") + block("Quorum is lost", "operate/recovery.md"))
     assert "Message 3" in site.chat()
 
     site.run(block("Add a worker"))

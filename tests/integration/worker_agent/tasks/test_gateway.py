@@ -9,7 +9,6 @@ import shutil
 import ssl
 import subprocess
 from collections.abc import AsyncIterator, Iterator
-from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
@@ -24,7 +23,7 @@ from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.gateway import gateway_address, gateway_cluster
 from tests.support.waiting import eventually
-from worker_agent.tasks import gateway
+from tools.dev.environment import ROOT
 
 Http = aiohttp.ClientSession
 MISSING = "/v1/tasks/default.0." + "0" * 24
@@ -194,7 +193,7 @@ async def test_a_reader_sees_no_payloads_and_can_be_revoked(http: Http, cluster:
 @pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
 def test_the_guide_works(cluster: LocalCluster) -> None:
     """The guide's curl commands run as written."""
-    script = Path(gateway.__file__).with_name("README.md").read_text().split("```")[1].removeprefix("sh")
+    script = (ROOT / "tools/docs/calling/http.md").read_text().split("```")[1].removeprefix("sh")
     script = script.replace("127.0.0.1:7501", gateway_address(cluster, "w1"))
     path = f"{program('clusterctl').parent}{os.pathsep}{os.environ['PATH']}"
     environment = {**os.environ, "PATH": path, "CLUSTER_CONFIG": str(cluster.config_path), "no_proxy": "*"}

@@ -15,7 +15,7 @@ from coordinator.windows import counters
 from coordinator.windows.broker.policy import Policy, Request, parse_policy
 from tools.dev.environment import ROOT
 
-GUIDE = (ROOT / "coordinator/windows/README.md").read_bytes()
+GUIDE = (ROOT / "tools/docs/deploy/windows.md").read_bytes()
 POLICY = parse_policy(GUIDE.split(b"```toml")[1].split(b"```")[0], "the guide")
 
 

@@ -1,4 +1,4 @@
-"""The example in coordinator/features/cron/README.md: a sink that checks tokens."""
+"""The example in tools/docs/operate/cron.md: a sink that checks tokens."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Any
 
 from tools.dev.environment import ROOT
 
-README = ROOT / "coordinator" / "features" / "cron" / "README.md"
+GUIDE = ROOT / "tools/docs/operate/cron.md"
 
 
 def test_readme_sink_applies_each_scheduled_time_once() -> None:
     """The same token twice, and a further attempt of a scheduled time that was taken, have no second effect."""
-    example = re.search(r"```python\n(def record.*?)```", README.read_text(encoding="utf-8"), re.DOTALL)
+    example = re.search(r"```python\n(def record.*?)```", GUIDE.read_text(encoding="utf-8"), re.DOTALL)
     assert example is not None
     names: dict[str, Any] = {}
     exec(example.group(1), names)

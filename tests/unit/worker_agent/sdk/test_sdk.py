@@ -14,13 +14,14 @@ import pytest
 from pydantic import BaseModel, Field
 
 from coordinator.common.model.errors import ConfigError, InvalidArguments, InvalidRequest, PayloadTooLarge
-from worker_agent import App, BlockingContext, Context, PermanentError, Throttled, sdk
+from tools.dev.environment import ROOT
+from worker_agent import App, BlockingContext, Context, PermanentError, Throttled
 from worker_agent.sdk.loader import load_app
 from worker_agent.sdk.testing import AppTester
 
 
 def guide_examples() -> list[str]:
-    return re.findall(r"```python\n(.*?)```", Path(sdk.__file__).with_name("README.md").read_text(), re.DOTALL)
+    return re.findall(r"```python\n(.*?)```", (ROOT / "tools/docs/agents/handlers.md").read_text(), re.DOTALL)
 
 
 @pytest.fixture

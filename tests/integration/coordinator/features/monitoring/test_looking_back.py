@@ -168,7 +168,7 @@ def query(address: str, text: str) -> list[Any]:
 
 def test_prometheus_keeps_the_samples_of_each_worker(cluster: LocalCluster, tmp_path: Path) -> None:
     """The guide's configuration and queries work, and the samples outlast a restart without any target."""
-    guide = (ROOT / "coordinator/features/monitoring/README.md").read_text()
+    guide = (ROOT / "tools/docs/operate/metrics.md").read_text()
     config = yaml.safe_load(re.findall(r"```yaml\n(.*?)```", guide, re.DOTALL)[0])
     examples = re.findall(r"```promql\n(.*?)```", guide, re.DOTALL)[0].splitlines()
     config["global"]["scrape_interval"] = "500ms"

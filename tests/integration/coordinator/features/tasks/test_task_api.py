@@ -28,7 +28,7 @@ from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
-GUIDE = ROOT / "coordinator" / "features" / "tasks" / "README.md"
+GUIDE = ROOT / "tools/docs/calling/tasks.md"
 
 
 @pytest.fixture(scope="module")

@@ -35,9 +35,9 @@ from tests.support.apps.frameworks import langgraph_tasks
 from tests.support.cluster import unique_name
 from tests.support.servers.scripted_model import ScriptedModel, call, script
 from tests.support.waiting import WAIT_S
+from tools.dev.environment import ROOT
 from worker_agent import App, Context, Throttled, current_context
 from worker_agent.examples import langgraph_agent
-from worker_agent.sdk import integrations
 from worker_agent.sdk.errors import NonDeterministic
 from worker_agent.sdk.integrations.langgraph import Checkpointer, durable
 from worker_agent.sdk.testing import AppTester
@@ -625,7 +625,7 @@ async def test_the_example_and_the_guide(model: ScriptedModel, monkeypatch: pyte
         assert await answer_all(tester, task_id, lambda _: True) == ["Refund order 17?"]
         await tester.result(task_id)
         assert (tester.output[1:], model.requests[-1]["messages"][-1]["content"]) == (["ok"], "refunded")
-    guide = await asyncio.to_thread((Path(integrations.__file__).parent / "langgraph/README.md").read_text)
+    guide = await asyncio.to_thread((ROOT / "tools/docs/frameworks/langgraph.md").read_text)
     exec(re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[0], sample := dict[str, Any]())
     async with AppTester(sample["app"]) as tester:
         task_id = await tester.start("chat", {"message": "hi"}, user="ann")

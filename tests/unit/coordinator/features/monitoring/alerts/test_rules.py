@@ -33,7 +33,7 @@ def test_listed_rules_can_be_applied(tmp_path: Path) -> None:
 
 def test_the_guide_is_current(tmp_path: Path) -> None:
     """Its table matches the built-in rules, and its example is valid."""
-    guide = (ROOT / "coordinator/features/monitoring/alerts/README.md").read_text()
+    guide = (ROOT / "tools/docs/operate/alerts.md").read_text()
     for rule in BUILT_IN.values():
         assert "| `{name}` | `{condition}` | {scope} | {duration} | {severity} |".format(**to_entry(rule)) in guide
     assert check(tmp_path, guide.split("```yaml")[1].split("```")[0]).rules
