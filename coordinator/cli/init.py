@@ -56,7 +56,7 @@ class _InitGroup(Group):
 def init() -> None:
     """Create the files for a new production cluster.
 
-    DIRECTORY receives the CA key, so keep it private and back it up. See tools/docs/deploy/machines.md for the next steps.
+    DIRECTORY receives the CA key, so keep it private and back it up. Next steps: tools/docs/deploy/machines.md.
     """
 
 

@@ -1,4 +1,7 @@
-"""The unmodified OpenClaw program as a fleet: one process per turn, in the user's workspace. See tools/docs/frameworks/openclaw.md."""
+"""The unmodified OpenClaw program as a fleet: one process per turn, in the user's workspace.
+
+See tools/docs/frameworks/openclaw.md.
+"""
 
 import asyncio
 import json

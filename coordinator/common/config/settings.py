@@ -325,7 +325,7 @@ class WorkerSettings:
     stop_grace_s: Annotated[float, Range(0, 3600)] = 5.0
     """Time between asking a run to stop and killing it. At shutdown, tasks and app hooks each get this long."""
     app: Annotated[str, IMPORT_PATH] = ""
-    """The application whose tasks this worker runs, as "module:app"; empty for none. See tools/docs/agents/handlers.md."""
+    """The app whose tasks this worker runs, as "module:app"; empty for none. See tools/docs/agents/handlers.md."""
     pools: tuple[str, ...] = ()
     """Serve only these pools of the app; empty for all."""
     dedicated: bool = False

@@ -1,4 +1,4 @@
-"""Turn signed HTTP requests from other services into tasks. See README.md."""
+"""Turn signed HTTP requests from other services into tasks. See tools/docs/calling/webhooks.md."""
 
 from worker_agent.sdk.webhooks.google import GooglePubSub
 from worker_agent.sdk.webhooks.model import Outcome, Reply, Submit, Verifier, WebhookRequest

@@ -21,7 +21,8 @@ from worker_agent.sdk.testing import AppTester
 
 
 def guide_examples() -> list[str]:
-    return re.findall(r"```python\n(.*?)```", (ROOT / "tools/docs/agents/handlers.md").read_text(), re.DOTALL)
+    pages = [ROOT / f"tools/docs/agents/{name}.md" for name in ("handlers", "memory", "waiting", "pipelines")]
+    return re.findall(r"```python\n(.*?)```", "".join(page.read_text() for page in pages), re.DOTALL)
 
 
 @pytest.fixture

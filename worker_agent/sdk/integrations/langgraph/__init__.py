@@ -1,4 +1,4 @@
-"""Run a LangGraph graph in a handler: `graph = durable(graph)`. See README.md."""
+"""Run a LangGraph graph in a handler: `graph = durable(graph)`. See tools/docs/frameworks/langgraph.md."""
 
 from coordinator.common.model.extras import requires_extra
 

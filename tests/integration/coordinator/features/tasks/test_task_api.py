@@ -77,7 +77,9 @@ def test_the_examples_in_the_guide(cli: Cli) -> None:
     assert "Reply with the user's history." in catalog
     assert reply == "hi"
     assert run(sys.executable, "-W", "error", "-c", blocks(GUIDE, "python")[0]) == "hi hi\n{'turn': 3}\n"
-    config = parse("\n".join([render(make_config(1, 2)), *blocks(GUIDE, "toml")]), "guide")
+    config = parse(
+        "\n".join([render(make_config(1, 2)), *blocks(ROOT / "tools/docs/operate/cron.md", "toml")]), "guide"
+    )
     assert config.cron.jobs[0].task == "chat"
 
 
