@@ -368,7 +368,7 @@ class WorkerAgent:
         self._upkeep = Upkeep(self._shards, self._state.core, state)
         self._launcher = self._make_launcher()
         launches = LaunchService(self._launcher, self._settings.id)
-        journals = Journals(self._cluster.state.send, self._cluster_clock)
+        journals = Journals(self._cluster.internal.send_state, self._cluster_clock)
         self._collector = Collector(
             lambda: self._shards.shards, self._state.core, journals, self._cluster.task_router, self._config.tasks
         )
@@ -386,7 +386,7 @@ class WorkerAgent:
         local = Journals(partial(send_locally, self._state.core), self._cluster_clock)
         self._timers = Timers(self._shards, local, self._cluster.task_router, self._dispatchers.task_id_key)
         self._state.core.on_write = self._timers.on_write
-        self._tokens = TokenVerifier(self._cluster.tokens.sync, self._clock, masters.digests)
+        self._tokens = TokenVerifier(self._cluster.internal.sync_tokens, self._clock, masters.digests)
         callers = Callers(self._tokens, grants, self._cluster.task_router.catalog, self._config.tasks)
         intake = Intake(self._dispatchers, callers, self._cluster.quotas, self._config.tasks)
         self._quotas = QuotaService(self._shards, self._cluster.quotas, self._cluster_clock, state.min_in_sync, grants)

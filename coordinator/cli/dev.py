@@ -21,7 +21,7 @@ from rich.text import Text
 from coordinator.cli.events import event_text
 from coordinator.cli.nodes import nodes_table
 from coordinator.cli.status import status_text
-from coordinator.client import LINEARIZABLE, STALE, ClusterClient
+from coordinator.client import ClusterClient
 from coordinator.common.config.loader import CONFIG_NAME, load
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Session, pass_session
@@ -218,18 +218,18 @@ def _show_live(cluster: LocalCluster, client: ClusterClient) -> None:
     with Live(console=Console(width=100), auto_refresh=False) as live:
         while True:
             lines = [f"warning: {line}" for line in cluster.exited()]
-            for consistency in (LINEARIZABLE, STALE):
+            for stale in (False, True):
                 try:
                     lines += [
-                        status_text(client.status(consistency=consistency)),
+                        status_text(client.status(stale=stale)),
                         "",
-                        nodes_table(client.nodes.list(consistency=consistency).nodes),
+                        nodes_table(client.nodes.list(stale=stale).nodes),
                         "",
                         *map(event_text, client.events(latest=EVENTS_SHOWN)),
                     ]
                     break
                 except CoordinatorError as error:
-                    lines.append(f"error: {error}" if consistency == STALE else f"warning: {error}; data may be stale")
+                    lines.append(f"error: {error}" if stale else f"warning: {error}; data may be stale")
             live.update(Text(join_lines(*lines)), refresh=True)
             time.sleep(REFRESH_S)
 

@@ -11,7 +11,8 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.api import records
+from coordinator.api.conversion import to_proto
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.nodes import get_node
@@ -24,7 +25,7 @@ REFRESH_S = 5.0
 """How often to list runs while their count is unchanged. Listing is expensive because it queries every job."""
 LAUNCHES_MAX = 10_000
 """The most launches a master returns in one response."""
-_ON_A_WORKER = (types_pb2.LAUNCH_STATE_COMMITTED, types_pb2.LAUNCH_STATE_RUNNING)
+_ON_A_WORKER = ("committed", "running")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +41,7 @@ class Run:
         return f"{self.job_id} since {local_time(self.since_unix_ms)}"
 
 
-def runs_of(view: cluster_pb2.NodeView) -> int:
+def runs_of(view: records.NodeView) -> int:
     """Return the run count from the worker's last heartbeat, or 0 if it is disconnected."""
     return view.metrics.running_launches if view.connected else 0
 
@@ -51,11 +52,11 @@ def runs_on(client: ClusterClient, node_id: str) -> list[Run]:
     for view in client.cron.list().jobs:
         if not view.running:
             continue
-        spec = job_spec_from_proto(view.job.spec)
+        spec = job_spec_from_proto(to_proto(view.job.spec))
         for launch in client.cron.history(job_id=spec.id, latest=LAUNCHES_MAX).launches:
             if launch.worker == node_id and launch.state in _ON_A_WORKER:
                 since_unix_ms = launch.started_unix_ms or launch.due_unix_ms or launch.scheduled_at_unix_ms
-                found.append(Run(spec.id, since_unix_ms, should_retry_loss(spec, launch_from_proto(launch))))
+                found.append(Run(spec.id, since_unix_ms, should_retry_loss(spec, launch_from_proto(to_proto(launch)))))
     return sorted(found, key=lambda run: run.since_unix_ms)
 
 
@@ -109,7 +110,7 @@ class DrainMonitor:
             parts.append(f"if {self._node_id} is stopped now, {', '.join(dict.fromkeys(ends))}")
         return "; ".join(filter(None, parts))
 
-    def _refresh(self, view: cluster_pb2.NodeView) -> None:
+    def _refresh(self, view: records.NodeView) -> None:
         # An instance has no runs, and its own certificate may not list jobs.
         self._runs = [] if view.node.is_stateless else runs_on(self._client, self._node_id)
         self._count, self._refreshed_at_s = runs_of(view), self._now()
@@ -121,13 +122,13 @@ class DrainMonitor:
         return f"runs left: {', '.join(names)}" if names else ""
 
 
-def _moving_text(view: cluster_pb2.NodeView) -> str:
+def _moving_text(view: records.NodeView) -> str:
     """Describe the shards and jobs that have yet to move, or return ""."""
     if not (view.replicas or view.joining or view.jobs):
         return ""
     return f"{view.replicas} shards and {view.jobs} jobs left, {view.primaries} as primary"
 
 
-def _tasks_text(view: cluster_pb2.NodeView) -> str:
+def _tasks_text(view: records.NodeView) -> str:
     """Describe the tasks in the worker's last heartbeat, or return ""."""
     return f"tasks left: {view.metrics.running_tasks}" if view.connected and view.metrics.running_tasks else ""

@@ -6,7 +6,7 @@ from itertools import islice
 
 import click
 
-from coordinator.api.v1 import types_pb2
+from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.output import join_lines
@@ -22,7 +22,7 @@ _CORE_KINDS = ("cluster", "master", "move", "node", "settings", "shard")
 KINDS = sorted({*_CORE_KINDS, *(kind for feature in FEATURES for kind in feature.event_kinds)})
 
 
-def event_text(event: types_pb2.Event) -> str:
+def event_text(event: records.Event) -> str:
     """Format an event's time, kind, subject and message."""
     head = f"{local_time(event.at_unix_ms)}  {event.kind:<7}  {event.subject:<8}  "
     line = f"{head}{event.message}"

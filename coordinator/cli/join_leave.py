@@ -13,7 +13,7 @@ from typing import Any
 import click
 import psutil
 
-from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.api import records
 from coordinator.cli.drain import DrainMonitor
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import load, worker_settings
@@ -36,7 +36,7 @@ from coordinator.dev.errors import LocalError
 from coordinator.dev.local_worker import LocalWorker, stop_process
 from coordinator.features.scaling.provisioning.provisioners.local import is_alive
 
-IN_SERVICE = (types_pb2.NODE_STATE_ACTIVE, types_pb2.NODE_STATE_DRAINING)
+IN_SERVICE = ("active", "draining")
 DEREGISTER_TIMEOUT_S = 60.0
 """Time for the masters and Consul to notice a stopped worker: several session leases."""
 
@@ -158,7 +158,7 @@ def leave(session: Session, node: str, directory: Path | None, wait_timeout: flo
     # worker of another cluster, and must not be stopped.
     if view is None and (process is not None or worker.joined_id() is None):
         raise LocalError(f"cluster {cluster.name!r} has no worker {node!r}; see `clusterctl nodes list`")
-    if view is None or view.node.state == types_pb2.NODE_STATE_LEFT:
+    if view is None or view.node.state == "left":
         session.say(f"{node} has already left")
     else:
         moves = "" if view.node.drain_requested else f"; draining it takes {_check_drain(client, node)} moves"
@@ -264,7 +264,7 @@ def _connect(session: Session, worker: LocalWorker, *, prefer_saved: bool) -> tu
     return config, source
 
 
-def _find_node(client: ClusterClient, node: str) -> cluster_pb2.NodeView | None:
+def _find_node(client: ClusterClient, node: str) -> records.NodeView | None:
     return next((view for view in client.nodes.list().nodes if view.node.id == node), None)
 
 
@@ -340,8 +340,8 @@ def _wait_deregistered(session: Session, config: ClusterConfig, node: str) -> No
 
     def pending() -> str | None:
         view = _find_node(client, node)
-        if view is not None and view.node.state != types_pb2.NODE_STATE_LEFT:
-            if view.node.state == types_pb2.NODE_STATE_DOWN:
+        if view is not None and view.node.state != "left":
+            if view.node.state == "down":
                 client.nodes.remove(node)  # It exited without deregistering, and it holds no data.
             return f"the masters still list {node}"
         return f"Consul still lists {node}" if uses_consul and consul_lists(config, node) else None

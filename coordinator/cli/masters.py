@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import click
 
-from coordinator.api.v1 import cluster_pb2
+from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import NOTHING, age, size
 from coordinator.common.console.output import join_lines
@@ -28,7 +28,7 @@ COLUMNS = (
 )
 
 
-def masters_table(masters: Iterable[cluster_pb2.Master]) -> str:
+def masters_table(masters: Iterable[records.Master]) -> str:
     """Format masters as a table, followed by the load of their hosts and their problems."""
     now_ms, rows, hosts, problems = now_unix_ms(), [], [], []
     for master in masters:
@@ -53,7 +53,7 @@ def masters_table(masters: Iterable[cluster_pb2.Master]) -> str:
     return join_lines(table(COLUMNS, rows), *hosts, *problems)
 
 
-def clock_skew_text(master: cluster_pb2.Master) -> str:
+def clock_skew_text(master: records.Master) -> str:
     """Describe a master's clock skew."""
     what = f"its wall clock is {format_offset(master.clock_offset_ms / 1_000)} the other masters'"
     return f"{what}, so it refuses to lead" if master.refuses_to_lead else what

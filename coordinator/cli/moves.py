@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import click
 
-from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import NOTHING, age, duration, local_time, percent, size, word
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
@@ -37,24 +37,24 @@ PLANNED_COLUMNS = (
 )
 
 
-def copied(progress: cluster_pb2.MoveProgress | None) -> str:
+def copied(progress: records.MoveProgress | None) -> str:
     """Format the estimated percentage copied: "42.0%"."""
     if progress is None or not progress.copy_rows:
         return NOTHING
     return percent(min(1.0, progress.copied_rows / progress.copy_rows))
 
 
-def rate(progress: cluster_pb2.MoveProgress | None) -> str:
+def rate(progress: records.MoveProgress | None) -> str:
     """Format the copy rate: "1.2 MiB/s"."""
     return f"{size(progress.bytes_per_s)}/s" if progress is not None and progress.bytes_per_s else NOTHING
 
 
-def left(progress: cluster_pb2.MoveProgress | None) -> str:
+def left(progress: records.MoveProgress | None) -> str:
     """Format the estimated time remaining: "12s"."""
     return duration(progress.remaining_s) if progress is not None and progress.remaining_s >= 0 else NOTHING
 
 
-def copy_text(progress: cluster_pb2.MoveProgress | None) -> str:
+def copy_text(progress: records.MoveProgress | None) -> str:
     """Format the rows, bytes, rate and remaining time of a copy."""
     if progress is None:
         return NOTHING
@@ -64,7 +64,7 @@ def copy_text(progress: cluster_pb2.MoveProgress | None) -> str:
     return f"{rows}, {size(progress.copied_bytes)}{speed}{rest}"
 
 
-def moves_table(moves: Iterable[types_pb2.Move], progress: Iterable[cluster_pb2.MoveProgress] = ()) -> str:
+def moves_table(moves: Iterable[records.Move], progress: Iterable[records.MoveProgress] = ()) -> str:
     """Format moves as a table."""
     now_ms = now_unix_ms()
     by_move = {item.move_id: item for item in progress}
@@ -72,10 +72,10 @@ def moves_table(moves: Iterable[types_pb2.Move], progress: Iterable[cluster_pb2.
         [
             str(move.id),
             shards_of(move),
-            word(types_pb2.MoveKind.DESCRIPTOR, move.kind),
+            word(move.kind),
             move.source or NOTHING,
             move.target or NOTHING,
-            word(types_pb2.MovePhase.DESCRIPTOR, move.phase),
+            word(move.phase),
             age(move.phase_since_unix_ms, now_ms),
             copied(by_move.get(move.id)),
             rate(by_move.get(move.id)),
@@ -87,17 +87,17 @@ def moves_table(moves: Iterable[types_pb2.Move], progress: Iterable[cluster_pb2.
     return table(COLUMNS, rows) if rows else "no moves"
 
 
-def shards_of(move: types_pb2.Move) -> str:
+def shards_of(move: records.Move) -> str:
     """Format a move's shard ID, or both IDs for a merge: "17+18"."""
     return f"{move.shard_id}+{move.other_shard_id}" if move.other_shard_id else str(move.shard_id)
 
 
-def planned_moves_table(moves: Iterable[cluster_pb2.PlannedMove]) -> str:
+def planned_moves_table(moves: Iterable[records.PlannedMove]) -> str:
     """Format planned moves as a table. NOW is "yes" if the concurrency limits let a move start immediately."""
     rows = [
         [
             str(move.shard_id),
-            word(types_pb2.MoveKind.DESCRIPTOR, move.kind),
+            word(move.kind),
             move.source or NOTHING,
             move.target or NOTHING,
             "yes" if move.within_budget else "later",
@@ -108,14 +108,14 @@ def planned_moves_table(moves: Iterable[cluster_pb2.PlannedMove]) -> str:
     return table(PLANNED_COLUMNS, rows)
 
 
-def move_text(move: types_pb2.Move, progress: cluster_pb2.MoveProgress | None = None) -> str:
+def move_text(move: records.Move, progress: records.MoveProgress | None = None) -> str:
     """Format the details of a move."""
-    phase = word(types_pb2.MovePhase.DESCRIPTOR, move.phase)
+    phase = word(move.phase)
     return facts(
         [
             ("move", str(move.id)),
             ("shard", shards_of(move)),
-            ("kind", word(types_pb2.MoveKind.DESCRIPTOR, move.kind)),
+            ("kind", word(move.kind)),
             ("from", move.source or NOTHING),
             ("to", move.target or NOTHING),
             ("phase", f"{phase}, since {local_time(move.phase_since_unix_ms)}"),
@@ -180,5 +180,5 @@ def abort(session: Session, move: int, reason: str) -> None:
     Example:
       clusterctl moves abort 17 --reason "w2 is about to be replaced"
     """
-    response = session.client(ClusterClient).moves.abort(move, reason)
-    session.show(response, lambda: f"move {move} is rolled back")
+    session.client(ClusterClient).moves.abort(move, reason)
+    session.show({}, lambda: f"move {move} is rolled back")

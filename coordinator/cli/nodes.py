@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 import click
 
-from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.api import records
 from coordinator.cli.drain import DrainMonitor, runs_of
 from coordinator.cli.join_leave import join, leave
 from coordinator.cli.moves import planned_moves_table
@@ -36,26 +36,26 @@ COLUMNS = (
 )
 
 
-def state_text(node: types_pb2.Node) -> str:
+def state_text(node: records.Node) -> str:
     """Format a worker's state, noting whether it is suspect or draining."""
-    state = word(types_pb2.NodeState.DESCRIPTOR, node.state)
-    if node.suspect_since_unix_ms and node.state in (types_pb2.NODE_STATE_ACTIVE, types_pb2.NODE_STATE_DRAINING):
+    state = word(node.state)
+    if node.suspect_since_unix_ms and node.state in ("active", "draining"):
         return f"{state}, suspect"
     return f"{state}, draining" if node.drain_requested and state not in ("draining", "left") else state
 
 
-def _still_runs(view: cluster_pb2.NodeView) -> str:
+def _still_runs(view: records.NodeView) -> str:
     """Format a draining worker's run count. It is not empty until these runs finish."""
     runs = runs_of(view) + view.metrics.running_tasks if view.node.drain_requested and view.connected else 0
     return f", {runs} run{'s' if runs == 1 else ''}" if runs else ""
 
 
-def heartbeat_age_text(view: cluster_pb2.NodeView) -> str:
+def heartbeat_age_text(view: records.NodeView) -> str:
     """Format the age of the last heartbeat."""
     return NOTHING if view.heartbeat_age_ms < 0 or not view.connected else duration(view.heartbeat_age_ms / 1_000)
 
 
-def nodes_table(views: Iterable[cluster_pb2.NodeView]) -> str:
+def nodes_table(views: Iterable[records.NodeView]) -> str:
     """Format workers as a table."""
     rows = [
         [
@@ -77,7 +77,7 @@ def nodes_table(views: Iterable[cluster_pb2.NodeView]) -> str:
     return table(COLUMNS, rows)
 
 
-def node_text(view: cluster_pb2.NodeView) -> str:
+def node_text(view: records.NodeView) -> str:
     """Format the details of a worker."""
     node, metrics, now_ms = view.node, view.metrics, now_unix_ms()
     pairs = [
@@ -113,7 +113,7 @@ def node_text(view: cluster_pb2.NodeView) -> str:
     return facts(pairs)
 
 
-def summarize_moves(moves: Sequence[cluster_pb2.PlannedMove]) -> str:
+def summarize_moves(moves: Sequence[records.PlannedMove]) -> str:
     """Summarize moves by target: "5 moves (2 at once): 3 to w2, 2 to w3"."""
     targets = Counter(move.target or "be dropped" for move in moves)
     if not targets:
@@ -229,8 +229,8 @@ def undrain(session: Session, node: str) -> None:
     Example:
       clusterctl nodes undrain w1
     """
-    response = session.client(ClusterClient).nodes.undrain(node)
-    session.show(response, lambda: f"{node} is no longer draining")
+    session.client(ClusterClient).nodes.undrain(node)
+    session.show({}, lambda: f"{node} is no longer draining")
 
 
 @nodes.command("remove")
@@ -246,8 +246,8 @@ def remove(session: Session, node: str) -> None:
     Example:
       clusterctl nodes remove w9
     """
-    response = session.client(ClusterClient).nodes.remove(node)
-    session.show(response, lambda: f"{node} was removed")
+    session.client(ClusterClient).nodes.remove(node)
+    session.show({}, lambda: f"{node} was removed")
 
 
 @nodes.command("set-weight")
@@ -263,5 +263,5 @@ def set_weight(session: Session, node: str, weight: float) -> None:
     Example:
       clusterctl nodes set-weight w1 2
     """
-    response = session.client(ClusterClient).nodes.set_weight(node, weight)
-    session.show(response, lambda: f"{node} has weight {weight:g} now; `clusterctl rebalance` shows the moves")
+    session.client(ClusterClient).nodes.set_weight(node, weight)
+    session.show({}, lambda: f"{node} has weight {weight:g} now; `clusterctl rebalance` shows the moves")

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import click
 
-from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.api import records
 from coordinator.cli.moves import moves_table, planned_moves_table
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import duration, percent, size
@@ -26,7 +26,7 @@ LOAD_COLUMNS = (
 )
 
 
-def loads_table(loads: Iterable[cluster_pb2.LoadChange]) -> str:
+def loads_table(loads: Iterable[records.LoadChange]) -> str:
     """Format each worker's load before and after a plan."""
     rows = [
         [
@@ -42,7 +42,7 @@ def loads_table(loads: Iterable[cluster_pb2.LoadChange]) -> str:
     return table(LOAD_COLUMNS, rows)
 
 
-def plan_text(plan: cluster_pb2.PlanRebalanceResponse) -> str:
+def plan_text(plan: records.PlanRebalanceResponse) -> str:
     """Format a plan's moves and their effect on the balance."""
     lines = [paragraph(refusal, "not possible: ") for refusal in plan.refusals]
     if plan.paused:
@@ -60,7 +60,7 @@ def plan_text(plan: cluster_pb2.PlanRebalanceResponse) -> str:
     return join_lines(*lines, "", loads_table(plan.loads))
 
 
-def activity_text(plan: cluster_pb2.PlanRebalanceResponse, moves: cluster_pb2.ListMovesResponse) -> str:
+def activity_text(plan: records.PlanRebalanceResponse, moves: records.ListMovesResponse) -> str:
     """Format the current balance and the active moves."""
     lines = [paragraph(refusal, "not possible: ") for refusal in plan.refusals]
     lines += [
@@ -73,7 +73,7 @@ def activity_text(plan: cluster_pb2.PlanRebalanceResponse, moves: cluster_pb2.Li
     return join_lines(*lines, "", loads_table(plan.loads))
 
 
-def settings_text(settings: types_pb2.Settings) -> str:
+def settings_text(settings: records.Settings) -> str:
     """Format the rebalancing settings."""
     message = "paused: only repairs and drains start" if settings.rebalance_paused else "on"
     rate = f"{size(settings.copy_bytes_per_s)}/s per worker" if settings.copy_bytes_per_s else "not limited"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.api import records
 from coordinator.cli.backup.options import identity_option
 from coordinator.client import ClusterClient
 from coordinator.common.console.completion import NODE
@@ -18,7 +18,7 @@ from coordinator.common.console.structure import to_plain
 from coordinator.common.console.table import paragraph
 
 
-def describe_copy(copy: types_pb2.ShardCopy) -> str:
+def describe_copy(copy: records.ShardCopy) -> str:
     """Return a copy's worker, log position and file."""
     position = f"at sequence {copy.last_sequence} (epoch {copy.last_epoch})" if copy.is_complete else "incomplete"
     return f"{copy.node_id} {position} in shards/{copy.path}"
@@ -99,7 +99,7 @@ def _recover_from_backup(
     session.show(to_plain(response) | {"backup_id": backup.id}, lambda: paragraph(text))
 
 
-def _describe_recovery(shard: int, response: cluster_pb2.RecoverShardResponse, *, empty: bool, dry_run: bool) -> str:
+def _describe_recovery(shard: int, response: records.RecoverShardResponse, *, empty: bool, dry_run: bool) -> str:
     action = f"{'would recover' if dry_run else 'recovered'} shard {shard}"
     if empty:
         return f"{action} on {response.node_id} with no data"

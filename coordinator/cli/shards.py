@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import click
 
-from coordinator.api.v1 import cluster_pb2, session_pb2, types_pb2
+from coordinator.api import records
 from coordinator.cli.recovery import describe_copy, discard, recover
 from coordinator.client import ClusterClient
 from coordinator.common.console.completion import NODE, IntegerType
@@ -64,7 +64,7 @@ class HashValue(IntegerType):
         return number
 
 
-def shards_table(shards: Iterable[types_pb2.Shard], all_stats: Iterable[session_pb2.ShardStats] = ()) -> str:
+def shards_table(shards: Iterable[records.Shard], all_stats: Iterable[records.ShardStats] = ()) -> str:
     """Format shards as a table."""
     by_shard = {stats.shard_id: stats for stats in all_stats}
     rows = [
@@ -85,7 +85,7 @@ def shards_table(shards: Iterable[types_pb2.Shard], all_stats: Iterable[session_
     return table(COLUMNS, rows) if rows else "no shards"
 
 
-def shard_text(shard: types_pb2.Shard, stats: session_pb2.ShardStats | None, health: cluster_pb2.ShardHealth) -> str:
+def shard_text(shard: records.Shard, stats: records.ShardStats | None, health: records.ShardHealth) -> str:
     """Format the details of a shard."""
     lost = [f"{lost.node_id} {age(lost.at_unix_ms, now_unix_ms())} ago" for lost in shard.lost_primaries]
     moved = f"{local_time(shard.moved_unix_ms)} ({age(shard.moved_unix_ms, now_unix_ms())} ago)"
@@ -114,7 +114,7 @@ def shard_text(shard: types_pb2.Shard, stats: session_pb2.ShardStats | None, hea
     )
 
 
-def locations_table(locations: Iterable[cluster_pb2.LocateKeysResponse.Location]) -> str:
+def locations_table(locations: Iterable[records.Location]) -> str:
     """Format user locations as a table."""
     rows = [
         [
@@ -170,7 +170,7 @@ def show_shard(session: Session, shard: int) -> None:
     if found is None:
         raise Refused(RefusalReason.NOT_FOUND, f"unknown shard {shard}; IDs change after a split or merge")
     stats = next(iter(response.stats), None)
-    health = next(iter(response.health), cluster_pb2.ShardHealth(unavailable_reason="the leader is changing"))
+    health = next(iter(response.health), records.ShardHealth(unavailable_reason="the leader is changing"))
     plain = {**to_plain(found), "stats": to_plain(stats) if stats is not None else None, "health": to_plain(health)}
     session.show(plain, lambda: shard_text(found, stats, health))
 
@@ -244,8 +244,8 @@ def release(session: Session, shard: int) -> None:
     Example:
       clusterctl shards release 17
     """
-    response = session.client(ClusterClient).shards.release(shard)
-    session.show(response, lambda: f"shard {shard} is released from quarantine")
+    session.client(ClusterClient).shards.release(shard)
+    session.show({}, lambda: f"shard {shard} is released from quarantine")
 
 
 shards.add_command(recover)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import click
 
-from coordinator.api.v1 import cluster_pb2
+from coordinator.api import records
 from coordinator.cli.masters import masters_table
 from coordinator.client import ClusterClient
 from coordinator.common.console.formatting import local_time
@@ -16,10 +17,8 @@ from coordinator.common.console.table import facts, paragraph
 from coordinator.common.model.errors import CoordinatorError, Expired, IndefiniteError, NoLeader, NotLeader, Overloaded
 from coordinator.features.tasks.summary import PoolSummary
 
-STALE = cluster_pb2.CONSISTENCY_STALE
 
-
-def status_text(response: cluster_pb2.GetStatusResponse, pools: Sequence[PoolSummary] = ()) -> str:
+def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary] = ()) -> str:
     """Format the status, with the problems first."""
     critical = response.critical_problems
     warnings = [paragraph(problem, "critical: ") for problem in response.problems[:critical]]
@@ -85,14 +84,14 @@ def status(session: Session) -> int:
     try:
         response, exit_status = client.status(), 0
     except (NoLeader, NotLeader, Expired, Overloaded, IndefiniteError) as error:
-        response, exit_status = client.status(consistency=STALE), 1
-        response.problems.insert(0, f"{error}; showing one master's view, which may be stale")
-        response.critical_problems += 1
+        response, exit_status = client.status(stale=True), 1
+        problems = [f"{error}; showing one master's view, which may be stale", *response.problems]
+        response = replace(response, problems=problems, critical_problems=response.critical_problems + 1)
     pools: list[PoolSummary] = []
     if response.pools:  # Only the dispatchers know the state of the queues.
         try:
             pools = client.pools.list()
         except CoordinatorError as error:
-            response.problems.append(f"cannot read the task pools: {error}")
+            response = replace(response, problems=[*response.problems, f"cannot read the task pools: {error}"])
     session.show(response, lambda: status_text(response, pools))
     return exit_status

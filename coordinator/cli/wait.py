@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 import click
 
-from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.console.errors import explain
 from coordinator.common.console.session import Command, Session, pass_session
@@ -52,16 +52,16 @@ def wait(session: Session, wait_timeout: float) -> None:
     session.show({"ready": True}, lambda: "All daemons are up and all shards are replicated.")
 
 
-def find_pending(status: cluster_pb2.GetStatusResponse, nodes: Sequence[cluster_pb2.NodeView]) -> Iterator[str]:
+def find_pending(status: records.GetStatusResponse, nodes: Sequence[records.NodeView]) -> Iterator[str]:
     """Yield each reason not to stop another daemon yet."""
     for master in status.masters:
         if master.role not in ("leader", "follower") or not master.leader_id:
             yield f"master {master.id} is not voting"
-    workers = [view for view in nodes if not view.node.is_stateless and view.node.state != types_pb2.NODE_STATE_LEFT]
+    workers = [view for view in nodes if not view.node.is_stateless and view.node.state != "left"]
     if not workers:
         yield "no worker has joined"
     for view in workers:
-        if not view.connected or view.node.suspect_since_unix_ms or view.node.state == types_pb2.NODE_STATE_DOWN:
+        if not view.connected or view.node.suspect_since_unix_ms or view.node.state == "down":
             yield f"worker {view.node.id} is down"
         elif (health := view.metrics.health or "starting") in ("starting", "unhealthy"):
             yield f"worker {view.node.id} is {health}"

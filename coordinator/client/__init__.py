@@ -8,6 +8,7 @@
 can be imported from here. After a `DefiniteError` nothing has changed; after an `IndefiniteError` it may have.
 """
 
+from coordinator.api import records
 from coordinator.client.client import AsyncClusterClient, ClusterClient, connect, connect_async
 from coordinator.client.state import AsyncStateClient, StateClient
 from coordinator.common.model.errors import (
@@ -53,7 +54,6 @@ from coordinator.common.model.errors import (
     WouldMissDeadline,
 )
 from coordinator.common.model.logs import LogPage
-from coordinator.common.rpc.masters import LINEARIZABLE, STALE, Consistency
 from coordinator.common.rpc.state.types import (
     Append,
     Delete,
@@ -76,15 +76,12 @@ from coordinator.features.tasks.history import LogLine, Retraction, Step
 from coordinator.features.tasks.model_calls import ModelCall
 
 __all__ = [
-    "LINEARIZABLE",
-    "STALE",
     "Append",
     "AsyncClusterClient",
     "AsyncStateClient",
     "BackendUnavailable",
     "ClusterClient",
     "ConfigError",
-    "Consistency",
     "CoordinatorError",
     "CorruptData",
     "DefiniteError",
@@ -146,4 +143,5 @@ __all__ = [
     "connect_async",
     "load_credentials",
     "mint_user_token",
+    "records",
 ]

@@ -11,6 +11,7 @@ import random
 from collections.abc import Sequence
 from typing import Self
 
+from coordinator.client.internal import AsyncInternalClient, InternalClient
 from coordinator.client.state import AsyncStateClient, StateClient
 from coordinator.common.rpc.admin import AdminClient, AsyncAdminClient
 from coordinator.common.rpc.connection import Connection
@@ -73,6 +74,7 @@ class AsyncClusterClient(AsyncAdminClient):
         self.access = connection.shared(AsyncAccessClient)
         self.tokens = connection.shared(AsyncTokensClient)
         self.join_tokens = connection.shared(AsyncJoinTokensClient)
+        self.internal = connection.shared(AsyncInternalClient)
         self.task_router = connection.shared(open_router)
         self.master_connections = connection.masters
         """For the components of a daemon, which share these connections."""
@@ -125,6 +127,7 @@ class ClusterClient(AdminClient):
         self.access = AccessClient(connection)
         self.tokens = TokensClient(connection)
         self.join_tokens = JoinTokensClient(connection)
+        self.internal = InternalClient(connection)
 
     def close(self) -> None:
         """Close all connections and stop the background thread. Safe to call more than once."""

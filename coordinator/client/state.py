@@ -11,19 +11,15 @@ limit. Methods raise the exceptions in `coordinator.client`:
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
-from typing import Any
 
-from coordinator.api.v1 import state_pb2, types_pb2
+from coordinator.api.v1 import state_pb2
 from coordinator.client.large_values import load_values, store_values
-from coordinator.common.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, TimedOut
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest
 from coordinator.common.model.logs import LogPage, check_count, holds_value
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
-from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.masters import new_request_id
-from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.state.batch import Batch
 from coordinator.common.rpc.state.types import (
     Append,
@@ -193,10 +189,6 @@ class AsyncStateClient(Namespace):
         await store_values(self._calls, request)
         return written_of(await self._calls.call(request, self._timeout_s(timeout_s)))
 
-    async def send(self, request: state_pb2.ReadRequest | state_pb2.WriteRequest | state_pb2.ScanRequest) -> Any:
-        """Send a protobuf request with the usual routing and retries, and return the protobuf response."""
-        return await self._calls.call(request, self.timeout_s)
-
     # Logs. A missing key is an empty log, and a key that holds a value raises InvalidRequest.
 
     async def append(
@@ -328,46 +320,6 @@ class AsyncStateClient(Namespace):
         except CoordinatorError as error:
             return error
 
-    # Backups (operator role); `coordinator.cli.backup` builds on these
-
-    async def export_shard(
-        self, from_hash: int, *, timeout_s: float | None = None
-    ) -> AsyncGenerator[state_pb2.ExportUsersResponse, None]:
-        """Yield a snapshot of the users from a key hash to the end of its shard. `timeout_s` applies to each batch.
-
-        Raises:
-            OutcomeUnknown: The export was interrupted. Discard its batches and start it again.
-        """
-
-        async def start(link: WorkerLink, attempt_s: float) -> tuple[str, Any, state_pb2.ExportUsersResponse]:
-            stream = link.state.ExportUsers(state_pb2.ExportUsersRequest(from_hash=from_hash))
-            return link.address, stream, await _read_export(link.address, stream, attempt_s)
-
-        address, stream, batch = await self._calls.call_primary(from_hash, start, self._timeout_s(timeout_s))
-        try:
-            while batch:
-                yield batch
-                batch = await _read_export(address, stream, self._timeout_s(timeout_s))
-        except CoordinatorError as error:
-            if may_retry(error):
-                raise OutcomeUnknown(f"export interrupted: {error}") from None
-            raise
-        finally:
-            stream.cancel()
-
-    async def import_users(
-        self, shard: types_pb2.Shard, users: Sequence[state_pb2.UserItems], *, timeout_s: float | None = None
-    ) -> None:
-        """Load one exported batch into a shard. Raises Refused unless the shard is still being restored."""
-        request = state_pb2.ImportUsersRequest(
-            shard_id=shard.id, from_hash=shard.lo, backup_id=shard.restoring_from, users=users
-        )
-        await self._calls.call_primary(
-            shard.lo,
-            lambda link, attempt_s: link.state.ImportUsers(request, timeout=attempt_s),
-            self._timeout_s(timeout_s),
-        )
-
     def _timeout_s(self, timeout_s: float | None) -> float:
         return self.timeout_s if timeout_s is None else timeout_s
 
@@ -393,21 +345,8 @@ class StateClient(BlockingNamespace[AsyncStateClient]):
     pages = blocking_iterator(AsyncStateClient.pages)
     positions = blocking(AsyncStateClient.positions)
     length = blocking(AsyncStateClient.length)
-    send = blocking(AsyncStateClient.send)
     execute = blocking(AsyncStateClient.execute)
     users = blocking_iterator(AsyncStateClient.users)
-    export_shard = blocking_iterator(AsyncStateClient.export_shard)
-    import_users = blocking(AsyncStateClient.import_users)
-
-
-async def _read_export(address: str, stream: Any, timeout_s: float) -> Any:
-    """Return the next batch, or gRPC's falsy EOF at the end. A timeout cancels the stream."""
-    try:
-        with translate_rpc_errors(address):
-            async with asyncio.timeout(timeout_s):
-                return await stream.read()
-    except TimeoutError:
-        raise TimedOut(f"worker at {address} sent nothing for {timeout_s:.1f} s") from None
 
 
 def _encode(operation: Request) -> state_pb2.Operation | CoordinatorError:

@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.common.config.settings import ClusterConfig, PlacementSettings, SessionSettings
 from coordinator.common.model import key_hash
 from coordinator.dev.app import EXAMPLE_APP
@@ -25,7 +26,7 @@ from coordinator.dev.quickstart import READY_TIMEOUT_S, active_workers, is_repli
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy
 
-Location = cluster_pb2.LocateKeysResponse.Location
+Location = records.Location
 
 WORKERS = ("w1", "w2", "w3")
 NEW_WORKER = "w4"
@@ -125,7 +126,7 @@ class Check:
             catch_up_window_s=60.0,
             catch_up_limit=60,
         )
-        self._client.cron.apply([job_spec_to_proto(spec)])
+        self._client.cron.apply([from_proto(records.CronJobSpec, job_spec_to_proto(spec))])
         owner = wait_until(lambda: self._jobs()[JOB].owner, READY_TIMEOUT_S, "job assignment")
         first_s = int(time.time()) + 2
         runs = self._verify_runs(first_s, first_s + 6)
@@ -175,7 +176,7 @@ class Check:
 
         def ran_on_new_owner() -> bool:
             runs = [run for run in self._launches() if run.scheduled_at_unix_ms > since_ms]
-            return any(run.worker == owner and run.state == types_pb2.LAUNCH_STATE_SUCCEEDED for run in runs)
+            return any(run.worker == owner and run.state == "succeeded" for run in runs)
 
         _wait(f"the job runs on {owner}", ran_on_new_owner)
         self._cluster.start([victim])
@@ -219,7 +220,7 @@ class Check:
                 client.nodes.drain(worker)
                 drained_s = _wait(f"{worker} drains", is_empty)
                 _require(self._cluster.process(worker).stop(), f"{worker} did not stop gracefully")
-                _wait(f"{worker} leaves", lambda: self._node(worker).node.state == types_pb2.NODE_STATE_LEFT)
+                _wait(f"{worker} leaves", lambda: self._node(worker).node.state == "left")
                 _wait("rebalancing", self._is_balanced)
             finally:
                 done.set()
@@ -266,10 +267,10 @@ class Check:
                     raise LocalError(f"too few in-sync replicas: {shard}")
         return samples
 
-    def _verify_runs(self, first_s: int, last_s: int) -> list[types_pb2.Launch]:
+    def _verify_runs(self, first_s: int, last_s: int) -> list[records.Launch]:
         """Wait for the launches of these Unix seconds (inclusive), and verify that each succeeded exactly once."""
         expected = Counter(second * 1000 for second in range(first_s, last_s + 1))
-        pending = (types_pb2.LAUNCH_STATE_COMMITTED, types_pb2.LAUNCH_STATE_RUNNING)
+        pending = ("committed", "running")
 
         def finished() -> bool:
             return expected.keys() <= {run.scheduled_at_unix_ms for run in self._launches() if run.state not in pending}
@@ -278,7 +279,7 @@ class Check:
         wait_until(finished, 20.0, f"{len(expected)} launches finish")
         runs = [run for run in self._launches() if run.scheduled_at_unix_ms in expected]
         for run in runs:
-            _require(run.state == types_pb2.LAUNCH_STATE_SUCCEEDED, f"a launch did not succeed: {run}")
+            _require(run.state == "succeeded", f"a launch did not succeed: {run}")
         recorded = Counter(run.scheduled_at_unix_ms for run in runs)
         _require(recorded == expected, f"the history does not have one launch per second: {recorded}")
         executed = Counter(int(token.split("/")[1]) for token in self._job_log.read_text().split())
@@ -298,16 +299,16 @@ class Check:
     def _leader(self) -> str:
         return next((master.id for master in self._client.masters.list().masters if master.role == "leader"), "")
 
-    def _node(self, worker: str) -> cluster_pb2.NodeView:
+    def _node(self, worker: str) -> records.NodeView:
         return self._client.nodes.list(node_id=worker).nodes[0]
 
-    def _shards(self) -> dict[int, types_pb2.Shard]:
+    def _shards(self) -> dict[int, records.Shard]:
         return {shard.id: shard for shard in self._client.shards.list().shards}
 
-    def _jobs(self) -> dict[str, types_pb2.CronJob]:
+    def _jobs(self) -> dict[str, records.CronJob]:
         return {view.job.spec.id: view.job for view in self._client.cron.list().jobs}
 
-    def _launches(self) -> Sequence[types_pb2.Launch]:
+    def _launches(self) -> Sequence[records.Launch]:
         return self._client.cron.history(job_id=JOB, latest=200).launches
 
     def _locate(self) -> list[Location]:
@@ -331,7 +332,7 @@ STEPS: dict[str, Callable[[Check], str]] = {
 }
 
 
-def _verify_move_order(events: Iterable[types_pb2.Event]) -> int:
+def _verify_move_order(events: Iterable[records.Event]) -> int:
     """Verify that each move added its replica before removing the old one, and return the number of moves.
 
     Sampling can miss a state that lasts milliseconds. The event log comes from the same Raft entries as the shard map.
@@ -375,6 +376,6 @@ def _format_balance(locations: Sequence[Location], workers: int) -> str:
     return f"peak-to-average load: {replicas:.3f} by replicas, {primaries:.3f} by primaries"
 
 
-def _format_runs(runs: Sequence[types_pb2.Launch]) -> str:
+def _format_runs(runs: Sequence[records.Launch]) -> str:
     late_ms = max(run.started_unix_ms - (run.due_unix_ms or run.scheduled_at_unix_ms) for run in runs)
     return f"{len(runs)} launches in {len(runs)} seconds, at most {late_ms} ms late"

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 
+from coordinator.api.conversion import to_proto
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
@@ -60,7 +61,7 @@ def run(client: ClusterClient, period_s: float = PERIOD_S) -> Iterator[str]:
             continue
         if status.last_change.at_unix_ms > shown_ms:
             shown_ms = status.last_change.at_unix_ms
-            yield f"{'':20}{Decision.from_proto(status.last_change).describe()}"
+            yield f"{'':20}{Decision.from_proto(to_proto(status.last_change)).describe()}"
         inputs = {each.name: round(each.value) for each in status.decision.inputs}
         bar = ("#" * inputs.get("busy_slots", 0)).ljust(inputs.get("slots", 0), ".")
         counts = {"waiting": inputs.get("queue_depth"), "starting": status.starting, "draining": status.draining}

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import render
 from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, MasterSettings, WorkerSettings
@@ -212,19 +212,19 @@ class LocalCluster:
 
             return wait_until(leader, timeout_s, f"a master leads{f', other than {other_than}' if other_than else ''}")
 
-    def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> cluster_pb2.GetStatusResponse:
+    def wait_ready(self, timeout_s: float = READY_TIMEOUT_S) -> records.GetStatusResponse:
         """Wait until there is a leader, every started worker is active, and all shards and jobs are assigned."""
         running = {worker_id for worker_id in self.worker_ids if self._daemons[worker_id].process_id is not None}
         with self._short_client() as client:
 
-            def ready() -> cluster_pb2.GetStatusResponse | None:
+            def ready() -> records.GetStatusResponse | None:
                 self.raise_if_dead()
                 status = client.status()
                 nodes = client.nodes.list().nodes
                 active = {
                     view.node.id
                     for view in nodes
-                    if view.node.state == types_pb2.NODE_STATE_ACTIVE and not view.node.suspect_since_unix_ms
+                    if view.node.state == "active" and not view.node.suspect_since_unix_ms
                 }
                 is_replicated = not status.shards_short_of_replicas and not status.shards_unavailable
                 if not status.leader_id or not status.cluster_id or not running <= active:

@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from coordinator.api.v1 import types_pb2
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import CONFIG_NAME, parse, render
 from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, MasterSettings
@@ -172,7 +171,7 @@ def active_workers(client: ClusterClient) -> set[str]:
     return {
         view.node.id
         for view in client.nodes.list().nodes
-        if view.node.state == types_pb2.NODE_STATE_ACTIVE and view.connected and not view.node.suspect_since_unix_ms
+        if view.node.state == "active" and view.connected and not view.node.suspect_since_unix_ms
     }
 
 

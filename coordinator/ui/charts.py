@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 from itertools import pairwise
 from typing import Any
 
-from coordinator.api.v1.metrics_pb2 import CapacityIndicator, Percentiles
-from coordinator.api.v1.scaling_types_pb2 import ScalingDecision
+from coordinator.api.conversion import to_proto
+from coordinator.api.records import CapacityIndicator, Percentiles, ScalingDecision
 from coordinator.client import AsyncClusterClient
 from coordinator.common.console.session import now_unix_ms
 from coordinator.features.scaling.autoscaling.model import Decision
@@ -49,7 +49,7 @@ async def _query(cluster: AsyncClusterClient, metric: str, pool: str, period: Pe
 
 def indicator_figure(indicator: CapacityIndicator, points: Points, end_ms: int, is_live: bool) -> Figure:
     """Draw an indicator's history under a line at its warning threshold. Without recent data, the line ends early."""
-    if is_live and indicator.HasField("value"):  # Stored samples trail the value above the chart.
+    if is_live and indicator.value is not None:  # Stored samples trail the value above the chart.
         points = [*points, (end_ms, indicator.value)]
     warning = indicator.thresholds[0]
     line = {"color": "--warn", "width": 1, "dash": "dot"}
@@ -112,7 +112,7 @@ def scaling_figure(
     throttled: Points,
 ) -> Figure:
     """Draw a pool's load, backlog and size, with each decision. A forecast is drawn at the time that it predicts."""
-    texts = (Decision.from_proto(each).describe() for each in decisions)
+    texts = (Decision.from_proto(to_proto(each)).describe() for each in decisions)
     symbols = [
         "circle" if each.after == each.before else "triangle-up" if each.after > each.before else "triangle-down"
         for each in decisions

@@ -36,7 +36,7 @@ def ui(session: Session, listen: str, allow_host: tuple[str, ...], supervised: b
       clusterctl ui --allow-host fleet.example.com
     """
     parent = psutil.Process().parent() if supervised else None
-    session.client(ClusterClient).tokens.sync()  # Fail now if this certificate cannot verify tokens.
+    session.client(ClusterClient).internal.sync_tokens()  # Fail now if this certificate cannot verify tokens.
     signal.signal(signal.SIGTERM, lambda number, frame: signal.raise_signal(signal.SIGINT))
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with suppress(KeyboardInterrupt):

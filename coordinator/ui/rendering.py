@@ -5,10 +5,8 @@ from __future__ import annotations
 import json
 import re
 from datetime import UTC, datetime
-from typing import Any
 
 import jinja2
-from google.protobuf.message import Message
 
 from coordinator.api.v1.task_pb2 import TaskOutput
 from coordinator.common.console import formatting
@@ -60,11 +58,6 @@ def output_event(output: TaskOutput) -> str:
     return f"data: {json.dumps(event)}\n\n"
 
 
-def _enum_word(message: Message, field: str) -> str:
-    descriptor: Any = message.DESCRIPTOR.fields_by_name[field].enum_type
-    return formatting.word(descriptor, getattr(message, field))
-
-
 def _utc(at_ms: float, pattern: str = "%b %d %H:%M:%S") -> str:
     # Times in a journal are whatever an instance wrote.
     return datetime.fromtimestamp(at_ms / 1_000, UTC).strftime(pattern) if 0 <= at_ms < 2e14 else formatting.NOTHING
@@ -93,6 +86,6 @@ def create_environment() -> jinja2.Environment:
         split_problem=split_problem,
         tone=lambda word: TONES.get(word, "idle"),
         utc=_utc,
-        word=_enum_word,
+        word=formatting.word,
     )
     return environment

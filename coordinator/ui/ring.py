@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from itertools import groupby
 
-from coordinator.api.v1.types_pb2 import Shard
+from coordinator.api.records import Shard
 
 RADIUS = 100
 SEGMENTS = 512

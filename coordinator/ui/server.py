@@ -68,7 +68,7 @@ async def serve(
         CoordinatorError: The address cannot be used.
     """
     host, _ = split_address(address)
-    verifier, cache = TokenVerifier(cluster.tokens.sync, SystemClock()), ReadCache(SystemClock())
+    verifier, cache = TokenVerifier(cluster.internal.sync_tokens, SystemClock()), ReadCache(SystemClock())
     dashboard = _Dashboard(cluster, cache, Sessions(verifier, cluster.tokens), [host, *hosts, *LOOPBACK_HOSTS])
     listener = HttpListener(dashboard.application(), PUBLIC_PORT, audit.refused, STOP_TIMEOUT_S)
     verifier.start_polling()

@@ -12,13 +12,12 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from coordinator.api.v1 import task_pb2
-from coordinator.api.v1.task_pb2 import JournalEntry, Task, TaskAttempt
+from coordinator.api.records import Task, TaskAttempt
+from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.console.formatting import word
 from coordinator.features.tasks.children import ENTRY_PREFIX
 from coordinator.features.tasks.cli.formatting import call_usage_text
 from coordinator.features.tasks.history import Step, is_shown, shorten
-from coordinator.features.tasks.model import state_name
 from coordinator.features.tasks.model_calls import ModelMessage
 
 NAME_CHARS_MAX = 100
@@ -147,7 +146,7 @@ def arrange(
 def _with_record(row: Row, child: Task | None) -> Row:
     if child is None:
         return replace(row, note="no record: it is not queued yet, was refused, or has expired")
-    return replace(row, end_ms=child.finished_unix_ms, state=state_name(child.state), note=child.waiting_reason)
+    return replace(row, end_ms=child.finished_unix_ms, state=child.state, note=child.waiting_reason)
 
 
 def _attempt_row(attempt: TaskAttempt) -> Row:
@@ -156,7 +155,7 @@ def _attempt_row(attempt: TaskAttempt) -> Row:
         f"Attempt {attempt.number}",
         attempt.started_unix_ms,
         attempt.finished_unix_ms,
-        word(task_pb2.AttemptOutcome.DESCRIPTOR, attempt.outcome) if attempt.outcome else "running",
+        word(attempt.outcome) if attempt.outcome else "running",
         " · ".join(filter(None, [f"{attempt.tokens:,.0f} tokens" * bool(attempt.tokens), shorten(attempt.error)])),
         link=attempt.instance_id,
     )
@@ -165,12 +164,12 @@ def _attempt_row(attempt: TaskAttempt) -> Row:
 def _gap(task: Task, attempt: TaskAttempt, following: TaskAttempt | None) -> Iterator[Row]:
     """Yield the time between an attempt and the next, or the present."""
     start_ms, end_ms = attempt.finished_unix_ms, following.started_unix_ms if following else task.finished_unix_ms
-    if (end_ms - start_ms < SHORT_GAP_MS) if following else task.state != task_pb2.TASK_STATE_WAITING:
+    if (end_ms - start_ms < SHORT_GAP_MS) if following else task.state != "waiting":
         return
     if attempt.is_rate_limited or attempt.is_over_quota:
         name = "Waiting for the provider's rate limit" if attempt.is_rate_limited else "Waiting for a quota"
     else:
-        name = "Suspended" if attempt.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED else "Waiting to run again"
+        name = "Suspended" if attempt.outcome == "suspended" else "Waiting to run again"
     yield Row("queue", name, start_ms, end_ms)
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from coordinator.api.v1 import cluster_pb2
+from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig, RaftSettings
 from coordinator.dev.local_cluster import LocalCluster
@@ -60,7 +60,7 @@ class Cluster(LocalCluster):
     def wait_leader(self, timeout_s: float = WAIT_S, other_than: str = "") -> str:
         return super().wait_leader(timeout_s, other_than)
 
-    def wait_ready(self, timeout_s: float = WAIT_S) -> cluster_pb2.GetStatusResponse:
+    def wait_ready(self, timeout_s: float = WAIT_S) -> records.GetStatusResponse:
         return super().wait_ready(timeout_s)
 
     def wait_rejoined(self, master_id: str, timeout_s: float = WAIT_S) -> None:

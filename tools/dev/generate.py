@@ -1,4 +1,4 @@
-"""Generate the API code from proto/, and the option reference from the settings classes."""
+"""Generate the API code and the client's records from proto/, and the option reference from the settings classes."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ from pathlib import Path
 
 from tools.dev.environment import ROOT
 from tools.dev.option_reference import OPTION_REFERENCE, render_reference
+from tools.dev.records import RECORDS, render_records
 
 GENERATED = Path("coordinator/api/v1")
 """The output directory matches the protobuf package, so generated imports need no patching."""
+DESCRIPTORS = "descriptors.bin"
 
 
 def generate(root: Path, output: Path) -> None:
@@ -25,6 +27,7 @@ def generate(root: Path, output: Path) -> None:
     plugins = [f"--plugin=protoc-gen-{name}={folder / f'protoc-gen-{name}{suffix}'}" for name in ("mypy", "mypy_grpc")]
     kinds = [f"--python_out={output}", f"--grpc_python_out={output}"]
     kinds += [f"--mypy_out=quiet:{output}", f"--mypy_grpc_out=quiet:{output}"]
+    kinds += [f"--descriptor_set_out={output / DESCRIPTORS}", "--include_source_info", "--include_imports"]
     subprocess.run(
         [sys.executable, "-m", "grpc_tools.protoc", f"-I{root / 'proto'}", *plugins, *kinds, *map(str, protos)],
         check=True,
@@ -62,7 +65,12 @@ def main(arguments: list[str]) -> int:
             print(f"tools/generate: {error}", file=sys.stderr)
             return 1
         fresh, committed = read_generated(Path(scratch)), read_generated(ROOT)
+        records = render_records(ROOT, Path(scratch, DESCRIPTORS).read_bytes())
     found = differences(committed, fresh)
+    if not options.check:
+        (ROOT / RECORDS).write_text(records, encoding="utf-8", newline="\n")
+    elif (ROOT / RECORDS).read_text(encoding="utf-8") != records:
+        found.append(f"../{RECORDS.name}: differs")
     reference = ROOT / OPTION_REFERENCE
     current = reference.read_text(encoding="utf-8") if reference.exists() else ""
     updated = render_reference()

@@ -11,19 +11,18 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from coordinator.api.v1 import session_pb2, task_pb2, types_pb2
+from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.model.options import parse_json_object
 from coordinator.common.rpc.retry import may_retry
 from coordinator.features.tasks.client import AsyncTaskHandle, AsyncTasksClient
-from coordinator.features.tasks.model import state_name
 
 RETRY_S = 1.0
 _LAUNCH_STATES = {
-    task_pb2.TASK_STATE_SUCCEEDED: types_pb2.LAUNCH_STATE_SUCCEEDED,
-    task_pb2.TASK_STATE_CANCELLED: types_pb2.LAUNCH_STATE_CANCELLED,
-    task_pb2.TASK_STATE_EXPIRED: types_pb2.LAUNCH_STATE_TIMED_OUT,
+    "succeeded": types_pb2.LAUNCH_STATE_SUCCEEDED,
+    "cancelled": types_pb2.LAUNCH_STATE_CANCELLED,
+    "expired": types_pb2.LAUNCH_STATE_TIMED_OUT,
 }
 
 
@@ -68,7 +67,7 @@ class TaskLaunch:
             self._write(f"{text.rstrip()}\n".encode())
         state = _LAUNCH_STATES.get(task.state, types_pb2.LAUNCH_STATE_FAILED)
         # Every role can read the reason, so the handler's error goes only to the output.
-        return state, "" if state == types_pb2.LAUNCH_STATE_SUCCEEDED else f"task {task.id} {state_name(task.state)}"
+        return state, "" if state == types_pb2.LAUNCH_STATE_SUCCEEDED else f"task {task.id} {task.state}"
 
 
 async def _submit(tasks: AsyncTasksClient, dispatch: session_pb2.LaunchDispatch) -> AsyncTaskHandle:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Any
 
-from coordinator.api.v1 import types_pb2
+from coordinator.api import records
 from coordinator.client import AsyncClusterClient
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.tasks.balancing.health import combine, verdict_for
@@ -22,7 +22,7 @@ CHECK_INTERVAL_S_MIN = 1.0
 """The endpoint is unauthenticated, and each check loads the masters."""
 
 
-def has_caught_up(worker_id: str, shards: Iterable[types_pb2.Shard], connected: Collection[str], replicas: int) -> bool:
+def has_caught_up(worker_id: str, shards: Iterable[records.Shard], connected: Collection[str], replicas: int) -> bool:
     """Return whether no shard lacks a replica that this worker could supply. That needs a connected primary."""
     return all(
         worker_id in shard.in_sync or len(shard.in_sync) >= replicas for shard in shards if shard.primary in connected
@@ -56,7 +56,7 @@ class Readiness:
 
     async def _check(self, worker_id: str) -> bool:
         connected = {view.node.id: view.node for view in (await self._cluster.nodes.list()).nodes if view.connected}
-        if worker_id not in connected or connected[worker_id].state == types_pb2.NODE_STATE_JOINING:
+        if worker_id not in connected or connected[worker_id].state == "joining":
             return False
         if connected[worker_id].is_stateless:
             return True

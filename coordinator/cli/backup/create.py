@@ -64,7 +64,7 @@ def back_up_cluster(
         if (lo := writer.next_hash) in empty:
             yield state_pb2.ExportUsersResponse(through_hash=empty[lo] - 1)
             return
-        for batch in client.state.export_shard(lo):
+        for batch in client.internal.export_shard(lo):
             yield batch
             report(f"backing up user state: {lo / HASH_SPACE:.0%}, {writer.size_bytes / (1 << 20):.1f} MiB")
 

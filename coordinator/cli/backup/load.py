@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from contextlib import closing
 
-from coordinator.api.v1 import types_pb2
+from coordinator.api import records
 from coordinator.cli.backup.file import BackupFile, Report, UserReader, ignore_progress
 from coordinator.client import ClusterClient
 from coordinator.common.model import HASH_SPACE
@@ -45,7 +45,7 @@ def load_user_state(
             try:
                 for users in reader.batches(shard.lo, shard.hi or HASH_SPACE):
                     report(f"loading user state: shard {number} of {len(shards)}, {keys} keys")
-                    client.state.import_users(shard, users, timeout_s=SHARD_WAIT_S)
+                    client.internal.import_users(shard, users, timeout_s=SHARD_WAIT_S)
                     keys += sum(len(page.items) for page in users)
                 _finish(client, shard)
             except CoordinatorError as error:
@@ -55,7 +55,7 @@ def load_user_state(
     return len(shards), keys
 
 
-def _finish(client: ClusterClient, shard: types_pb2.Shard) -> None:
+def _finish(client: ClusterClient, shard: records.Shard) -> None:
     """Open a shard to clients, after any primary handoff in progress."""
     deadline_s = time.monotonic() + SHARD_WAIT_S
     while True:

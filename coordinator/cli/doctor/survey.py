@@ -12,13 +12,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from urllib.parse import urlsplit
 
-from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.config.settings import ClusterConfig, RaftSettings
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError, Forbidden, Unreachable
-from coordinator.common.rpc.masters import LINEARIZABLE, STALE
 from coordinator.common.runtime.http import TIME_HEADER
 from coordinator.common.tls.certificates import Identity, Role, describe, id_dns_name, role_dns_name
 from coordinator.common.tls.credentials import Credentials
@@ -70,7 +69,7 @@ class Survey:
 
     now_ms: int
     daemons: list[Daemon] = field(default_factory=list)
-    status: cluster_pb2.GetStatusResponse = field(default_factory=cluster_pb2.GetStatusResponse)
+    status: records.GetStatusResponse = field(default_factory=records.GetStatusResponse)
     error: str = ""
     """Why the masters gave no current answer."""
     raft: RaftSettings = field(default_factory=RaftSettings)
@@ -113,11 +112,11 @@ def take_survey(session: Session) -> Survey:
 
 
 def _ask_masters(client: ClusterClient, survey: Survey) -> None:
-    nodes: list[cluster_pb2.NodeView] = []
-    for consistency in (LINEARIZABLE, STALE):
+    nodes: list[records.NodeView] = []
+    for stale in (False, True):
         try:
-            survey.status = client.status(consistency=consistency)
-            nodes = list(client.nodes.list(consistency=consistency).nodes)
+            survey.status = client.status(stale=stale)
+            nodes = list(client.nodes.list(stale=stale).nodes)
             break
         except Forbidden:
             raise
@@ -156,7 +155,7 @@ def _ask_masters(client: ClusterClient, survey: Survey) -> None:
             has_session=None if survey.error else view.connected and not view.node.suspect_since_unix_ms,
         )
         for view in nodes
-        if view.node.state != types_pb2.NODE_STATE_LEFT
+        if view.node.state != "left"
     ]
 
 

@@ -108,6 +108,6 @@ def enum_name(descriptor: EnumDescriptor, number: int) -> str:
     return value.name.removeprefix(zero.removesuffix("UNSPECIFIED")).lower()
 
 
-def word(descriptor: EnumDescriptor, number: int) -> str:
-    """Return `enum_name` with spaces instead of underscores: "timed out"."""
-    return enum_name(descriptor, number).replace("_", " ")
+def word(state: str) -> str:
+    """Format a record's state or policy with spaces instead of underscores: "timed out"."""
+    return state.replace("_", " ") or "unspecified"

@@ -1,11 +1,11 @@
 """Look up a worker that a command names."""
 
-from coordinator.api.v1 import cluster_pb2
+from coordinator.api import records
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.rpc.admin import AdminClient
 
 
-def get_node(client: AdminClient, node_id: str) -> cluster_pb2.NodeView:
+def get_node(client: AdminClient, node_id: str) -> records.NodeView:
     """Fetch one worker. Raise Refused if it does not exist."""
     for view in client.nodes.list(node_id=node_id).nodes:
         if view.node.id == node_id:

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 import click
-from google.protobuf.message import Message
 
+from coordinator.api.conversion import Record
 from coordinator.common.console.options import output_option
 from coordinator.common.console.output import echo, json_text, yaml_text
 from coordinator.common.console.structure import Plain, to_plain
@@ -46,23 +46,23 @@ class Session(ClusterLocator):
             self._connection.thread.close()
             self._connection = None
 
-    def show(self, response: Message | Plain, text: Callable[[], str]) -> None:
+    def show(self, response: Record | Plain, text: Callable[[], str]) -> None:
         """Print a response as JSON or YAML, or print `text()` for table output."""
         if self.output == "table":
             message = text()
             if message:
                 echo(message)
             return
-        plain = to_plain(response) if isinstance(response, Message) else response
+        plain = to_plain(response) if isinstance(response, Record) else response
         if self.output == "json":
             echo(json_text(plain, indent=2))
         else:
             echo(yaml_text(plain))
 
-    def show_item(self, item: Message | Plain, text: str) -> None:
+    def show_item(self, item: Record | Plain, text: str) -> None:
         """Print one item of a stream: as a line of JSON, a YAML document, or `text`."""
         if self.output == "json":
-            echo(json_text(to_plain(item) if isinstance(item, Message) else item))
+            echo(json_text(to_plain(item) if isinstance(item, Record) else item))
             return
         if self.output == "yaml":
             echo("---")

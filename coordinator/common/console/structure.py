@@ -1,4 +1,4 @@
-"""Convert protobuf messages to plain values for `-o json` and `-o yaml`. Scripts depend on this format.
+"""Convert the client's records to plain values for `-o json` and `-o yaml`. Scripts depend on this format.
 
 Keys are proto field names. Fields with default values are included; unset messages and `optional` fields are not. All
 integers are numbers, enums are short lowercase names ("active"), and bytes are text. Within v1, fields may be added but
@@ -16,20 +16,19 @@ from typing import cast
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
+from coordinator.api.conversion import Record, map_value, to_proto
 from coordinator.common.console.formatting import enum_name
 
 Plain = None | bool | int | float | str | list["Plain"] | dict[str, "Plain"]
 
 
-def to_plain(message: Message) -> dict[str, Plain]:
-    """Convert a message to a dict, in field declaration order."""
+def to_plain(source: Record | Message) -> dict[str, Plain]:
+    """Convert a record or a message to a dict, in field declaration order."""
+    message = to_proto(source) if isinstance(source, Record) else source
     result: dict[str, Plain] = {}
     for field in cast("Sequence[FieldDescriptor]", message.DESCRIPTOR.fields):
         value = getattr(message, field.name)
-        if _is_map(field):
-            entry = field.message_type
-            assert entry is not None
-            of_value = entry.fields_by_name["value"]
+        if of_value := map_value(field):
             result[field.name] = {str(key): _single(of_value, value[key]) for key in sorted(value)}
         elif field.is_repeated:
             result[field.name] = [_single(field, item) for item in value]
@@ -48,10 +47,6 @@ def hex_fields(plain: dict[str, Plain]) -> dict[str, Plain]:
         elif isinstance(value, int):
             found["last_hex"] = f"0x{(value or 1 << 64) - 1:016x}"
     return found
-
-
-def _is_map(field: FieldDescriptor) -> bool:
-    return field.message_type is not None and bool(field.message_type.GetOptions().map_entry)
 
 
 def _single(field: FieldDescriptor, value: object) -> Plain:

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Iterable
 
-from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
+from coordinator.api.v1 import cluster_pb2
 from coordinator.common.model.clock import check_period
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused, TimedOut
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
 from coordinator.common.rpc.errors import translate_rpc_errors
-from coordinator.common.rpc.masters import LINEARIZABLE, Consistency, Link, new_request_id
+from coordinator.common.rpc.masters import LINEARIZABLE, Link, consistency, new_request_id
 from coordinator.common.rpc.retry import may_retry
 
 RECOVER_RETRIES = 3
@@ -21,18 +23,19 @@ RECOVER_RETRIES = 3
 class AsyncMastersClient(Namespace):
     """`cluster.masters`: the members of the Raft group."""
 
-    async def list(self) -> cluster_pb2.ListMastersResponse:
+    async def list(self) -> records.ListMastersResponse:
         """List the masters with their Raft stats. Masters that do not respond are marked unreachable."""
-        return await self._masters.call(lambda link: link.cluster.ListMasters, cluster_pb2.ListMastersRequest())
+        response = await self._masters.call(lambda link: link.cluster.ListMasters, cluster_pb2.ListMastersRequest())
+        return from_proto(records.ListMastersResponse, response)
 
-    async def get(self, address: str) -> cluster_pb2.Master:
+    async def get(self, address: str) -> records.Master:
         """Fetch the stats of the master at `address` directly, without retries."""
         link = await self._masters.connect(address, self._masters.timeout_s)
         with translate_rpc_errors(address):
             response = await link.cluster.GetMaster(cluster_pb2.GetMasterRequest(), timeout=self._masters.timeout_s)
-        return response.master
+        return from_proto(records.Master, response.master)
 
-    async def transfer(self, target_id: str = "", *, leader_id: str = "") -> cluster_pb2.TransferLeadershipResponse:
+    async def transfer(self, target_id: str = "", *, leader_id: str = "") -> records.TransferLeadershipResponse:
         """Transfer leadership and return the new leader.
 
         Args:
@@ -44,15 +47,17 @@ class AsyncMastersClient(Namespace):
             query = cluster_pb2.GetStatusRequest(consistency=LINEARIZABLE)
             leader_id = (await self._masters.call(lambda link: link.cluster.GetStatus, query)).leader_id
         request = cluster_pb2.TransferLeadershipRequest(target_id=target_id, leader_id=leader_id)
-        return await self._masters.call(lambda link: link.cluster.TransferLeadership, request)
+        response = await self._masters.call(lambda link: link.cluster.TransferLeadership, request)
+        return from_proto(records.TransferLeadershipResponse, response)
 
-    async def replace(self, master_id: str, peer_address: str = "") -> cluster_pb2.ReplaceMasterResponse:
+    async def replace(self, master_id: str, peer_address: str = "") -> records.ReplaceMasterResponse:
         """Admit a master with a new, empty disk, optionally at a new peer address.
 
         Waits up to the client's timeout for the master to catch up. Safe to retry.
         """
         request = cluster_pb2.ReplaceMasterRequest(master_id=master_id, peer_address=peer_address)
-        return await self._masters.call(lambda link: link.cluster.ReplaceMaster, request)
+        response = await self._masters.call(lambda link: link.cluster.ReplaceMaster, request)
+        return from_proto(records.ReplaceMasterResponse, response)
 
 
 class MastersClient(BlockingNamespace[AsyncMastersClient]):
@@ -69,40 +74,36 @@ class MastersClient(BlockingNamespace[AsyncMastersClient]):
 class AsyncNodesClient(Namespace):
     """`cluster.nodes`: the workers."""
 
-    async def list(
-        self, *, node_id: str = "", consistency: Consistency = LINEARIZABLE
-    ) -> cluster_pb2.ListNodesResponse:
+    async def list(self, *, node_id: str = "", stale: bool = False) -> records.ListNodesResponse:
         """List all workers, or only `node_id`."""
-        request = cluster_pb2.ListNodesRequest(consistency=consistency, node_id=node_id)
-        return await self._masters.call(lambda link: link.cluster.ListNodes, request)
+        request = cluster_pb2.ListNodesRequest(consistency=consistency(stale), node_id=node_id)
+        response = await self._masters.call(lambda link: link.cluster.ListNodes, request)
+        return from_proto(records.ListNodesResponse, response)
 
-    async def drain(
-        self, node_id: str, *, dry_run: bool = False, request_id: str = ""
-    ) -> cluster_pb2.DrainNodeResponse:
+    async def drain(self, node_id: str, *, dry_run: bool = False, request_id: str = "") -> records.DrainNodeResponse:
         """Start draining a worker. Raise Refused if that is unsafe; `dry_run` only checks."""
         request = cluster_pb2.DrainNodeRequest(
             node_id=node_id, dry_run=dry_run, request_id=request_id or new_request_id()
         )
-        return await self._masters.call(lambda link: link.cluster.DrainNode, request)
+        response = await self._masters.call(lambda link: link.cluster.DrainNode, request)
+        return from_proto(records.DrainNodeResponse, response)
 
-    async def undrain(self, node_id: str, *, request_id: str = "") -> cluster_pb2.UndrainNodeResponse:
+    async def undrain(self, node_id: str, *, request_id: str = "") -> None:
         """Cancel a drain."""
         request = cluster_pb2.UndrainNodeRequest(node_id=node_id, request_id=request_id or new_request_id())
-        return await self._masters.call(lambda link: link.cluster.UndrainNode, request)
+        await self._masters.call(lambda link: link.cluster.UndrainNode, request)
 
-    async def remove(self, node_id: str, *, request_id: str = "") -> cluster_pb2.RemoveNodeResponse:
+    async def remove(self, node_id: str, *, request_id: str = "") -> None:
         """Remove a worker that is down or has left."""
         request = cluster_pb2.RemoveNodeRequest(node_id=node_id, request_id=request_id or new_request_id())
-        return await self._masters.call(lambda link: link.cluster.RemoveNode, request)
+        await self._masters.call(lambda link: link.cluster.RemoveNode, request)
 
-    async def set_weight(
-        self, node_id: str, weight: float, *, request_id: str = ""
-    ) -> cluster_pb2.SetNodeWeightResponse:
+    async def set_weight(self, node_id: str, weight: float, *, request_id: str = "") -> None:
         """Set a worker's relative share of the load. The weight must be positive."""
         request = cluster_pb2.SetNodeWeightRequest(
             node_id=node_id, weight=weight, request_id=request_id or new_request_id()
         )
-        return await self._masters.call(lambda link: link.cluster.SetNodeWeight, request)
+        await self._masters.call(lambda link: link.cluster.SetNodeWeight, request)
 
 
 class NodesClient(BlockingNamespace[AsyncNodesClient]):
@@ -126,46 +127,48 @@ class AsyncShardsClient(Namespace):
         shard_ids: Iterable[int] = (),
         node_id: str = "",
         with_stats: bool = False,
-        consistency: Consistency = LINEARIZABLE,
-    ) -> cluster_pb2.ListShardsResponse:
+        stale: bool = False,
+    ) -> records.ListShardsResponse:
         """List shards, optionally filtered by ID or by a worker that holds or is receiving them."""
         request = cluster_pb2.ListShardsRequest(
-            consistency=consistency, shard_ids=shard_ids, node_id=node_id, with_stats=with_stats
+            consistency=consistency(stale), shard_ids=shard_ids, node_id=node_id, with_stats=with_stats
         )
-        return await self._masters.call(lambda link: link.cluster.ListShards, request)
+        response = await self._masters.call(lambda link: link.cluster.ListShards, request)
+        return from_proto(records.ListShardsResponse, response)
 
-    async def locate(
-        self, keys: Iterable[str], *, consistency: Consistency = LINEARIZABLE
-    ) -> cluster_pb2.LocateKeysResponse:
+    async def locate(self, keys: Iterable[str], *, stale: bool = False) -> records.LocateKeysResponse:
         """Return the shard and replicas of each key, in input order. Accepts up to 10,000 keys."""
-        request = cluster_pb2.LocateKeysRequest(keys=keys, consistency=consistency)
-        return await self._masters.call(lambda link: link.cluster.LocateKeys, request)
+        request = cluster_pb2.LocateKeysRequest(keys=keys, consistency=consistency(stale))
+        response = await self._masters.call(lambda link: link.cluster.LocateKeys, request)
+        return from_proto(records.LocateKeysResponse, response)
 
-    async def split(self, shard_id: int, *, at: int = 0, request_id: str = "") -> cluster_pb2.SplitShardResponse:
+    async def split(self, shard_id: int, *, at: int = 0, request_id: str = "") -> records.SplitShardResponse:
         """Split a shard at key hash `at`. The default is the median user, or the midpoint of an empty shard."""
         request = cluster_pb2.SplitShardRequest(shard_id=shard_id, at=at, request_id=request_id or new_request_id())
-        return await self._masters.call(lambda link: link.cluster.SplitShard, request)
+        response = await self._masters.call(lambda link: link.cluster.SplitShard, request)
+        return from_proto(records.SplitShardResponse, response)
 
-    async def finish_restore(self, shard: types_pb2.Shard) -> cluster_pb2.FinishRestoreResponse:
+    async def finish_restore(self, shard: records.Shard) -> None:
         """Open a loaded shard to clients. Pass `shard` as it was listed before the first import."""
         request = cluster_pb2.FinishRestoreRequest(
             shard_id=shard.id, backup_id=shard.restoring_from, start_epoch=shard.epoch
         )
-        return await self._masters.call(lambda link: link.cluster.FinishRestore, request)
+        await self._masters.call(lambda link: link.cluster.FinishRestore, request)
 
     async def merge(
         self, lower_shard_id: int, upper_shard_id: int, *, request_id: str = ""
-    ) -> cluster_pb2.MergeShardsResponse:
+    ) -> records.MergeShardsResponse:
         """Merge two adjacent shards that have the same replicas."""
         request = cluster_pb2.MergeShardsRequest(
             lower_shard_id=lower_shard_id, upper_shard_id=upper_shard_id, request_id=request_id or new_request_id()
         )
-        return await self._masters.call(lambda link: link.cluster.MergeShards, request)
+        response = await self._masters.call(lambda link: link.cluster.MergeShards, request)
+        return from_proto(records.MergeShardsResponse, response)
 
-    async def release(self, shard_id: int, *, request_id: str = "") -> cluster_pb2.ReleaseShardResponse:
+    async def release(self, shard_id: int, *, request_id: str = "") -> None:
         """Release a shard from quarantine."""
         request = cluster_pb2.ReleaseShardRequest(shard_id=shard_id, request_id=request_id or new_request_id())
-        return await self._masters.call(lambda link: link.cluster.ReleaseShard, request)
+        await self._masters.call(lambda link: link.cluster.ReleaseShard, request)
 
     async def recover(
         self,
@@ -176,7 +179,7 @@ class AsyncShardsClient(Namespace):
         backup_id: str = "",
         dry_run: bool = False,
         accept_data_loss: bool = False,
-    ) -> cluster_pb2.RecoverShardResponse:
+    ) -> records.RecoverShardResponse:
         """Restart a shard from the newest copy on worker `node_id`, or `empty`, and wait until its store is ready.
 
         With `backup_id`, the empty shard stays closed to clients until that backup is loaded into it.
@@ -193,26 +196,28 @@ class AsyncShardsClient(Namespace):
         )
         for _ in range(RECOVER_RETRIES):
             try:
-                return await self._masters.call(lambda link: link.cluster.RecoverShard, request)
+                response = await self._masters.call(lambda link: link.cluster.RecoverShard, request)
+                return from_proto(records.RecoverShardResponse, response)
             except Refused as error:
                 if error.reason is not RefusalReason.STALE:
                     raise
                 request.request_id = new_request_id()
-        return await self._masters.call(lambda link: link.cluster.RecoverShard, request)
+        response = await self._masters.call(lambda link: link.cluster.RecoverShard, request)
+        return from_proto(records.RecoverShardResponse, response)
 
-    async def discard(
-        self, shard_id: int, node_id: str, *, accept_data_loss: bool
-    ) -> cluster_pb2.DiscardCopiesResponse:
+    async def discard(self, shard_id: int, node_id: str, *, accept_data_loss: bool) -> records.DiscardCopiesResponse:
         """Delete a worker's set-aside copies of a shard. Raises Refused unless `accept_data_loss` is set."""
         request = cluster_pb2.DiscardCopiesRequest(
             shard_id=shard_id, node_id=node_id, accept_data_loss=accept_data_loss
         )
-        return await self._masters.call(lambda link: link.cluster.DiscardCopies, request)
+        response = await self._masters.call(lambda link: link.cluster.DiscardCopies, request)
+        return from_proto(records.DiscardCopiesResponse, response)
 
-    async def plan_rebalance(self, *, consistency: Consistency = LINEARIZABLE) -> cluster_pb2.PlanRebalanceResponse:
+    async def plan_rebalance(self, *, stale: bool = False) -> records.PlanRebalanceResponse:
         """Return the moves the planner would start now and their effect on the balance."""
-        request = cluster_pb2.PlanRebalanceRequest(consistency=consistency)
-        return await self._masters.call(lambda link: link.cluster.PlanRebalance, request)
+        request = cluster_pb2.PlanRebalanceRequest(consistency=consistency(stale))
+        response = await self._masters.call(lambda link: link.cluster.PlanRebalance, request)
+        return from_proto(records.PlanRebalanceResponse, response)
 
 
 class ShardsClient(BlockingNamespace[AsyncShardsClient]):
@@ -240,20 +245,21 @@ class AsyncMovesClient(Namespace):
         include_ended: bool = False,
         move_id: int = 0,
         with_progress: bool = False,
-        consistency: Consistency = LINEARIZABLE,
-    ) -> cluster_pb2.ListMovesResponse:
+        stale: bool = False,
+    ) -> records.ListMovesResponse:
         """List active moves, or only `move_id`. `include_ended` adds recently finished moves."""
         request = cluster_pb2.ListMovesRequest(
-            consistency=consistency, include_ended=include_ended, move_id=move_id, with_progress=with_progress
+            consistency=consistency(stale), include_ended=include_ended, move_id=move_id, with_progress=with_progress
         )
-        return await self._masters.call(lambda link: link.cluster.ListMoves, request)
+        response = await self._masters.call(lambda link: link.cluster.ListMoves, request)
+        return from_proto(records.ListMovesResponse, response)
 
-    async def abort(self, move_id: int, reason: str = "", *, request_id: str = "") -> cluster_pb2.AbortMoveResponse:
+    async def abort(self, move_id: int, reason: str = "", *, request_id: str = "") -> None:
         """Roll back a move. Raise Refused after its cutover."""
         request = cluster_pb2.AbortMoveRequest(
             move_id=move_id, reason=reason, request_id=request_id or new_request_id()
         )
-        return await self._masters.call(lambda link: link.cluster.AbortMove, request)
+        await self._masters.call(lambda link: link.cluster.AbortMove, request)
 
 
 class MovesClient(BlockingNamespace[AsyncMovesClient]):
@@ -275,10 +281,11 @@ class AsyncAdminClient(Namespace):
         self.shards = connection.shared(AsyncShardsClient)
         self.moves = connection.shared(AsyncMovesClient)
 
-    async def status(self, *, consistency: Consistency = LINEARIZABLE) -> cluster_pb2.GetStatusResponse:
+    async def status(self, *, stale: bool = False) -> records.GetStatusResponse:
         """Return the leader, resource counts and current problems."""
-        request = cluster_pb2.GetStatusRequest(consistency=consistency)
-        return await self._masters.call(lambda link: link.cluster.GetStatus, request)
+        request = cluster_pb2.GetStatusRequest(consistency=consistency(stale))
+        response = await self._masters.call(lambda link: link.cluster.GetStatus, request)
+        return from_proto(records.GetStatusResponse, response)
 
     async def change_settings(
         self,
@@ -290,7 +297,7 @@ class AsyncAdminClient(Namespace):
         launches_kept: int | None = None,
         launches_kept_s: float | None = None,
         request_id: str = "",
-    ) -> cluster_pb2.ChangeSettingsResponse:
+    ) -> records.ChangeSettingsResponse:
         """Change the given cluster settings and return all of them."""
         request = cluster_pb2.ChangeSettingsRequest(
             rebalance_paused=rebalance_paused,
@@ -301,7 +308,8 @@ class AsyncAdminClient(Namespace):
             launches_kept_s=launches_kept_s,
             request_id=request_id or new_request_id(),
         )
-        return await self._masters.call(lambda link: link.cluster.ChangeSettings, request)
+        response = await self._masters.call(lambda link: link.cluster.ChangeSettings, request)
+        return from_proto(records.ChangeSettingsResponse, response)
 
     async def events(
         self,
@@ -312,7 +320,7 @@ class AsyncAdminClient(Namespace):
         kind: str = "",
         since_ms: int = 0,
         until_ms: int = 0,
-    ) -> AsyncGenerator[types_pb2.Event, None]:
+    ) -> AsyncGenerator[records.Event, None]:
         """Yield the `latest` events (0 means 100), or all events starting at `from_sequence`.
 
         `since_ms` and `until_ms` limit them to a period, in Unix ms. With `since_ms`, a `latest` of 0 means all.
@@ -340,7 +348,7 @@ class AsyncAdminClient(Namespace):
                     failing_since_s = None
                     for event in response.events:
                         request.from_sequence, request.continues = event.sequence + 1, True
-                        yield event
+                        yield from_proto(records.Event, event)
                 if not follow:
                     return
             except CoordinatorError as error:
@@ -361,7 +369,7 @@ class AsyncAdminClient(Namespace):
         finally:
             stream.cancel()
 
-    async def backup(self) -> AsyncGenerator[cluster_pb2.BackupResponse, None]:
+    async def backup(self) -> AsyncGenerator[records.BackupResponse, None]:
         """Yield the masters' state as the parts of a backup file. The first part holds the metadata.
 
         A backup cannot be resumed: start again after any exception.
@@ -379,7 +387,7 @@ class AsyncAdminClient(Namespace):
                         part = await anext(parts, None)
                     if part is None:
                         return
-                    yield part
+                    yield from_proto(records.BackupResponse, part)
         except TimeoutError:
             raise TimedOut(f"master {link.address} sent nothing for {self._masters.timeout_s:g} s") from None
         finally:

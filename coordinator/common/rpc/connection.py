@@ -11,6 +11,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import Any, TypeVar
 
+from coordinator.api.conversion import Record, to_proto
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.rpc.blocking import Blocking, Wrapped
 from coordinator.common.rpc.forks import is_forked
 from coordinator.common.rpc.loop_thread import LoopThread
@@ -86,3 +88,11 @@ class BlockingNamespace(Blocking[Wrapped]):
 
     def __init__(self, connection: Connection) -> None:
         super().__init__(connection.shared(self._ASYNC), connection.thread)
+
+
+def encode_record(record: Record) -> Any:
+    """Convert a caller's record to its message. Raises InvalidRequest."""
+    try:
+        return to_proto(record)
+    except (TypeError, ValueError) as error:
+        raise InvalidRequest(f"invalid {type(record).__name__}: {error}") from None

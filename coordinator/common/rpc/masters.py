@@ -55,6 +55,11 @@ Request = TypeVar("Request")
 Response = TypeVar("Response")
 
 
+def consistency(stale: bool) -> Consistency:
+    """Return the consistency of a read that may or may not be stale."""
+    return STALE if stale else LINEARIZABLE
+
+
 def new_request_id() -> str:
     """Generate an ID that lets the cluster deduplicate retries of a request."""
     return uuid.uuid4().hex

@@ -5,56 +5,58 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 
-from coordinator.api.v1 import cron_pb2, launch_pb2, types_pb2
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
+from coordinator.api.v1 import cron_pb2
 from coordinator.api.v1.cron_pb2_grpc import CronServiceStub
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.rpc.admin import AsyncNodesClient
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
-from coordinator.common.rpc.connection import BlockingNamespace, Namespace
-from coordinator.common.rpc.masters import LINEARIZABLE, Consistency, new_request_id
+from coordinator.common.rpc.connection import BlockingNamespace, Namespace, encode_record
+from coordinator.common.rpc.masters import consistency, new_request_id
 from coordinator.features.cron import output_reader
 
 
 class AsyncCronClient(Namespace):
     """`cluster.cron`: jobs and their launches."""
 
-    async def list(
-        self, *, job_id: str = "", next: int = 0, consistency: Consistency = LINEARIZABLE
-    ) -> cron_pb2.ListJobsResponse:
+    async def list(self, *, job_id: str = "", next: int = 0, stale: bool = False) -> records.ListJobsResponse:
         """List all jobs, or only `job_id`, each with its `next` scheduled times (0 means 1)."""
-        request = cron_pb2.ListJobsRequest(consistency=consistency, job_id=job_id, next=next)
-        return await self._masters.call(lambda link: link.stub(CronServiceStub).ListJobs, request)
+        request = cron_pb2.ListJobsRequest(consistency=consistency(stale), job_id=job_id, next=next)
+        response = await self._masters.call(lambda link: link.stub(CronServiceStub).ListJobs, request)
+        return from_proto(records.ListJobsResponse, response)
 
     async def apply(
         self,
-        jobs: Iterable[types_pb2.CronJobSpec],
+        jobs: Iterable[records.CronJobSpec],
         *,
         dry_run: bool = False,
         prune: bool = False,
         request_id: str = "",
-    ) -> cron_pb2.ApplyJobsResponse:
+    ) -> records.ApplyJobsResponse:
         """Create or replace jobs. `dry_run` only reports the changes.
 
         `prune` deletes all other jobs created through the API. Jobs from the configuration file are kept.
         """
         request = cron_pb2.ApplyJobsRequest(
-            jobs=jobs, dry_run=dry_run, prune=prune, request_id=request_id or new_request_id()
+            jobs=[*map(encode_record, jobs)], dry_run=dry_run, prune=prune, request_id=request_id or new_request_id()
         )
-        return await self._masters.call(lambda link: link.stub(CronServiceStub).ApplyJobs, request)
+        response = await self._masters.call(lambda link: link.stub(CronServiceStub).ApplyJobs, request)
+        return from_proto(records.ApplyJobsResponse, response)
 
-    async def delete(self, job_id: str, *, request_id: str = "") -> cron_pb2.DeleteJobResponse:
+    async def delete(self, job_id: str, *, request_id: str = "") -> None:
         """Delete a job and its history."""
         request = cron_pb2.DeleteJobRequest(job_id=job_id, request_id=request_id or new_request_id())
-        return await self._masters.call(lambda link: link.stub(CronServiceStub).DeleteJob, request)
+        await self._masters.call(lambda link: link.stub(CronServiceStub).DeleteJob, request)
 
-    async def set_paused(self, job_id: str, paused: bool, *, request_id: str = "") -> cron_pb2.SetJobPausedResponse:
+    async def set_paused(self, job_id: str, paused: bool, *, request_id: str = "") -> None:
         """Pause or resume a job."""
         request = cron_pb2.SetJobPausedRequest(job_id=job_id, paused=paused, request_id=request_id or new_request_id())
-        return await self._masters.call(lambda link: link.stub(CronServiceStub).SetJobPaused, request)
+        await self._masters.call(lambda link: link.stub(CronServiceStub).SetJobPaused, request)
 
     async def trigger(
         self, job_id: str, *, force: bool = False, scheduled_at_unix_ms: int = 0, request_id: str = ""
-    ) -> cron_pb2.TriggerJobResponse:
+    ) -> records.TriggerJobResponse:
         """Launch a job now, optionally for a past scheduled time.
 
         Raises Refused if its overlap policy skips the launch, unless `force` is set.
@@ -65,11 +67,12 @@ class AsyncCronClient(Namespace):
             scheduled_at_unix_ms=scheduled_at_unix_ms,
             request_id=request_id or new_request_id(),
         )
-        return await self._masters.call(lambda link: link.stub(CronServiceStub).TriggerJob, request)
+        response = await self._masters.call(lambda link: link.stub(CronServiceStub).TriggerJob, request)
+        return from_proto(records.TriggerJobResponse, response)
 
     async def cancel(
         self, job_id: str, *, scheduled_at_unix_ms: int = 0, reason: str = "", request_id: str = ""
-    ) -> cron_pb2.CancelLaunchesResponse:
+    ) -> records.CancelLaunchesResponse:
         """Stop a job's running launches and drop its waiting ones, optionally for one scheduled time only."""
         request = cron_pb2.CancelLaunchesRequest(
             job_id=job_id,
@@ -77,7 +80,8 @@ class AsyncCronClient(Namespace):
             reason=reason,
             request_id=request_id or new_request_id(),
         )
-        return await self._masters.call(lambda link: link.stub(CronServiceStub).CancelLaunches, request)
+        response = await self._masters.call(lambda link: link.stub(CronServiceStub).CancelLaunches, request)
+        return from_proto(records.CancelLaunchesResponse, response)
 
     async def history(
         self,
@@ -88,11 +92,11 @@ class AsyncCronClient(Namespace):
         since_unix_ms: int = 0,
         until_unix_ms: int = 0,
         omit_output: bool = False,
-        consistency: Consistency = LINEARIZABLE,
-    ) -> cron_pb2.ListLaunchesResponse:
+        stale: bool = False,
+    ) -> records.ListLaunchesResponse:
         """List the `latest` launches (0 means 100), newest first. `missed` selects those that did not run."""
         request = cron_pb2.ListLaunchesRequest(
-            consistency=consistency,
+            consistency=consistency(stale),
             job_id=job_id,
             latest=latest,
             missed=missed,
@@ -100,17 +104,18 @@ class AsyncCronClient(Namespace):
             until_unix_ms=until_unix_ms,
             omit_output=omit_output,
         )
-        return await self._masters.call(lambda link: link.stub(CronServiceStub).ListLaunches, request)
+        response = await self._masters.call(lambda link: link.stub(CronServiceStub).ListLaunches, request)
+        return from_proto(records.ListLaunchesResponse, response)
 
     async def logs(
         self, job_id: str, scheduled_at_unix_ms: int, *, attempt: int = 0, follow: bool = False
-    ) -> AsyncGenerator[launch_pb2.ReadOutputResponse, None]:
+    ) -> AsyncGenerator[records.ReadOutputResponse, None]:
         """Yield the output of a launch attempt (0 means the latest) from the worker that ran it.
 
         A gap in `offset_bytes` marks discarded output. With `follow`, continue until the run ends.
         """
 
-        async def find_launch() -> types_pb2.Launch:
+        async def find_launch() -> records.Launch:
             response = await self.history(job_id=job_id, latest=10_000, since_unix_ms=scheduled_at_unix_ms)
             for launch in response.launches:
                 if launch.scheduled_at_unix_ms == scheduled_at_unix_ms:

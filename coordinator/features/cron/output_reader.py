@@ -6,7 +6,9 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from typing import Any
 
-from coordinator.api.v1 import launch_pb2, types_pb2
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
+from coordinator.api.v1 import launch_pb2
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused, Unreachable, WorkerUnreachable
 from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.retry import may_retry
@@ -14,13 +16,13 @@ from coordinator.common.rpc.workers import WorkerLinks
 
 POLL_INTERVAL_S = 0.3
 """The polling interval while a followed launch has not started or its worker is unreachable."""
-_UNFINISHED = (types_pb2.LAUNCH_STATE_WAITING, types_pb2.LAUNCH_STATE_COMMITTED, types_pb2.LAUNCH_STATE_RUNNING)
+_UNFINISHED = ("waiting", "committed", "running")
 
-FindLaunch = Callable[[], Coroutine[Any, Any, types_pb2.Launch]]
+FindLaunch = Callable[[], Coroutine[Any, Any, records.Launch]]
 FindAddress = Callable[[str], Coroutine[Any, Any, str]]
 
 
-def worker_of(launch: types_pb2.Launch, attempt: int) -> str:
+def worker_of(launch: records.Launch, attempt: int) -> str:
     """Return the ID of the worker assigned to an attempt, or "" if there is none."""
     if attempt == launch.attempt:
         return launch.worker
@@ -39,7 +41,7 @@ class RunOutputReader:
         self._find_address = find_address
         self._timeout_s = timeout_s
 
-    async def read(self, attempt: int, *, follow: bool) -> AsyncGenerator[launch_pb2.ReadOutputResponse, None]:
+    async def read(self, attempt: int, *, follow: bool) -> AsyncGenerator[records.ReadOutputResponse, None]:
         """Yield an attempt's output (0 means the latest), with `follow` until it ends. Raises CoordinatorError."""
         launch = await self._wait_assigned(attempt, follow=follow)
         is_latest, attempt = not attempt, attempt or launch.attempt
@@ -74,7 +76,7 @@ class RunOutputReader:
                     raise
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _wait_assigned(self, attempt: int, *, follow: bool) -> types_pb2.Launch:
+    async def _wait_assigned(self, attempt: int, *, follow: bool) -> records.Launch:
         """Return the launch once the attempt is assigned to a worker."""
         while True:
             launch = await self._find_launch()
@@ -89,7 +91,7 @@ class RunOutputReader:
 
     async def _stream_attempt(
         self, worker_id: str, request: launch_pb2.ReadOutputRequest
-    ) -> AsyncGenerator[launch_pb2.ReadOutputResponse, None]:
+    ) -> AsyncGenerator[records.ReadOutputResponse, None]:
         address = await self._find_address(worker_id)
         try:
             link = await self._links.connect(address, self._timeout_s)
@@ -100,12 +102,11 @@ class RunOutputReader:
         try:
             with translate_rpc_errors(link.address):
                 async for chunk in stream:
-                    yield chunk
+                    yield from_proto(records.ReadOutputResponse, chunk)
         finally:
             link.streams -= 1
             stream.cancel()
 
 
-def _describe_state(launch: types_pb2.Launch) -> str:
-    state = types_pb2.LaunchState.Name(launch.state).removeprefix("LAUNCH_STATE_").lower()
-    return f"{state}; {launch.reason}" if launch.reason else f"it is {state}"
+def _describe_state(launch: records.Launch) -> str:
+    return f"{launch.state}; {launch.reason}" if launch.reason else f"it is {launch.state}"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import metrics_pb2
 from coordinator.api.v1.metrics_pb2_grpc import MetricsServiceStub
 from coordinator.common.rpc.blocking import blocking
@@ -45,7 +47,7 @@ class AsyncMetricsClient(Namespace):
         start_ms: int = 0,
         end_ms: int = 0,
         step_s: float = 0,
-    ) -> list[metrics_pb2.LatencyRow]:
+    ) -> list[records.LatencyRow]:
         """Return percentiles and SLA attainment: by default, one row for all tasks of the last hour.
 
         `by` may contain "pool" and "class". With `step_s`, each group has a row for each step with events.
@@ -58,22 +60,26 @@ class AsyncMetricsClient(Namespace):
             end_unix_ms=end_ms,
             step_s=step_s,
         )
-        return list((await self._masters.call(lambda link: link.stub(MetricsServiceStub).GetLatency, request)).rows)
+        response = await self._masters.call(lambda link: link.stub(MetricsServiceStub).GetLatency, request)
+        return [from_proto(records.LatencyRow, each) for each in response.rows]
 
-    async def availability(self, *, start_ms: int = 0, end_ms: int = 0) -> metrics_pb2.GetAvailabilityResponse:
+    async def availability(self, *, start_ms: int = 0, end_ms: int = 0) -> records.GetAvailabilityResponse:
         """Return the share of a period in which the cluster served: by default, of the last 30 days."""
         request = metrics_pb2.GetAvailabilityRequest(start_unix_ms=start_ms, end_unix_ms=end_ms)
-        return await self._masters.call(lambda link: link.stub(MetricsServiceStub).GetAvailability, request)
+        response = await self._masters.call(lambda link: link.stub(MetricsServiceStub).GetAvailability, request)
+        return from_proto(records.GetAvailabilityResponse, response)
 
-    async def capacity(self, pool: str = "") -> metrics_pb2.GetCapacityResponse:
+    async def capacity(self, pool: str = "") -> records.GetCapacityResponse:
         """Return the capacity indicators and levels of a pool, or of the cluster."""
         request = metrics_pb2.GetCapacityRequest(pool=pool)
-        return await self._masters.call(lambda link: link.stub(MetricsServiceStub).GetCapacity, request)
+        response = await self._masters.call(lambda link: link.stub(MetricsServiceStub).GetCapacity, request)
+        return from_proto(records.GetCapacityResponse, response)
 
-    async def plan(self, users: int, peak_factor: float | None = None) -> metrics_pb2.PlanCapacityResponse:
+    async def plan(self, users: int, peak_factor: float | None = None) -> records.PlanCapacityResponse:
         """Return the resources for concurrent users, by the model and by measured use, and the growth projection."""
         request = metrics_pb2.PlanCapacityRequest(users=users, peak_factor=peak_factor)
-        return await self._masters.call(lambda link: link.stub(MetricsServiceStub).PlanCapacity, request)
+        response = await self._masters.call(lambda link: link.stub(MetricsServiceStub).PlanCapacity, request)
+        return from_proto(records.PlanCapacityResponse, response)
 
 
 class MetricsClient(BlockingNamespace[AsyncMetricsClient]):

@@ -7,8 +7,10 @@ from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from datetime import UTC, date, datetime
 
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import quota_pb2
-from coordinator.api.v1.quota_pb2 import GetQuotaUsageRequest, GetQuotaUsageResponse, QuotaDecision, QuotaOperation
+from coordinator.api.v1.quota_pb2 import GetQuotaUsageRequest, GetQuotaUsageResponse, QuotaOperation
 from coordinator.api.v1.quota_pb2_grpc import QuotaPolicyServiceStub
 from coordinator.api.v1.quota_types_pb2 import QuotaRule, SetQuota
 from coordinator.common.model import SystemClock
@@ -23,6 +25,8 @@ from coordinator.features.quotas.policy_cache import PolicyCache
 from coordinator.features.quotas.usage import DIMENSIONS, ERASED_USER, UsageTotal, usage_of_total
 
 REFRESH_TIMEOUT_S = 2.0
+_ALLOWED = from_proto(records.QuotaDecision, ALLOWED)
+"""Converted once, because that takes longer than a check from a leased slice."""
 
 
 class AsyncQuotasClient(Namespace):
@@ -51,7 +55,7 @@ class AsyncQuotasClient(Namespace):
         profile: str = "",
         reset: bool = False,
         request_id: str = "",
-    ) -> quota_pb2.SetQuotaResponse:
+    ) -> None:
         """Change the rule of a scope, or of one user or instance. A limit of None means unlimited.
 
         Settings that are not given stay as they are, unless `reset` is true.
@@ -68,22 +72,23 @@ class AsyncQuotasClient(Namespace):
         await self._masters.call(lambda link: link.stub(QuotaPolicyServiceStub).SetQuota, request)
         with suppress(CoordinatorError):  # This makes the ledger load the rules now instead of at its next poll.
             await self.router.call("GetQuotaUsage", GetQuotaUsageRequest(), REFRESH_TIMEOUT_S)
-        return quota_pb2.SetQuotaResponse()
 
-    async def policy(self) -> quota_pb2.GetQuotaPolicyResponse:
+    async def policy(self) -> records.GetQuotaPolicyResponse:
         """Return the rules that operators have set."""
         request = quota_pb2.GetQuotaPolicyRequest(consistency=LINEARIZABLE)
-        return await self._get_policy(request, self._masters.timeout_s)
+        return from_proto(records.GetQuotaPolicyResponse, await self._get_policy(request, self._masters.timeout_s))
 
-    async def usage(self, user: str = "", instance: str = "") -> GetQuotaUsageResponse:
+    async def usage(self, user: str = "", instance: str = "") -> records.GetQuotaUsageResponse:
         """Return the limits and usage of a user, the cluster and an instance. An empty name gives the defaults."""
-        return await self._get_usage(GetQuotaUsageRequest(user=user, instance=instance))
+        return from_proto(
+            records.GetQuotaUsageResponse, await self._get_usage(GetQuotaUsageRequest(user=user, instance=instance))
+        )
 
-    async def top(self, limit: int = 20) -> GetQuotaUsageResponse:
+    async def top(self, limit: int = 20) -> records.GetQuotaUsageResponse:
         """Return the accounts of the users who have settled the most tokens today (UTC)."""
         if not 1 <= limit <= TOP_USERS_MAX:
             raise InvalidRequest(f"limit is {limit}; use 1 to {TOP_USERS_MAX}")
-        return await self._get_usage(GetQuotaUsageRequest(top=limit))
+        return from_proto(records.GetQuotaUsageResponse, await self._get_usage(GetQuotaUsageRequest(top=limit)))
 
     async def history(
         self, by: str | Sequence[str] = (), *, since: date | str = "", until: date | str = "", user: str = ""
@@ -124,7 +129,7 @@ class AsyncQuotasClient(Namespace):
         model: str = "",
         instance: str = "",
         ttl_s: float = DEFAULT_TTL_S,
-    ) -> QuotaDecision:
+    ) -> records.QuotaDecision:
         """Reserve an estimate of tokens and money, one request and one concurrent call. `model` labels the history.
 
         If the decision is `allowed`, settle or renew its `reservation_id` within `ttl_s`, or the estimate is charged.
@@ -134,7 +139,7 @@ class AsyncQuotasClient(Namespace):
         """
         usage = usage_of_total(tokens, cost_usd, is_estimate=True).to_proto()
         request = quota_pb2.ReserveQuota(user=user, instance=instance, ttl_s=ttl_s, usage=usage, model=model)
-        return await self.router.reserve_call(request, tokens, cost_usd)
+        return from_proto(records.QuotaDecision, await self.router.reserve_call(request, tokens, cost_usd))
 
     async def settle(self, reservation_id: str, tokens: float, *, cost_usd: float | None = None) -> None:
         """Close a reservation and charge what was used. Raises Refused if it is settled or has expired."""
@@ -147,17 +152,18 @@ class AsyncQuotasClient(Namespace):
 
     async def check(
         self, user: str, resource: str = "requests", amount: float = 1, *, instance: str = ""
-    ) -> QuotaDecision:
+    ) -> records.QuotaDecision:
         """Charge a known amount of tokens, usd, requests or submissions if the limits allow it.
 
-        Frequent checks are answered from a leased slice, without I/O. Do not modify the decision; it is shared.
+        Frequent checks are answered from a leased slice, without I/O.
 
         Raises:
             QuotaTooSmall: The amount exceeds what a limit can ever allow.
         """
         check_choice("resource", resource, CONSUMABLES)
         check_amount(resource, amount)
-        return await self._leases.take((resource, user, instance), amount) if amount else ALLOWED
+        decision = await self._leases.take((resource, user, instance), amount) if amount else ALLOWED
+        return _ALLOWED if decision is ALLOWED else from_proto(records.QuotaDecision, decision)
 
     async def _get_usage(self, request: GetQuotaUsageRequest) -> GetQuotaUsageResponse:
         response: GetQuotaUsageResponse = await self.router.call("GetQuotaUsage", request)

@@ -7,11 +7,12 @@ from collections.abc import Mapping
 from copy import copy
 from typing import Any, Self, Unpack
 
+from coordinator.api import records
 from coordinator.api.v1 import schedule_pb2
 from coordinator.common.model import check_key, key_hash
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.rpc.blocking import blocking
-from coordinator.common.rpc.connection import BlockingNamespace, Namespace
+from coordinator.common.rpc.connection import BlockingNamespace, Namespace, encode_record
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.common.tls import attribution
 from coordinator.features.schedules import model
@@ -51,10 +52,13 @@ class AsyncSchedulesClient(Namespace):
         Raises:
             InvalidRequest: InvalidSchedule, TooManySchedules, UnknownTask, InvalidArguments or PayloadTooLarge.
         """
-        return await self.put(user, name, model.define(task, arguments, **options), paused)
+        return await self._put(user, name, model.define(task, arguments, **options), paused)
 
-    async def put(self, user: str, name: str, definition: schedule_pb2.ScheduleDefinition, paused: bool) -> Schedule:
+    async def put(self, user: str, name: str, definition: records.ScheduleDefinition, paused: bool) -> Schedule:
         """Like `create`, with a definition that only the cluster checks."""
+        return await self._put(user, name, encode_record(definition), paused)
+
+    async def _put(self, user: str, name: str, definition: schedule_pb2.ScheduleDefinition, paused: bool) -> Schedule:
         model.check_name(name)
         request = schedule_pb2.PutScheduleRequest(
             name=name, definition=definition, pause=paused, request_id=new_request_id()

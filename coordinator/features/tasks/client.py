@@ -8,8 +8,11 @@ import json
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from copy import copy
+from dataclasses import replace
 from typing import Any, Required, TypedDict, Unpack
 
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceStub
 from coordinator.common.model.clock import check_period
@@ -91,17 +94,13 @@ class AsyncTaskHandle:
             TaskError: It finished without a result: TaskFailed, TaskCancelled or TaskExpired.
             TimedOut: It did not finish within `timeout_s`. The task is not cancelled.
         """
-        task = await self.wait(timeout_s, load=False)
+        task = await self._wait(timeout_s)
         return json.loads(await load_value(self._router.blobs(task.user), router.task_result(task)))
 
-    async def wait(self, timeout_s: float | None = None, *, load: bool = True) -> task_pb2.Task:
+    async def wait(self, timeout_s: float | None = None, *, load: bool = True) -> records.Task:
         """Wait for the task and return its final record, whatever the outcome. Raises TimedOut. See `get`."""
-        if timeout_s is None:
-            task = await self._router.wait(self.id)
-        else:
-            async with self._time_limit(timeout_s, asyncio.get_running_loop().time()):
-                task = await self._router.wait(self.id)
-        return await self._loaded(task) if load else task
+        task = await self._wait(timeout_s)
+        return from_proto(records.Task, await self._loaded(task) if load else task)
 
     async def stream(self, timeout_s: float | None = None) -> AsyncGenerator[Any, None]:
         """Yield the values passed to `ctx.emit` until the task finishes.
@@ -147,20 +146,20 @@ class AsyncTaskHandle:
         """Return the first steps and each attempt's last log lines, shortened for display."""
         return await self._router.overview(self.id)
 
-    async def get(self, *, load: bool = True) -> task_pb2.Task:
+    async def get(self, *, load: bool = True) -> records.Task:
         """Return the task's record: its state, attempts, and why it is waiting.
 
         With `load=False`, large arguments and results are not downloaded, and appear as "<blob ID, SIZE bytes>".
         """
         task = await self._router.get(self.id)
-        return await self._loaded(task) if load else task
+        return from_proto(records.Task, await self._loaded(task) if load else task)
 
-    async def cancel(self) -> task_pb2.Task:
+    async def cancel(self) -> records.Task:
         """Cancel the task and its children, and return its record. A running or taken task may still succeed.
 
         Large values in the record are not downloaded; see `get`.
         """
-        return await self._router.cancel(self.id)
+        return from_proto(records.Task, await self._router.cancel(self.id))
 
     async def signal(self, name: str, value: Any = True, *, idempotency_key: str = "") -> None:
         """Send a value to the task's `ctx.wait_for(name)`, and return once it is durable. It may precede the wait.
@@ -174,6 +173,12 @@ class AsyncTaskHandle:
             IndefiniteError: It may have been accepted. Sending again is safe with an idempotency key.
         """
         await self._router.signal(self.id, new_signal(name, value, idempotency_key))
+
+    async def _wait(self, timeout_s: float | None) -> task_pb2.Task:
+        if timeout_s is None:
+            return await self._router.wait(self.id)
+        async with self._time_limit(timeout_s, asyncio.get_running_loop().time()):
+            return await self._router.wait(self.id)
 
     async def _loaded(self, task: task_pb2.Task) -> task_pb2.Task:
         if split_reference(task.arguments) or split_reference(task.result):
@@ -263,7 +268,7 @@ class AsyncTasksClient(Namespace):
         since_ms: int = 0,
         until_ms: int = 0,
         limit: int = model.LIST_TASKS_DEFAULT,
-    ) -> task_pb2.ListTasksResponse:
+    ) -> records.ListTasksResponse:
         """List the newest matching tasks, without payloads and errors. A state is a name such as "waiting".
 
         `since_ms` and `until_ms` limit the time of submission, in Unix milliseconds.
@@ -274,11 +279,11 @@ class AsyncTasksClient(Namespace):
         request = task_pb2.ListTasksRequest(pool=pool, queue=queue, name=name, user=user, limit=limit)
         request.since_unix_ms, request.until_unix_ms = since_ms, until_ms
         request.states.extend(map(model.parse_state, _as_list(states)))
-        return await self._router.list_tasks(request)
+        return from_proto(records.ListTasksResponse, await self._router.list_tasks(request))
 
-    async def catalog(self) -> catalog_pb2.Catalog:
+    async def catalog(self) -> records.Catalog:
         """Return the task and pipeline definitions, and the instances that run them."""
-        return await self._router.catalog.refresh()
+        return from_proto(records.Catalog, await self._router.catalog.refresh())
 
     async def undefine(self, *names: str) -> None:
         """Delete task and pipeline definitions, so that new submissions fail. Queued tasks are kept.
@@ -341,17 +346,17 @@ class AsyncQueuesClient(Namespace):
         since_ms: int = 0,
         until_ms: int = 0,
         limit: int = model.LIST_TASKS_DEFAULT,
-    ) -> task_pb2.ListTasksResponse:
+    ) -> records.ListTasksResponse:
         """List the newest dead letters. They have their errors, unless the caller's role may not read tasks."""
         page = await AsyncTasksClient(self._connection).list(
             pool=pool, queue=queue, states=["failed"], since_ms=since_ms, until_ms=until_ms, limit=limit
         )
-
+        tasks = [*page.tasks]
         with suppress(Forbidden):
-            for task in page.tasks:
+            for index, task in enumerate(tasks):
                 with suppress(TaskNotFound):  # It may have been dropped since.
-                    task.error = (await self._router.get(task.id)).error
-        return page
+                    tasks[index] = replace(task, error=(await self._router.get(task.id)).error)
+        return replace(page, tasks=tasks)
 
     async def replay(
         self, ids: Sequence[str] = (), *, all: bool = False, pool: str = "", queue: str = "", expired: bool = False
@@ -396,12 +401,6 @@ class AsyncPoolsClient(Namespace):
         """Return the instances, load and problems of each pool."""
         return summarize_pools(await self._router.stats(pool))
 
-    async def register(self, request: catalog_pb2.RegisterAppRequest) -> None:
-        """Record what an instance offers. Workers call this at start-up. Raises Refused for an invalid definition."""
-        unique = catalog_pb2.RegisterAppRequest(request_id=new_request_id())
-        unique.MergeFrom(request)
-        await self._masters.call(lambda link: link.stub(CatalogServiceStub).RegisterApp, unique)
-
 
 class PoolsClient(BlockingNamespace[AsyncPoolsClient]):
     """The blocking form of `AsyncPoolsClient`."""
@@ -409,7 +408,6 @@ class PoolsClient(BlockingNamespace[AsyncPoolsClient]):
     _ASYNC = AsyncPoolsClient
 
     list = blocking(AsyncPoolsClient.list)
-    register = blocking(AsyncPoolsClient.register)
 
 
 def _submission(name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> task_pb2.TaskSubmission:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from coordinator.api.v1.types_pb2 import Launch
+from coordinator.api.records import Launch
 from coordinator.client import AsyncClusterClient
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
 from coordinator.ui.period import read_period

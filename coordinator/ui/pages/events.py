@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.api.v1.types_pb2 import Event
+from coordinator.api.records import Event
 from coordinator.cli.events import KINDS
 from coordinator.client import AsyncClusterClient
 from coordinator.ui.period import read_period

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.api.v1.metrics_pb2 import LatencyRow
+from coordinator.api.records import LatencyRow
 from coordinator.client import AsyncClusterClient
 from coordinator.common.console.session import now_unix_ms
 from coordinator.features.monitoring.histograms.store import RETENTION_MS

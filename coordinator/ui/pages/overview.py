@@ -8,8 +8,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain
 
-from coordinator.api.v1.types_pb2 import Event
-from coordinator.client import STALE
+from coordinator.api.records import Event
 from coordinator.features.monitoring.capacity import ALTERNATIVES, INDICATORS
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.charts import indicator_figure, read_history
@@ -61,7 +60,7 @@ async def _overview(view: View) -> Context:
     status, capacity = context["status"], context["capacity"]
     if any(each.value is status for each in view.failures):
         # Without a quorum, a surviving master can still say what is wrong.
-        status = await view.read(cluster.status, consistency=STALE) or status
+        status = await view.read(cluster.status, stale=True) or status
     return context | {
         "status": status,
         "problems": status.problems if status else (),

@@ -10,7 +10,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
-from coordinator.api.v1.task_pb2 import JournalEntry, Task
+from coordinator.api.conversion import from_proto
+from coordinator.api.records import Task
+from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound
 from coordinator.features.tasks.history import LogLine, shorten
 from coordinator.features.tasks.router import TaskRouter
@@ -84,7 +86,7 @@ async def _children(router: TaskRouter, ids: tuple[str, ...]) -> dict[str, Task]
 
     async def read(task_id: str) -> None:
         with suppress(TaskNotFound):
-            task = await router.get(task_id)
+            task = from_proto(Task, await router.get(task_id))
             reason = task.waiting_reason
             found[task_id] = Task(state=task.state, finished_unix_ms=task.finished_unix_ms, waiting_reason=reason)
 
@@ -120,8 +122,12 @@ async def _stage(view: View, task: Task) -> Stage:
     return Stage(task, rows, window, lines, log)
 
 
+async def _records(router: TaskRouter, task_id: str) -> list[Task]:
+    return [from_proto(Task, each) for each in await router.stages(task_id)]
+
+
 async def _task(view: View) -> Context:
-    if not (records := await view.read(view.cluster.task_router.stages, view.text("id"))):
+    if not (records := await view.read(_records, view.cluster.task_router, view.text("id"))):
         return {"task": None}
     stages = await asyncio.gather(*(_stage(view, each) for each in records))
     is_whole = all(each.steps.end - each.steps.start == each.steps.length for each in stages)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 
-from coordinator.api.v1.task_pb2 import TASK_STATE_FAILED
+from coordinator.api.conversion import to_proto
 from coordinator.common.model.errors import InvalidArguments, RefusalReason, Refused
 from coordinator.dev.app import example_arguments
-from coordinator.features.tasks.model import find_definition, state_name
+from coordinator.features.tasks.model import find_definition
 from coordinator.features.tasks.summary import QueueSummary
 from coordinator.features.tasks.waits import parse_value
 from coordinator.ui.cache import SLOW_REFRESH_S
@@ -39,7 +39,7 @@ async def _tasks(view: View) -> Context:
     errors = {}
     if view.user.may("TaskService/GetTask"):  # An error can quote a payload.
         letters = [context["dead"]]
-        if context["tasks"] and any(task.state == TASK_STATE_FAILED for task in context["tasks"].tasks):
+        if context["tasks"] and any(task.state == "failed" for task in context["tasks"].tasks):
             period = {"since_ms": since_ms, "until_ms": until_ms}
             letters.append(await view.read(cluster.queues.dead, limit=TASKS_READ, interval_s=SLOW_REFRESH_S, **period))
         errors = {task.id: task.error for page in letters if page for task in page.tasks}
@@ -57,7 +57,7 @@ async def _form(view: View) -> Context:
     context: Context = {"catalog": catalog, "names": names}
     if catalog and names:
         name = view.text("name") or names[0]
-        definition = find_definition(catalog, name)
+        definition = find_definition(to_proto(catalog), name)
         schema = json.loads(definition.arguments_schema or "{}")
         example = json.dumps(example_arguments(schema), indent=2)
         context |= {"name": name, "definition": definition, "schema": schema, "example": example}
@@ -78,7 +78,7 @@ async def _submit(view: View) -> Done:
 
 async def _cancel(view: View) -> Done:
     task = await view.cluster.tasks.handle(view.text("id")).cancel()
-    return Done(f"Task {state_name(task.state)}." if task.finished_unix_ms else "Asked the task to stop.")
+    return Done(f"Task {task.state}." if task.finished_unix_ms else "Asked the task to stop.")
 
 
 async def _signal(view: View) -> Done:

@@ -8,7 +8,6 @@ from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from coordinator.api.v1.state_pb2 import Item, LogRange, ReadRequest, ScanRequest
-from coordinator.api.v1.task_pb2 import TASK_STATE_FAILED
 from coordinator.client import AsyncClusterClient
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
@@ -68,14 +67,14 @@ async def _keys(cluster: AsyncClusterClient, user: str, from_key: str) -> tuple[
             return Key(item.key, length=await cluster.state.length(user, item.key))
         return Key(item.key, Preview.of(item.value, PREVIEW_BYTES))
 
-    page = await cluster.state.send(ScanRequest(user=user, from_key=from_key, limit=KEYS_READ))
+    page = await cluster.internal.send_state(ScanRequest(user=user, from_key=from_key, limit=KEYS_READ))
     return await asyncio.gather(*map(describe, page.items)), page.next_key
 
 
 async def _contents(cluster: AsyncClusterClient, user: str, key: str, start: int | None) -> Preview | Entries:
     """Return a value, or a log's entries from `start`, by default its last ones."""
     wanted = LogRange(start=start or 0, last=ENTRIES_READ if start is None else None, limit=ENTRIES_READ)
-    response = await cluster.state.send(ReadRequest(user=user, keys=[key], log=wanted))
+    response = await cluster.internal.send_state(ReadRequest(user=user, keys=[key], log=wanted))
     if response.items:
         return Preview.of(response.items[0].value, VALUE_BYTES_MAX)
     log = response.log
@@ -112,7 +111,7 @@ async def _user(view: View) -> Context:
         by_task=view.read(cluster.quotas.history, "task", interval_s=SLOW_REFRESH_S, **spending),
     )
     tasks = context["tasks"].tasks if context["tasks"] else ()
-    failed = tuple(each.id for each in tasks if each.state == TASK_STATE_FAILED)
+    failed = tuple(each.id for each in tasks if each.state == "failed")
     context["errors"] = await view.read_as("TaskService/GetTask", _errors, cluster, failed, **slowly) or {}
     if key:
         context["contents"] = await view.read_as("StateService/Read", _contents, cluster, user, key, start, **slowly)

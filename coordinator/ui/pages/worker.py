@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from coordinator.api.v1.types_pb2 import Shard
+from coordinator.api.records import Shard
 from coordinator.client import AsyncClusterClient
 from coordinator.common.console.session import now_unix_ms
 from coordinator.features.tasks.balancing.cli.health import CHECK_LABELS, LAYERS, health_report

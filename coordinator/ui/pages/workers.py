@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from coordinator.api.v1.types_pb2 import NODE_STATE_ACTIVE, NODE_STATE_LEFT
 from coordinator.cli.moves import copy_text
 from coordinator.client import AsyncClusterClient
 from coordinator.features.tasks.balancing.cli.health import CHECK_LABELS, LAYERS, health_report
@@ -26,11 +25,11 @@ async def _workers(view: View) -> Context:
         moves=view.read(cluster.moves.list, include_ended=True, with_progress=True),
     )
     located = await view.read(cluster.shards.locate, (view.text("user"),)) if view.text("user") else None
-    nodes = [each for each in context["nodes"].nodes if each.node.state != NODE_STATE_LEFT] if context["nodes"] else []
+    nodes = [each for each in context["nodes"].nodes if each.node.state != "left"] if context["nodes"] else []
     health = {each.node.id: health_report(each) for each in nodes}
     owners = [each for each in nodes if not each.node.is_stateless]
     # Workers that need attention go on the first page.
-    nodes.sort(key=lambda each: health[each.node.id]["status"] == "healthy" and each.node.state == NODE_STATE_ACTIVE)
+    nodes.sort(key=lambda each: health[each.node.id]["status"] == "healthy" and each.node.state == "active")
     return context | {
         "workers": nodes,
         "owners": owners,

@@ -16,6 +16,8 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.cli.main import run
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
@@ -171,6 +173,6 @@ def operate(directory: Path, factor: int, *, masters: int = 1, background: str =
             wait_until(lambda: client.scaling.set_size("batch", 1), "the pool is sized")
             wait_until(lambda: client.metrics.current("pool").get("batch", {}).get("slots"), "batch has an instance")
             if factor > 1:
-                client.alerts.apply(speed_up.fast_rules(factor))
+                client.alerts.apply([from_proto(records.AlertRule, each) for each in speed_up.fast_rules(factor)])
             visitor = Visitor(f"http://{address}").sign_in(client.tokens.create("reader", role="reader"))
             yield Operator(cluster, client, provider, pager, visitor)

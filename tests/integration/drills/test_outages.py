@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.v1.alert_types_pb2 import Alert
+from coordinator.api.records import Alert
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.monitoring import capacity
 from coordinator.features.monitoring.alerts.evaluation import NO_DATA_MS
@@ -155,7 +155,7 @@ def test_a_budget_that_runs_out(operator: Operator) -> None:
     """A single blocked task is a page, although other tasks complete."""
     tasks, quotas = operator.client.tasks, operator.client.quotas
     tasks.submit("ask", {}).result(WAIT_S)
-    used = next(each for each in quotas.usage().accounts if each.scope == "cluster").usage["usd_per_month"]
+    used = next(each for each in quotas.usage().accounts if each.scope == "cluster").usage.get("usd_per_month", 0)
     quotas.set("cluster", limits={"usd_per_month": used})
     try:
         quotas.usage()  # The ledger loads the new rule to answer this.
@@ -181,7 +181,7 @@ def test_tasks_that_starve_and_tasks_that_only_wait(operator: Operator, tmp_path
     """More tasks sleep than there are slots, and only those that lack a slot are a problem."""
     tasks, release = operator.client.tasks, tmp_path / "release"
     sleepers = [tasks.submit("wait", {"for_signal": bool(number % 2)}, priority="P1") for number in range(30)]
-    wait_until(lambda: all(each.get().HasField("wait") for each in sleepers), "all tasks wait")
+    wait_until(lambda: all(each.get().wait for each in sleepers), "all tasks wait")
     holders = [tasks.submit("hold", {"until": str(release)}) for _ in range(25)]
     operator.wait_for_page("tasks_stalled", cause := "task hold (P1) waits: no free slot in pool gpt")
     operator.wait_for_first_problem(cause)
@@ -189,7 +189,7 @@ def test_tasks_that_starve_and_tasks_that_only_wait(operator: Operator, tmp_path
     for each in holders:
         each.result(WAIT_S)
     operator.wait_until_well()
-    assert all(each.get().HasField("wait") for each in sleepers)
+    assert all(each.get().wait for each in sleepers)
 
 
 def test_a_pool_without_instances(operator: Operator) -> None:

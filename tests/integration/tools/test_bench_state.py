@@ -13,7 +13,7 @@ from typing import cast
 
 import pytest
 
-from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.api import records
 from coordinator.client import AsyncClusterClient
 from coordinator.client.state import AsyncStateClient
 from coordinator.common.config.loader import load
@@ -171,37 +171,37 @@ class FakeCluster:
     def __init__(self) -> None:
         self.shards = SimpleNamespace(list=self.list_shards)
         self.moves = SimpleNamespace(list=self.list_moves)
-        self.phase = types_pb2.MOVE_PHASE_COPYING
+        self.phase: records.MovePhase = "copying"
         self.read_s = 0.0
 
-    async def list_shards(self) -> cluster_pb2.ListShardsResponse:
-        return cluster_pb2.ListShardsResponse(shards=[types_pb2.Shard(id=1, primary="a")])
+    async def list_shards(self) -> records.ListShardsResponse:
+        return records.ListShardsResponse(shards=[records.Shard(id=1, primary="a")])
 
-    async def list_moves(self, *, include_ended: bool = False, move_id: int = 0) -> cluster_pb2.ListMovesResponse:
-        move = types_pb2.Move(id=7, shard_id=1, source="a", target="b", phase=self.phase)
-        has_ended = self.phase in (types_pb2.MOVE_PHASE_DONE, types_pb2.MOVE_PHASE_ABORTED)
-        return cluster_pb2.ListMovesResponse(moves=[move] if include_ended or not has_ended else [])
+    async def list_moves(self, *, include_ended: bool = False, move_id: int = 0) -> records.ListMovesResponse:
+        move = records.Move(id=7, shard_id=1, source="a", target="b", phase=self.phase)
+        has_ended = self.phase in ("done", "aborted")
+        return records.ListMovesResponse(moves=[move] if include_ended or not has_ended else [])
 
     async def get(self, user: str, key: str) -> None:
         await asyncio.sleep(self.read_s)
 
 
-@pytest.mark.parametrize("end", [types_pb2.MOVE_PHASE_DONE, types_pb2.MOVE_PHASE_ABORTED])
-async def test_pause_counts_only_reads_delayed_by_the_cutover(end: types_pb2.MovePhase.ValueType) -> None:
+@pytest.mark.parametrize("end", ["done", "aborted"])
+async def test_pause_counts_only_reads_delayed_by_the_cutover(end: records.MovePhase) -> None:
     """Slow reads during the copy do not count as a pause, and a rolled-back move has no pause."""
     cluster = FakeCluster()
     watch = PauseWatch(cast("AsyncClusterClient", cluster), cast("AsyncStateClient", cluster), {1: "ann"})
     async with watch:
         for phase, read_s, lasts_s in (
-            (types_pb2.MOVE_PHASE_COPYING, 1.0, 0.1),
-            (types_pb2.MOVE_PHASE_COPYING, 0.0, 1.2),
-            (types_pb2.MOVE_PHASE_HANDOFF, 0.15, 0.1),
+            ("copying", 1.0, 0.1),
+            ("copying", 0.0, 1.2),
+            ("handoff", 0.15, 0.1),
             (end, 0.0, 0.2),
         ):
-            cluster.phase, cluster.read_s = phase, read_s
+            cluster.phase, cluster.read_s = cast("records.MovePhase", phase), read_s
             await asyncio.sleep(lasts_s)
     assert watch.problems == []
-    assert [150 <= pause_ms < 1_000 for pause_ms in watch.pauses_ms] == [True] * (end == types_pb2.MOVE_PHASE_DONE)
+    assert [150 <= pause_ms < 1_000 for pause_ms in watch.pauses_ms] == [True] * (end == "done")
 
 
 def test_redis_cluster_nodes_output_is_parsed() -> None:

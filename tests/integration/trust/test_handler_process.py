@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 import worker_agent
-from coordinator.api.v1 import types_pb2
+from coordinator.api import records
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.runtime.files import write_durably
 from coordinator.dev.app import inspect_app
@@ -85,7 +85,7 @@ def in_handler(cluster: LocalCluster, statements: list[str]) -> dict[str, str]:
 def in_job(cluster: LocalCluster, statements: list[str]) -> dict[str, str]:
     report, cron = Path(unique_name("job")).absolute(), cluster.client().cron
     environment, name = {"REPORT": str(report), "STATEMENTS": json.dumps(statements)}, report.name
-    cron.apply([types_pb2.CronJobSpec(id=name, schedule="@yearly", python=f"{APP}:job", environment=environment)])
+    cron.apply([records.CronJobSpec(id=name, schedule="@yearly", python=f"{APP}:job", environment=environment)])
     wait_until(lambda: any(view.job.owner for view in cron.list().jobs if view.job.spec.id == name), "it has an owner")
     cron.trigger(name)
     wait_until(lambda: report.exists() and report.read_text(), "the job reports")

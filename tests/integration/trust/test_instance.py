@@ -15,6 +15,7 @@ from typing import Any
 import grpc
 import pytest
 
+from coordinator.api import records
 from coordinator.api.v1 import (
     catalog_pb2,
     dispatch_pb2,
@@ -73,7 +74,7 @@ class Joined:
     def credentials(self) -> Credentials:
         return load(leaf_files(self.directory / "certificates", Role.WORKER, self.id))
 
-    def node(self) -> types_pb2.Node:
+    def node(self) -> records.Node:
         with self.cluster.client() as client:
             return next(view.node for view in client.nodes.list().nodes if view.node.id == self.id)
 
@@ -140,7 +141,7 @@ def register(joined: Joined, gateway_address: str = "", **definitions: Any) -> N
     """Register as the process of `in_session`."""
     own = catalog_pb2.AppInstance(id=joined.id, incarnation="1", gateway_address=gateway_address)
     with client_as(joined.cluster, joined.credentials) as client:
-        client.pools.register(catalog_pb2.RegisterAppRequest(instance=own, **definitions))
+        client.internal.register_app(catalog_pb2.RegisterAppRequest(instance=own, **definitions))
 
 
 def dispatcher_of(cluster: LocalCluster, partition: str) -> tuple[str, Role]:
@@ -234,7 +235,7 @@ def test_an_instance_may_not_serve_or_register_other_pools(cluster: LocalCluster
     with client_as(cluster, instance.credentials) as client:
         for definitions in attempts:
             with pytest.raises(Forbidden, match=r"pool '?b"):
-                client.pools.register(catalog_pb2.RegisterAppRequest(instance=own, **definitions))
+                client.internal.register_app(catalog_pb2.RegisterAppRequest(instance=own, **definitions))
 
 
 def test_an_instance_may_not_widen_its_authority_with_a_definition(cluster: LocalCluster, instance: Joined) -> None:
@@ -266,7 +267,7 @@ def test_a_cross_user_grant_needs_the_pools_option(cluster: LocalCluster, pool: 
         node = Joined(cluster, "w1").node()
         own = catalog_pb2.AppInstance(id=node.id, incarnation=node.incarnation)
         with client_as(cluster, load(leaf_files(cluster.certificates, Role.WORKER, "w1"))) as client:
-            client.pools.register(catalog_pb2.RegisterAppRequest(instance=own, tasks=[task]))
+            client.internal.register_app(catalog_pb2.RegisterAppRequest(instance=own, tasks=[task]))
     with cluster.client() as client:
         client.tasks.submit(pool, user="eve")
         with attached(cluster, joined.credentials, pool, pool) as frames:
@@ -292,7 +293,7 @@ def test_an_instance_may_not_submit_a_cross_user_task(cluster: LocalCluster, poo
     }
     own = catalog_pb2.AppInstance(id="w1", incarnation=Joined(cluster, "w1").node().incarnation)
     with client_as(cluster, load(leaf_files(cluster.certificates, Role.WORKER, "w1"))) as client:
-        client.pools.register(catalog_pb2.RegisterAppRequest(instance=own, **definitions))
+        client.internal.register_app(catalog_pb2.RegisterAppRequest(instance=own, **definitions))
     errors = {}
     with cluster.client() as client:
         item, outbox = client.tasks.submit(chain, user=user), queue.SimpleQueue[Any]()

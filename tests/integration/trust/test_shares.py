@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.v1.task_pb2 import TASK_STATE_CANCELLED
 from coordinator.client import ClusterClient, QueueFull, TaskFailed, TaskNotFound, TooManySchedules
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.tasks.client import TaskHandle
@@ -184,4 +183,4 @@ def test_open_journals_stop_growing_and_other_users_go_on(client: ClusterClient)
     assert not any("history_bytes_max" in attempt.error for each in others for attempt in each.get().attempts)
     for each in tasks:
         each.cancel()
-    assert {each.wait(timeout_s=WAIT_S).state for each in tasks} == {TASK_STATE_CANCELLED}
+    assert {each.wait(timeout_s=WAIT_S).state for each in tasks} == {"cancelled"}

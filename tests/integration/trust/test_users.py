@@ -21,7 +21,6 @@ from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.quickstart import with_cross_user_instances
 from coordinator.features.auth.tokens.sign_in import sign_in_link
-from coordinator.features.tasks.model import CLASSES
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import unique_name
 from tests.support.dashboard import Visitor
@@ -125,7 +124,7 @@ def test_a_service_token_cannot_exceed_its_tasks_and_class(
         call(each, "POST tasks/relay?user=ann&priority=P2", 403)
         assert call(each, f"POST tasks/relay?user=ann&{WAIT}")["priority"] == "P3"
         child, _ = call(each, f"POST tasks/delegate?user=ann&{WAIT}", body={"name": "urgent"})["result"]
-        assert CLASSES[client.tasks.handle(child).get().priority].name == "P3"
+        assert client.tasks.handle(child).get().priority == "P3"
         call(each, f"GET tasks/{child}", 404)
         assert "above the limit" in call(each, f"POST tasks/delegate?user=ann&{WAIT}", body={"priority": "P0"})["error"]
     assert "broadcast" not in json.dumps([call(token, "GET openapi.json"), call(token, "POST tasks/gone?user=a", 404)])

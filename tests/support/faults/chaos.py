@@ -21,8 +21,10 @@ from typing import Any
 
 from grpc import aio
 
+from coordinator.api import records
+from coordinator.api.conversion import to_proto
 from coordinator.api.v1 import session_pb2, session_pb2_grpc, types_pb2
-from coordinator.client import LINEARIZABLE, STALE, AsyncClusterClient, Consistency
+from coordinator.client import AsyncClusterClient
 from coordinator.common.model.errors import CoordinatorError, DefiniteError, Refused
 from coordinator.common.rpc.channels import channel_options
 from coordinator.common.tls.certificates import Identity, Role, issue
@@ -216,7 +218,7 @@ class Clients:
         """Perform and record a linearizable read."""
         called = time.monotonic()
         try:
-            value = await _value(client, key, LINEARIZABLE)
+            value = await _value(client, key, stale=False)
         except CoordinatorError:
             self.history.failed_reads += 1
             return
@@ -225,24 +227,24 @@ class Clients:
     async def read_stale(self, client: AsyncClusterClient, key: str, name: str) -> None:
         """Perform and record a stale read. It may return any earlier value, but never a rejected one."""
         try:
-            self.history.stale.append((key, await _value(client, key, STALE), name))
+            self.history.stale.append((key, await _value(client, key, stale=True), name))
         except CoordinatorError:
             self.history.failed_reads += 1
 
 
-def job(job_id: str, description: str) -> types_pb2.CronJobSpec:
+def job(job_id: str, description: str) -> records.CronJobSpec:
     """Build a job that is due only on January 1."""
-    return types_pb2.CronJobSpec(
+    return records.CronJobSpec(
         id=job_id, schedule="0 0 1 1 *", time_zone="UTC", command=["true"], timeout_s=1.0, description=description
     )
 
 
-async def _value(client: AsyncClusterClient, key: str, consistency: Consistency) -> Value:
+async def _value(client: AsyncClusterClient, key: str, stale: bool) -> Value:
     try:
         if key.startswith("node"):
-            nodes = (await client.nodes.list(node_id=key, consistency=consistency)).nodes
+            nodes = (await client.nodes.list(node_id=key, stale=stale)).nodes
             return float(nodes[0].node.weight)
-        jobs = (await client.cron.list(job_id=key, consistency=consistency)).jobs
+        jobs = (await client.cron.list(job_id=key, stale=stale)).jobs
         return str(jobs[0].job.spec.description)
     except Refused:
         return None
@@ -251,13 +253,13 @@ async def _value(client: AsyncClusterClient, key: str, consistency: Consistency)
 async def shown_by(address: str, credentials: Credentials | None) -> bytes:
     """Serialize one master's local view of the replicated state, for comparison with other masters."""
     async with AsyncClusterClient([address], timeout_s=5.0, credentials=credentials) as client:
-        nodes = await client.nodes.list(consistency=STALE)
-        parts = [view.node.SerializeToString(deterministic=True) for view in nodes.nodes]
-        shards = await client.shards.list(consistency=STALE)
-        moves = await client.moves.list(include_ended=True, consistency=STALE)
-        jobs = await client.cron.list(consistency=STALE)
-        parts += [view.job.SerializeToString(deterministic=True) for view in jobs.jobs]
-        launches = await client.cron.history(latest=1_000, consistency=STALE)
-        parts += [message.SerializeToString(deterministic=True) for message in (shards, moves, launches)]
-        parts += [event.SerializeToString() async for event in client.events(from_sequence=1)]
+        nodes = await client.nodes.list(stale=True)
+        parts = [to_proto(view.node).SerializeToString(deterministic=True) for view in nodes.nodes]
+        shards = await client.shards.list(stale=True)
+        moves = await client.moves.list(include_ended=True, stale=True)
+        jobs = await client.cron.list(stale=True)
+        parts += [to_proto(view.job).SerializeToString(deterministic=True) for view in jobs.jobs]
+        launches = await client.cron.history(latest=1_000, stale=True)
+        parts += [to_proto(message).SerializeToString(deterministic=True) for message in (shards, moves, launches)]
+        parts += [to_proto(event).SerializeToString() async for event in client.events(from_sequence=1)]
     return b"\n".join(parts)

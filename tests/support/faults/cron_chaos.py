@@ -11,19 +11,19 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from coordinator.api.v1 import types_pb2
+from coordinator.api import records
 
 Time = tuple[str, int]
 """A job and a scheduled time in ms."""
 
 ENDED_RUNS = (
-    types_pb2.LAUNCH_STATE_SUCCEEDED,
-    types_pb2.LAUNCH_STATE_FAILED,
-    types_pb2.LAUNCH_STATE_TIMED_OUT,
-    types_pb2.LAUNCH_STATE_CANCELLED,
-    types_pb2.LAUNCH_STATE_LOST,
+    "succeeded",
+    "failed",
+    "timed_out",
+    "cancelled",
+    "lost",
 )
-NEVER_RAN = (types_pb2.LAUNCH_STATE_MISSED, types_pb2.LAUNCH_STATE_SKIPPED)
+NEVER_RAN = ("missed", "skipped")
 
 
 def command(sink: str, work: str = "") -> list[str]:
@@ -95,7 +95,7 @@ class Expected:
 
 
 def check(
-    jobs: Iterable[Expected], launches: Sequence[types_pb2.Launch], sink: Sink, from_s: int, until_s: int
+    jobs: Iterable[Expected], launches: Sequence[records.Launch], sink: Sink, from_s: int, until_s: int
 ) -> list[str]:
     """Return all violations. Every scheduled time in [`from_s`, `until_s`) must be accounted for."""
     problems = list(sink.problems)
@@ -111,13 +111,13 @@ def check(
     return problems
 
 
-def _check_time(time: Time, job: Expected, launch: types_pb2.Launch | None, sink: Sink) -> list[str]:
+def _check_time(time: Time, job: Expected, launch: records.Launch | None, sink: Sink) -> list[str]:
     begun = sink.begun.get(time, [])
     if launch is None:
         return [f"{time_text(time)} is not accounted for"]
-    named = f"{time_text(time)}, {types_pb2.LaunchState.Name(launch.state).removeprefix('LAUNCH_STATE_').lower()}"
+    named = f"{time_text(time)}, {launch.state}"
     problems = []
-    if job.is_whole and launch.state != types_pb2.LAUNCH_STATE_SUCCEEDED:
+    if job.is_whole and launch.state != "succeeded":
         problems.append(f"{named}: and it was to run whatever happens: {launch.reason}")
     if job.never and len(begun) > 1:
         problems.append(f"{named}: retry is never, and it began {len(begun)} times: {begun}")
@@ -128,7 +128,7 @@ def _check_time(time: Time, job: Expected, launch: types_pb2.Launch | None, sink
             problems.append(f"{named}: without a reason")
     elif launch.state not in ENDED_RUNS:
         problems.append(f"{named}: has not ended")
-    elif launch.state == types_pb2.LAUNCH_STATE_SUCCEEDED:
+    elif launch.state == "succeeded":
         if (launch.attempt, launch.worker) not in begun:
             problems.append(f"{named}: attempt {launch.attempt} on {launch.worker} never began, but {begun}")
         if time not in sink.effects:
@@ -140,9 +140,9 @@ def _check_time(time: Time, job: Expected, launch: types_pb2.Launch | None, sink
     return problems
 
 
-def stats(launches: Iterable[types_pb2.Launch], sink: Sink) -> str:
+def stats(launches: Iterable[records.Launch], sink: Sink) -> str:
     """Summarize the launch states and effects."""
-    states = Counter(types_pb2.LaunchState.Name(launch.state).removeprefix("LAUNCH_STATE_") for launch in launches)
-    text = ", ".join(f"{count} {name.lower()}" for name, count in sorted(states.items()))
+    states = Counter(launch.state for launch in launches)
+    text = ", ".join(f"{count} {name}" for name, count in sorted(states.items()))
     again = sum(len(begun) > 1 for begun in sink.begun.values())
     return f"{text}; {len(sink.effects)} effects, {len(sink.fenced)} fenced, {again} times began again"

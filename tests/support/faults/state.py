@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
-from coordinator.api.v1 import types_pb2
+from coordinator.api import records
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
@@ -179,7 +179,7 @@ class Operator:
         self._cluster = cluster
         self._client = cluster.client()
 
-    def _shards(self) -> list[types_pb2.Shard]:
+    def _shards(self) -> list[records.Shard]:
         return sorted(self._client.shards.list().shards, key=lambda shard: shard.lo)
 
     def _holds(self, worker_id: str) -> int:
@@ -266,7 +266,7 @@ def leave(cluster: LocalCluster, worker_id: str) -> None:
         return not view.replicas and not view.jobs
 
     def has_left() -> bool:
-        return all(view.node.state == types_pb2.NODE_STATE_LEFT for view in client.nodes.list(node_id=worker_id).nodes)
+        return all(view.node.state == "left" for view in client.nodes.list(node_id=worker_id).nodes)
 
     wait_until(is_empty, f"{worker_id} is empty")
     cluster.stop([worker_id])

@@ -16,7 +16,7 @@ from types import TracebackType
 
 import psutil
 
-from coordinator.api.v1 import types_pb2
+from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout, wait_until
@@ -34,20 +34,20 @@ def job_id(number: int) -> str:
     return f"job-{number}"
 
 
-def spec(number: int, command: list[str], jitter_s: float) -> types_pb2.CronJobSpec:
+def spec(number: int, command: list[str], jitter_s: float) -> records.CronJobSpec:
     """Build a once-per-second job. Runs may overlap, so a late run after a kill does not block the next."""
-    return types_pb2.CronJobSpec(
+    return records.CronJobSpec(
         id=job_id(number),
         schedule="* * * * * *",
         time_zone="UTC",
         priority_class=4,
         command=command,
         timeout_s=30.0,
-        overlap=types_pb2.OVERLAP_POLICY_ALLOW,
+        overlap="allow",
         overlap_limit=50,
-        catch_up=types_pb2.CATCH_UP_POLICY_NONE,
+        catch_up="none",
         start_deadline_s=60.0,
-        retry=types_pb2.RETRY_POLICY_ON_LOST,
+        retry="on_lost",
         attempts_max=3,
         retry_backoff_s=1.0,
         retry_backoff_s_max=60.0,
@@ -90,7 +90,7 @@ class OurCron:
         date = shutil.which("date") or "/bin/date"
         return ["/bin/sh", "-c", f'exec {date} "+$LAUNCH_TOKEN %s%N" >> {self.sink}']
 
-    def apply(self, specs: list[types_pb2.CronJobSpec]) -> None:
+    def apply(self, specs: list[records.CronJobSpec]) -> None:
         """Create the jobs in batches."""
         for first in range(0, len(specs), BATCH):
             self.client.cron.apply(specs[first : first + BATCH])
@@ -106,7 +106,7 @@ class OurCron:
             self.client.cron.delete(job_id(number))
         self.sink.unlink(missing_ok=True)
 
-    def launches(self, job: str) -> list[types_pb2.Launch]:
+    def launches(self, job: str) -> list[records.Launch]:
         """Return a job's launch history."""
         return list(self.client.cron.history(job_id=job, latest=10_000).launches)
 

@@ -19,7 +19,6 @@ from dataclasses import dataclass, field
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from coordinator.api.v1 import types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.client.state import AsyncStateClient
 from coordinator.common.model.errors import CoordinatorError
@@ -27,7 +26,7 @@ from coordinator.common.model.errors import CoordinatorError
 POLL_S = 0.05
 KEY = "watch"
 HANDOVERS = "coordinator_worker_handoff_seconds_bucket"
-HAS_CUT_OVER = (types_pb2.MOVE_PHASE_REMOVING, types_pb2.MOVE_PHASE_DONE)
+HAS_CUT_OVER = ("removing", "done")
 
 
 @dataclass(slots=True)
@@ -102,13 +101,13 @@ class PauseWatch:
                 await asyncio.sleep(POLL_S)
                 continue
             for move_id, watched in list(self._moving.items()):
-                phase = moves[move_id].phase if move_id in moves else types_pb2.MOVE_PHASE_DONE
-                if phase == types_pb2.MOVE_PHASE_COPYING:
+                phase = moves[move_id].phase if move_id in moves else "done"
+                if phase == "copying":
                     watched.copying_s = asked_s
-                elif phase != types_pb2.MOVE_PHASE_HANDOFF:
+                elif phase != "handoff":
                     self._moving.pop(move_id).is_over.set()
             for move in moves.values():
-                is_whole = move.phase == types_pb2.MOVE_PHASE_COPYING and primaries.get(move.shard_id) == move.source
+                is_whole = move.phase == "copying" and primaries.get(move.shard_id) == move.source
                 is_new = move.id not in self._moving and move.shard_id in self._users
                 if is_whole and is_new and not self._moving:
                     watched = self._moving[move.id] = _Watched(move.id, self._users[move.shard_id], asked_s)

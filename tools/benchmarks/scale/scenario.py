@@ -151,7 +151,7 @@ class Scenario:
             with suppress(CoordinatorError):
                 status = await self._client.status()
                 is_replicated = not status.shards_unavailable and not status.shards_short_of_replicas
-                if is_replicated and status.nodes_by_state["active"] == len(self._fleet.worker_ids):
+                if is_replicated and status.nodes_by_state.get("active", 0) == len(self._fleet.worker_ids):
                     if all(view.connected for view in (await self._client.nodes.list()).nodes):
                         return
             await asyncio.sleep(POLL_S)

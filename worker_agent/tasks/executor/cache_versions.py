@@ -53,7 +53,7 @@ class CacheVersions:
         version = secrets.token_bytes(VERSION_BYTES)  # A counter would repeat its values after a restore.
         request = WriteRequest(user=user, request_id=new_request_id(), include_hidden=True, grant=grant)
         request.mutations.add(key=row, put=version)
-        response = await self._cluster.state.send(request)
+        response = await self._cluster.internal.send_state(request)
         return _version(version, response.version) ^ await self._generation(key, task, grant)
 
     async def _generation(self, key: str, task: TaskAssignment, grant: bytes) -> int:
@@ -65,7 +65,9 @@ class CacheVersions:
         return number
 
     async def _read_row(self, user: str, key: str, grant: bytes) -> Item:
-        response = await self._cluster.state.send(ReadRequest(user=user, keys=[key], include_hidden=True, grant=grant))
+        response = await self._cluster.internal.send_state(
+            ReadRequest(user=user, keys=[key], include_hidden=True, grant=grant)
+        )
         return next(iter(response.items), Item())
 
 

@@ -77,7 +77,7 @@ class Executor:
         self._quotas = InstanceQuotas(cluster.quotas, settings.id, clock, self._lease_s, self._send_status)
         self._services = Services(
             self._supervisor,
-            Journals(cluster.state.send, clock),
+            Journals(cluster.internal.send_state, clock),
             cluster.task_router,
             self.cache,
             config.tasks,
@@ -250,7 +250,7 @@ class Executor:
         while True:
             try:
                 self._registered = own_part(self._registration, self._terms, (await self._catalog.get()).tasks)
-                await self._cluster.pools.register(self._registered)
+                await self._cluster.internal.register_app(self._registered)
                 instance = (await self._catalog.refresh()).instances.get(ours.id)
                 if instance is not None and instance.incarnation == ours.incarnation:
                     break

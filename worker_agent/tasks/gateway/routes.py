@@ -16,6 +16,8 @@ from typing import Any, TypeVar
 from aiohttp import web
 from pydantic import ValidationError
 
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
 from coordinator.common.model.clock import check_period
@@ -251,7 +253,8 @@ class TaskRoutes:
             priority=parse_priority(query.priority),
         )
         try:
-            schedule = await client.put(query.user, request.match_info["name"], definition, query.paused)
+            record = from_proto(records.ScheduleDefinition, definition)
+            schedule = await client.put(query.user, request.match_info["name"], record, query.paused)
         except UnknownTask:
             if scope.tasks is None:
                 raise

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import access_pb2 as api
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.api.v1.access_pb2_grpc import AccessServiceStub, DaemonAccessServiceStub
@@ -21,18 +23,21 @@ DAEMON_TIMEOUT_S = 3.0
 class AsyncAccessClient(Namespace):
     """`cluster.access`. Methods that ask every daemon return its response or error, by "ROLE/ID"."""
 
-    async def policy(self) -> api.AccessPolicy:
+    async def policy(self) -> records.AccessPolicy:
         """Return the revocations, members and trusted CAs."""
-        return (await fetch_policy(self._masters, api.GetAccessPolicyRequest(is_linearizable=True))).policy
+        return from_proto(
+            records.AccessPolicy,
+            (await fetch_policy(self._masters, api.GetAccessPolicyRequest(is_linearizable=True))).policy,
+        )
 
     async def revoke(self, role: str, identifier: str, *, request_id: str = "") -> None:
         """Revoke every certificate issued to an identity so far."""
         request = api.RevokeCertificatesRequest(role=role, id=identifier, request_id=request_id or new_request_id())
         await self._masters.call(lambda link: link.stub(AccessServiceStub).RevokeCertificates, request)
 
-    async def renew(self) -> api.RenewCertificateResponse:
+    async def renew(self) -> records.RenewCertificateResponse:
         """Return this client's certificate signed by the newest CA, and the trusted CAs."""
-        return await renew_certificate(self._masters)
+        return from_proto(records.RenewCertificateResponse, await renew_certificate(self._masters))
 
     async def set_trust_bundle(self, pem: bytes, expected_pem: bytes) -> None:
         """Replace the trusted CAs, unless they have changed in the meantime."""
@@ -40,7 +45,7 @@ class AsyncAccessClient(Namespace):
         request = api.SetTrustBundleRequest(change=change, request_id=new_request_id())
         await self._masters.call(lambda link: link.stub(AccessServiceStub).SetTrustBundle, request)
 
-    async def install_ca_key(self, key: bytes) -> dict[str, api.InstallCaKeyResponse | CoordinatorError]:
+    async def install_ca_key(self, key: bytes) -> dict[str, records.InstallCaKeyResponse | CoordinatorError]:
         """Send the next CA's key to the masters that sign certificates."""
         statuses, masters = await self.statuses(), await self._list_masters()
         signers = {
@@ -50,14 +55,14 @@ class AsyncAccessClient(Namespace):
         }
         return await self._ask(signers, AccessServiceStub, "InstallCaKey", api.InstallCaKeyRequest(key=key))
 
-    async def statuses(self) -> dict[str, api.GetAccessStatusResponse | CoordinatorError]:
+    async def statuses(self) -> dict[str, records.GetAccessStatusResponse | CoordinatorError]:
         """Return the certificates that each daemon uses."""
         request = api.GetAccessStatusRequest()
         return await self._ask(await self._list_daemons(), DaemonAccessServiceStub, "GetAccessStatus", request)
 
     async def audit(
         self, limit: int = 100, kind: str = ""
-    ) -> dict[str, api.ListAuditRecordsResponse | CoordinatorError]:
+    ) -> dict[str, records.ListAuditRecordsResponse | CoordinatorError]:
         """Return each daemon's newest audit records. `kind` is "changes", "refusals", or empty for both."""
         request = api.ListAuditRecordsRequest(limit=limit, kind=kind)
         return await self._ask(await self._list_daemons(), DaemonAccessServiceStub, "ListAuditRecords", request)
@@ -86,7 +91,8 @@ class AsyncAccessClient(Namespace):
             try:
                 link = await pool.connect(address, DAEMON_TIMEOUT_S)
                 with translate_rpc_errors(address):
-                    return await getattr(stub(link.channel), method)(request, timeout=DAEMON_TIMEOUT_S)
+                    response = await getattr(stub(link.channel), method)(request, timeout=DAEMON_TIMEOUT_S)
+                return from_proto(getattr(records, f"{method}Response"), response)
             except CoordinatorError as error:
                 return error
 

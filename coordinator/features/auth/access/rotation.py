@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from coordinator.api.v1.access_pb2 import GetAccessStatusResponse
+from coordinator.api.records import GetAccessStatusResponse
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, TimedOut
 from coordinator.common.tls import certificates
 from coordinator.common.tls.credentials import Credentials

@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Literal
 
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import enrolment_pb2
 from coordinator.api.v1.enrolment_pb2_grpc import EnrolmentServiceStub
 from coordinator.api.v1.enrolment_types_pb2 import CreateJoinToken, WorkerTerms
@@ -56,16 +58,17 @@ class AsyncJoinTokensClient(Namespace):
         response = await self._masters.call(lambda link: link.stub(EnrolmentServiceStub).CreateJoinToken, request)
         return replace(token, ca_hash=response.ca_hash), ",".join(response.addresses)
 
-    async def list(self) -> enrolment_pb2.ListJoinTokensResponse:
+    async def list(self) -> records.ListJoinTokensResponse:
         """List the unexpired tokens."""
         request = enrolment_pb2.ListJoinTokensRequest()
-        return await self._masters.call(lambda link: link.stub(EnrolmentServiceStub).ListJoinTokens, request)
+        response = await self._masters.call(lambda link: link.stub(EnrolmentServiceStub).ListJoinTokens, request)
+        return from_proto(records.ListJoinTokensResponse, response)
 
-    async def revoke(self, token: str) -> enrolment_pb2.RevokeJoinTokenResponse:
+    async def revoke(self, token: str) -> None:
         """Delete a token, given its id or its full text."""
         token_id = JoinToken.decode(token).id if PREFIX in token else token
         request = enrolment_pb2.RevokeJoinTokenRequest(id=token_id, request_id=new_request_id())
-        return await self._masters.call(lambda link: link.stub(EnrolmentServiceStub).RevokeJoinToken, request)
+        await self._masters.call(lambda link: link.stub(EnrolmentServiceStub).RevokeJoinToken, request)
 
 
 class JoinTokensClient(BlockingNamespace[AsyncJoinTokensClient]):

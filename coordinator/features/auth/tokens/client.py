@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import token_pb2, token_types_pb2
 from coordinator.api.v1.token_pb2_grpc import TokenServiceStub
 from coordinator.common.model.scope import Scope
@@ -50,20 +52,16 @@ class AsyncTokensClient(Namespace):
         await self._masters.call(lambda link: link.stub(TokenServiceStub).CreateToken, request)
         return secret
 
-    async def list(self) -> token_pb2.ListTokensResponse:
+    async def list(self) -> records.ListTokensResponse:
         """List the tokens without their hashes."""
         request = token_pb2.ListTokensRequest()
-        return await self._masters.call(lambda link: link.stub(TokenServiceStub).ListTokens, request)
+        response = await self._masters.call(lambda link: link.stub(TokenServiceStub).ListTokens, request)
+        return from_proto(records.ListTokensResponse, response)
 
-    async def revoke(self, name: str, *, request_id: str = "") -> token_pb2.RevokeTokenResponse:
+    async def revoke(self, name: str, *, request_id: str = "") -> None:
         """Delete a token."""
         request = token_pb2.RevokeTokenRequest(name=name, request_id=request_id or new_request_id())
-        return await self._masters.call(lambda link: link.stub(TokenServiceStub).RevokeToken, request)
-
-    async def sync(self, known_digest: bytes = b"") -> token_pb2.SyncTokensResponse:
-        """Fetch the tokens with their hashes, unless the digest is unchanged. Used by `TokenVerifier`."""
-        request = token_pb2.SyncTokensRequest(known_digest=known_digest)
-        return await self._masters.call(lambda link: link.stub(TokenServiceStub).SyncTokens, request)
+        await self._masters.call(lambda link: link.stub(TokenServiceStub).RevokeToken, request)
 
 
 class TokensClient(BlockingNamespace[AsyncTokensClient]):
@@ -74,4 +72,3 @@ class TokensClient(BlockingNamespace[AsyncTokensClient]):
     create = blocking(AsyncTokensClient.create)
     list = blocking(AsyncTokensClient.list)
     revoke = blocking(AsyncTokensClient.revoke)
-    sync = blocking(AsyncTokensClient.sync)

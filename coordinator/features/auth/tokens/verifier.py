@@ -33,7 +33,7 @@ _log = logging.getLogger(__name__)
 
 
 class TokenVerifier(TableCache):
-    """Verifies tokens. Pass `cluster.tokens.sync` as `fetch`, and call `start_polling` and `close`."""
+    """Verifies tokens. Pass `cluster.internal.sync_tokens` as `fetch`, and call `start_polling` and `close`."""
 
     def __init__(
         self,

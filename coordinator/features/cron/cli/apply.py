@@ -6,7 +6,8 @@ from pathlib import Path
 
 import click
 
-from coordinator.api.v1 import cron_pb2
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.common.console.formatting import names
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Command, Session, pass_session
@@ -19,7 +20,7 @@ INDENT = "    "
 ABSENT = "(none)"
 
 
-def applied_text(response: cron_pb2.ApplyJobsResponse, dry_run: bool) -> str:
+def applied_text(response: records.ApplyJobsResponse, dry_run: bool) -> str:
     """Format the applied or planned changes as a per-field diff."""
     changes: dict[str, list[str]] = {}
     created = set(response.created)
@@ -38,7 +39,7 @@ def applied_text(response: cron_pb2.ApplyJobsResponse, dry_run: bool) -> str:
     return join_lines(*lines) or "nothing to do: the file defines no jobs"
 
 
-def _change_text(change: cron_pb2.JobFieldChange, is_new: bool) -> str:
+def _change_text(change: records.JobFieldChange, is_new: bool) -> str:
     if is_new:
         return paragraph(f"{change.field} = {change.after}", INDENT)
     return paragraph(f"{change.field}: {change.before or ABSENT} -> {change.after or ABSENT}", INDENT)
@@ -78,6 +79,6 @@ def apply(session: Session, file: Path, dry_run: bool, prune: bool) -> None:
       clusterctl cron apply jobs.yaml
       clusterctl cron apply jobs.toml --prune --dry-run
     """
-    jobs = [job_spec_to_proto(job) for job in load_jobs(file)]
+    jobs = [from_proto(records.CronJobSpec, job_spec_to_proto(job)) for job in load_jobs(file)]
     response = session.client(CronClient).apply(jobs, dry_run=dry_run, prune=prune)
     session.show(response, lambda: applied_text(response, dry_run))

@@ -6,7 +6,7 @@ import time
 
 import click
 
-from coordinator.api.v1 import cron_pb2, types_pb2
+from coordinator.api import records
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.session import Command, Session, now_unix_ms, pass_session
 from coordinator.common.console.times import MOMENT
@@ -52,7 +52,7 @@ def backfill(session: Session, job: str, from_ms: int, to_ms: int, rerun: bool, 
         raise InvalidRequest(f"{job} has more than {TIMES_MAX} scheduled times in this range; use a shorter range")
     if not rerun:
         history = cron.history(job_id=job, latest=TIMES_MAX, since_unix_ms=from_ms).launches
-        states = (*OPEN, types_pb2.LAUNCH_STATE_SUCCEEDED)
+        states = (*OPEN, "succeeded")
         done_s = {launch.scheduled_at_unix_ms // 1_000 for launch in history if launch.state in states}
         times_ms = [time_ms for time_ms in times_ms if time_ms // 1_000 not in done_s]
     for time_ms in times_ms:
@@ -68,7 +68,7 @@ def _run(cron: CronClient, job: str, time_ms: int) -> None:
     while True:
         history = cron.history(job_id=job, latest=TIMES_MAX, since_unix_ms=launch_ms).launches
         state = next((launch.state for launch in history if launch.scheduled_at_unix_ms == launch_ms), None)
-        if state == types_pb2.LAUNCH_STATE_SUCCEEDED:
+        if state == "succeeded":
             return
         if state not in OPEN:
             outcome = LaunchState(state).name.lower() if state else "no longer in the history"
@@ -80,7 +80,7 @@ def _run(cron: CronClient, job: str, time_ms: int) -> None:
         time.sleep(POLL_S)
 
 
-def _trigger(cron: CronClient, job: str, time_ms: int) -> cron_pb2.TriggerJobResponse:
+def _trigger(cron: CronClient, job: str, time_ms: int) -> records.TriggerJobResponse:
     """Trigger the job, waiting for as long as its overlap policy refuses."""
     while True:
         try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from coordinator.api.v1 import cluster_pb2, cron_pb2
+from coordinator.api import records
 from coordinator.common.console.formatting import NOTHING, duration, local_time
 from coordinator.common.console.output import join_lines, join_sections, multiline
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
@@ -20,7 +20,6 @@ from coordinator.features.cron.cli.importing import import_jobs
 from coordinator.features.cron.cli.logs import logs
 from coordinator.features.cron.client import CronClient
 
-STALE = cluster_pb2.CONSISTENCY_STALE
 DAY_S = 86_400.0
 LATEST_DEFAULT = 20
 LAUNCHES_MAX = 10_000
@@ -94,8 +93,8 @@ def delete(session: Session, job: str) -> None:
     Example:
       clusterctl cron delete nightly_report
     """
-    response = session.client(CronClient).delete(job)
-    session.show(response, lambda: f"{job} deleted")
+    session.client(CronClient).delete(job)
+    session.show({}, lambda: f"{job} deleted")
 
 
 def _set_paused(session: Session, job: str, all_jobs: bool, paused: bool) -> None:
@@ -107,8 +106,8 @@ def _set_paused(session: Session, job: str, all_jobs: bool, paused: bool) -> Non
         message = "all schedules are paused" if paused else "schedules resumed; individually paused jobs stay paused"
         session.show(response, lambda: message)
         return
-    changed = session.client(CronClient).set_paused(job, paused)
-    session.show(changed, lambda: f"{job} is paused" if paused else f"{job} resumed")
+    session.client(CronClient).set_paused(job, paused)
+    session.show({}, lambda: f"{job} is paused" if paused else f"{job} resumed")
 
 
 @cron.command("pause")
@@ -174,10 +173,11 @@ def cancel(session: Session, job: str, at: int | None, reason: str) -> None:
                 RefusalReason.NOT_FOUND,
                 f"{job} has no launch scheduled at {local_time(at)}; see `clusterctl cron history {job}`",
             )
-        response = cron_pb2.CancelLaunchesResponse()
+        launches: list[records.Launch] = []
         for launch in [launch for launch in exact if launch.state in OPEN] or exact[:1]:
             cancelled = client.cancel(job, scheduled_at_unix_ms=launch.scheduled_at_unix_ms, reason=reason)
-            response.launches.extend(cancelled.launches)
+            launches += cancelled.launches
+        response = records.CancelLaunchesResponse(launches=launches)
     session.show(response, lambda: join_lines("cancellation requested:", launches_table(response.launches)))
 
 
@@ -236,7 +236,7 @@ def retention_notice(session: Session, job: str, since_unix_ms: int) -> str:
     oldest_ms: dict[str, int] = {}
     for name in [job] if job else [view.job.spec.id for view in client.list().jobs]:
         launches = client.history(
-            job_id=name, latest=min(kept, LAUNCHES_MAX), since_unix_ms=since_unix_ms, consistency=STALE
+            job_id=name, latest=min(kept, LAUNCHES_MAX), since_unix_ms=since_unix_ms, stale=True
         ).launches
         if len(launches) == kept:  # The history is full and starts after the requested time.
             oldest_ms[name] = launches[-1].scheduled_at_unix_ms

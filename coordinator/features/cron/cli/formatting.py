@@ -6,7 +6,8 @@ import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, tzinfo
 
-from coordinator.api.v1 import cron_pb2, types_pb2
+from coordinator.api import records
+from coordinator.api.conversion import to_proto
 from coordinator.common.console.formatting import NOTHING, age, ahead, duration, local_time, names, size, word
 from coordinator.common.console.output import join_sections
 from coordinator.common.console.session import now_unix_ms
@@ -40,37 +41,36 @@ LAUNCH_COLUMNS = (
 )
 NOTE_DAYS = 366
 """How far ahead `cron show` searches for a daylight saving transition."""
-_STATES = types_pb2.LaunchState.DESCRIPTOR
 OPEN = (
-    types_pb2.LAUNCH_STATE_WAITING,
-    types_pb2.LAUNCH_STATE_COMMITTED,
-    types_pb2.LAUNCH_STATE_RUNNING,
+    "waiting",
+    "committed",
+    "running",
 )
 """States of launches that have not ended."""
 
 # Jobs
 
 
-def last_text(view: cron_pb2.CronJobView, now_ms: int) -> str:
+def last_text(view: records.CronJobView, now_ms: int) -> str:
     """Format the state and age of the last finished run, or of the latest launch if none has finished."""
-    if not view.HasField("latest"):
+    if not view.latest:
         return NOTHING
-    last = view.last_ended if view.HasField("last_ended") else view.latest
-    return f"{word(_STATES, last.state)} {age(due_ms(last), now_ms)} ago"
+    last = view.last_ended if view.last_ended else view.latest
+    return f"{word(last.state)} {age(due_ms(last), now_ms)} ago"
 
 
-def now_text(view: cron_pb2.CronJobView, now_ms: int) -> str:
+def now_text(view: records.CronJobView, now_ms: int) -> str:
     """Summarize unfinished launches, for example "2 running, 1 waiting", and any wait for a worker."""
     parts = [(view.running, "running"), (view.waiting, "waiting")]
     text = [f"{count} {state}" for count, state in parts if count]
-    if view.HasField("starved_since_unix_ms"):
+    if view.starved_since_unix_ms is not None:
         text.append(f"no worker for {age(view.starved_since_unix_ms, now_ms)}: {view.starved_reason}")
     return ", ".join(text) or NOTHING
 
 
-def late_text(view: cron_pb2.CronJobView) -> str:
+def late_text(view: records.CronJobView) -> str:
     """Format the start delay of the most recently started launch."""
-    return _late(view.lateness_ms) if view.HasField("lateness_ms") else NOTHING
+    return _late(view.lateness_ms) if view.lateness_ms is not None else NOTHING
 
 
 def _late(late_ms: int) -> str:
@@ -78,14 +78,14 @@ def _late(late_ms: int) -> str:
     return duration(max(0, late_ms) / 1_000)
 
 
-def next_text(view: cron_pb2.CronJobView, now_ms: int, cron_paused: bool = False) -> str:
+def next_text(view: records.CronJobView, now_ms: int, cron_paused: bool = False) -> str:
     """Format the time until the next launch."""
     if view.job.paused or cron_paused:
         return "paused"
     return ahead(view.next_unix_ms[0], now_ms) if view.next_unix_ms else NOTHING
 
 
-def jobs_text(response: cron_pb2.ListJobsResponse) -> str:
+def jobs_text(response: records.ListJobsResponse) -> str:
     """Format the job list as a table."""
     now_ms = now_unix_ms()
     rows = [
@@ -108,7 +108,7 @@ def jobs_text(response: cron_pb2.ListJobsResponse) -> str:
     return text
 
 
-def job_text(view: cron_pb2.CronJobView, cron_paused: bool = False) -> str:
+def job_text(view: records.CronJobView, cron_paused: bool = False) -> str:
     """Format a job's non-empty fields and upcoming times."""
     job, spec = view.job, view.job.spec
     paused = "yes" if job.paused else "no"
@@ -136,15 +136,15 @@ def job_text(view: cron_pb2.CronJobView, cron_paused: bool = False) -> str:
     return join_sections(described, next_times_text(view, cron_paused))
 
 
-def _last(view: cron_pb2.CronJobView) -> str:
+def _last(view: records.CronJobView) -> str:
     now_ms = now_unix_ms()
     text = last_text(view, now_ms)
-    if view.HasField("last_ended") and view.latest != view.last_ended:
-        text += f"; the latest launch: {word(_STATES, view.latest.state)} {age(due_ms(view.latest), now_ms)} ago"
-    return f"{text}; last start was {late_text(view)} late" if view.HasField("lateness_ms") else text
+    if view.last_ended and view.latest != view.last_ended:
+        text += f"; the latest launch: {word(view.latest.state)} {age(due_ms(view.latest), now_ms)} ago"
+    return f"{text}; last start was {late_text(view)} late" if view.lateness_ms is not None else text
 
 
-def _run_facts(spec: types_pb2.CronJobSpec) -> list[tuple[str, str]]:
+def _run_facts(spec: records.CronJobSpec) -> list[tuple[str, str]]:
     limits = [
         ("memory", spec.memory_bytes_max and size(spec.memory_bytes_max)),
         ("CPU time", spec.cpu_s_max and duration(spec.cpu_s_max)),
@@ -164,22 +164,22 @@ def _run_facts(spec: types_pb2.CronJobSpec) -> list[tuple[str, str]]:
     ]
 
 
-def _policy_facts(spec: types_pb2.CronJobSpec) -> list[tuple[str, str]]:
-    overlap = word(types_pb2.OverlapPolicy.DESCRIPTOR, spec.overlap)
-    if spec.overlap == types_pb2.OVERLAP_POLICY_ALLOW:
+def _policy_facts(spec: records.CronJobSpec) -> list[tuple[str, str]]:
+    overlap = word(spec.overlap)
+    if spec.overlap == "allow":
         overlap += f", at most {spec.overlap_limit} at once"
-    elif spec.overlap == types_pb2.OVERLAP_POLICY_QUEUE:
+    elif spec.overlap == "queue":
         overlap += f", at most {spec.overlap_limit} queued"
-    catch_up = word(types_pb2.CatchUpPolicy.DESCRIPTOR, spec.catch_up)
-    if spec.catch_up == types_pb2.CATCH_UP_POLICY_ALL:
+    catch_up = word(spec.catch_up)
+    if spec.catch_up == "all":
         catch_up += f", within {duration(spec.catch_up_window_s)}, at most {spec.catch_up_limit}"
-    retry = word(types_pb2.RetryPolicy.DESCRIPTOR, spec.retry)
-    if spec.retry != types_pb2.RETRY_POLICY_NEVER:
+    retry = word(spec.retry)
+    if spec.retry != "never":
         retry += f", at most {spec.attempts_max} attempts, backoff {duration(spec.retry_backoff_s)}, doubling"
         retry += f" up to {duration(spec.retry_backoff_s_max)}"
     jitter = "none"
     if spec.jitter_s:
-        jitter_s = job_spec_from_proto(spec).jitter_ms / 1_000
+        jitter_s = job_spec_from_proto(to_proto(spec)).jitter_ms / 1_000
         jitter = f"starts {duration(jitter_s)} after each scheduled time (at most {duration(spec.jitter_s)})"
     return [
         ("jitter", jitter),
@@ -196,7 +196,7 @@ def _pairs(pairs: Mapping[str, str]) -> str:
 # Next times
 
 
-def next_times_text(view: cron_pb2.CronJobView, cron_paused: bool = False) -> str:
+def next_times_text(view: records.CronJobView, cron_paused: bool = False) -> str:
     """Format upcoming times in the job's zone and in UTC, with daylight saving notes."""
     if not view.next_unix_ms:
         return "no next time" + (" while it is paused" if view.job.paused or cron_paused else "")
@@ -223,11 +223,11 @@ def next_times_text(view: cron_pb2.CronJobView, cron_paused: bool = False) -> st
     return text
 
 
-def _zone_name(spec: types_pb2.CronJobSpec) -> str:
+def _zone_name(spec: records.CronJobSpec) -> str:
     return split_zone(spec.schedule)[0] or spec.time_zone
 
 
-def _schedule(spec: types_pb2.CronJobSpec) -> tuple[Schedule | None, tzinfo | None]:
+def _schedule(spec: records.CronJobSpec) -> tuple[Schedule | None, tzinfo | None]:
     """Return the schedule and zone, or (None, None) if this client's parser or time zone database lacks support."""
     try:
         return compile_schedule(spec.schedule, spec.time_zone), load_zone(_zone_name(spec))
@@ -243,18 +243,18 @@ def _day_and_time(at_unix_ms: int, zone: tzinfo | None) -> str:
 # Launches
 
 
-def due_ms(launch: types_pb2.Launch) -> int:
+def due_ms(launch: records.Launch) -> int:
     """Return the intended start time, from which lateness is measured."""
     return launch.due_unix_ms or launch.scheduled_at_unix_ms
 
 
-def launches_table(launches: Iterable[types_pb2.Launch]) -> str:
+def launches_table(launches: Iterable[records.Launch]) -> str:
     """Format launches as a table with one row per attempt."""
     rows = [row for launch in launches for row in _launch_rows(launch)]
     return table(LAUNCH_COLUMNS, rows) if rows else "no launches"
 
 
-def _launch_rows(launch: types_pb2.Launch) -> Iterator[list[str]]:
+def _launch_rows(launch: records.Launch) -> Iterator[list[str]]:
     """Yield one row per attempt, newest first."""
     key_cells = [launch.job_id, local_time(launch.scheduled_at_unix_ms)]
     attempt = str(launch.attempt) if launch.worker else NOTHING
@@ -263,39 +263,37 @@ def _launch_rows(launch: types_pb2.Launch) -> Iterator[list[str]]:
         yield [*key_cells, str(earlier.attempt), *_attempt_cells(launch, earlier, _failure(earlier))]
 
 
-def _attempt_cells(
-    launch: types_pb2.Launch, attempt: types_pb2.Launch | types_pb2.LaunchAttempt, reason: str
-) -> list[str]:
+def _attempt_cells(launch: records.Launch, attempt: records.Launch | records.LaunchAttempt, reason: str) -> list[str]:
     ran = attempt.started_unix_ms != 0
     late_ms = attempt.started_unix_ms - due_ms(launch)
     took_ms = attempt.finished_unix_ms - attempt.started_unix_ms
     return [
         attempt.worker or NOTHING,
-        word(_STATES, attempt.state),
+        word(attempt.state),
         _late(late_ms) if ran else NOTHING,
         duration(took_ms / 1_000) if ran and attempt.finished_unix_ms else NOTHING,
         reason or NOTHING,
     ]
 
 
-def _reasons(launch: types_pb2.Launch) -> Iterator[str]:
-    if launch.trigger == types_pb2.LAUNCH_TRIGGER_MANUAL:
+def _reasons(launch: records.Launch) -> Iterator[str]:
+    if launch.trigger == "manual":
         yield "manual trigger"
     # Until a retry ends, `reason` may describe the previous attempt, which has its own row.
     is_retrying = launch.state in OPEN and len(launch.earlier_attempts) > 0
     failure = "" if is_retrying else _failure(launch)
     if failure:
         yield failure
-    if launch.state == types_pb2.LAUNCH_STATE_WAITING and launch.not_before_unix_ms:
+    if launch.state == "waiting" and launch.not_before_unix_ms:
         yield f"attempt {launch.attempt + 1} not before {local_time(launch.not_before_unix_ms)[11:]}"
-    elif launch.state == types_pb2.LAUNCH_STATE_WAITING and is_retrying:
+    elif launch.state == "waiting" and is_retrying:
         yield f"attempt {launch.attempt + 1} pending"
     if launch.cancel_reason and launch.cancel_reason not in failure:
         yield f"cancellation requested: {launch.cancel_reason}"
 
 
-def _failure(attempt: types_pb2.Launch | types_pb2.LaunchAttempt) -> str:
+def _failure(attempt: records.Launch | records.LaunchAttempt) -> str:
     exit_status = f"exit status {attempt.exit_status}"
-    has_status = attempt.state == types_pb2.LAUNCH_STATE_FAILED and attempt.exit_status != 0
+    has_status = attempt.state == "failed" and attempt.exit_status != 0
     status = [exit_status] if has_status and exit_status not in attempt.reason else []
     return "; ".join([*filter(None, [attempt.reason]), *status])

@@ -6,7 +6,7 @@ import codecs
 
 import click
 
-from coordinator.api.v1 import launch_pb2, types_pb2
+from coordinator.api import records
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.output import RawOutput, echo, join_lines, json_text, yaml_text
 from coordinator.common.console.session import Command, Session, pass_session
@@ -19,7 +19,7 @@ LAUNCHES_MAX = 10_000
 """The most launches that a master returns per request."""
 
 
-def find_launch(session: Session, job: str, at: int | None) -> types_pb2.Launch:
+def find_launch(session: Session, job: str, at: int | None) -> records.Launch:
     """Find the launch scheduled in the same second as `at`. Default to the latest started, then dispatched, launch."""
     client = session.client(CronClient)
     if at is None:
@@ -48,7 +48,7 @@ class Printer:
         self._end = 0
         self.has_printed = False
 
-    def show(self, chunk: launch_pb2.ReadOutputResponse) -> None:
+    def show(self, chunk: records.ReadOutputResponse) -> None:
         """Print a chunk, noting any discarded output before it."""
         if not chunk.data:
             return
@@ -101,6 +101,6 @@ def logs(session: Session, job: str, at: int | None, attempt: int | None, follow
         _show_tail(printer, launch, error)
 
 
-def _show_tail(printer: Printer, launch: types_pb2.Launch, error: CoordinatorError) -> None:
+def _show_tail(printer: Printer, launch: records.Launch, error: CoordinatorError) -> None:
     echo(f"{error}; showing the last {len(launch.output):,} bytes, stored on the masters:", err=True)
-    printer.show(launch_pb2.ReadOutputResponse(attempt=launch.attempt, data=launch.output))
+    printer.show(records.ReadOutputResponse(attempt=launch.attempt, data=launch.output))

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import alert_pb2
 from coordinator.api.v1.alert_pb2_grpc import AlertServiceStub
-from coordinator.api.v1.alert_types_pb2 import AlertRule, ChangeAlertRules, CreateSilence, Silence
+from coordinator.api.v1.alert_types_pb2 import ChangeAlertRules, CreateSilence, Silence
 from coordinator.common.rpc.blocking import blocking
-from coordinator.common.rpc.connection import BlockingNamespace, Namespace
+from coordinator.common.rpc.connection import BlockingNamespace, Namespace, encode_record
 from coordinator.common.rpc.masters import new_request_id
 
 _POLL_S = 0.2
@@ -18,19 +20,21 @@ _POLL_S = 0.2
 class AsyncAlertsClient(Namespace):
     """`cluster.alerts`: alerts, rules and silences."""
 
-    async def list(self) -> alert_pb2.ListAlertsResponse:
+    async def list(self) -> records.ListAlertsResponse:
         """List pending and firing alerts, silences, and the delivery state of each channel."""
         request = alert_pb2.ListAlertsRequest()
-        return await self._masters.call(lambda link: link.stub(AlertServiceStub).ListAlerts, request)
+        response = await self._masters.call(lambda link: link.stub(AlertServiceStub).ListAlerts, request)
+        return from_proto(records.ListAlertsResponse, response)
 
-    async def rules(self) -> Sequence[AlertRule]:
+    async def rules(self) -> Sequence[records.AlertRule]:
         """List the built-in and applied rules."""
         request = alert_pb2.ListAlertRulesRequest()
-        return (await self._masters.call(lambda link: link.stub(AlertServiceStub).ListAlertRules, request)).rules
+        response = await self._masters.call(lambda link: link.stub(AlertServiceStub).ListAlertRules, request)
+        return [from_proto(records.AlertRule, each) for each in response.rules]
 
-    async def apply(self, rules: Sequence[AlertRule] = (), *, delete: Sequence[str] = ()) -> None:
+    async def apply(self, rules: Sequence[records.AlertRule] = (), *, delete: Sequence[str] = ()) -> None:
         """Add, replace and delete rules by name. Raises InvalidRequest or Refused, and then changes nothing."""
-        change = ChangeAlertRules(rules=rules, deleted=delete)
+        change = ChangeAlertRules(rules=[*map(encode_record, rules)], deleted=delete)
         request = alert_pb2.ChangeAlertRulesRequest(change=change, request_id=new_request_id())
         await self._masters.call(lambda link: link.stub(AlertServiceStub).ChangeAlertRules, request)
 

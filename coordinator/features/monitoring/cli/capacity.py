@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import click
 
-from coordinator.api.v1.metrics_pb2 import CapacityPlan, PlanCapacityResponse
+from coordinator.api.conversion import from_proto
+from coordinator.api.records import CapacityPlan, PlanCapacityResponse
 from coordinator.common.console.output import join_sections
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.structure import to_plain
@@ -41,7 +42,7 @@ def show(session: Session, pool: str) -> None:
     rows = [
         [
             each.title,
-            format_value(each.value, each.unit) if each.HasField("value") else "-",
+            format_value(each.value, each.unit) if each.value is not None else "-",
             each.level,
             *(">" + format_value(threshold, each.unit) for threshold in each.thresholds),
         ]
@@ -65,7 +66,10 @@ def plan(session: Session, users: int, peak: float) -> None:
       clusterctl capacity plan --users 100
       clusterctl capacity plan --users 500 --peak 2
     """
-    response = PlanCapacityResponse(model=model.plan(users, peak), growth=model.growth())
+    response = PlanCapacityResponse(
+        model=from_proto(CapacityPlan, model.plan(users, peak)),
+        growth=[from_proto(CapacityPlan, each) for each in model.growth()],
+    )
     session.timeout_s = min(session.timeout_s, MEASURE_TIMEOUT_S)
     try:
         response = session.client(MetricsClient).plan(users, peak)
@@ -73,7 +77,7 @@ def plan(session: Session, users: int, peak: float) -> None:
     except CoordinatorError as error:
         note = f"No measured use: {error}"
     plans = {"MODEL": response.model}
-    if response.HasField("measured"):
+    if response.measured:
         plans["MEASURED"] = response.measured
         note = (
             f"MEASURED extrapolates the last day's use per active user, at {model.TARGET_UTILIZATION:.0%} utilization."
@@ -95,13 +99,12 @@ def growth(session: Session, peak: float) -> None:
     Examples:
       clusterctl capacity growth --peak 1.5
     """
-    plans = model.growth(peak)
+    plans = [from_proto(CapacityPlan, each) for each in model.growth(peak)]
     columns = [Column("TIMELINE"), *(Column(title.upper(), right=True) for title in ("Users", *RESOURCES))]
     rows = [[each.timeline, str(each.users), *_resources(each)] for each in plans]
     session.show({"growth": [to_plain(each) for each in plans]}, lambda: table(columns, rows))
 
 
 def _resources(plan: CapacityPlan) -> list[str]:
-    present = {field.name: value for field, value in plan.ListFields()}
-    totals = map(present.get, ("cpu_cores", "memory_gb", "disk_gb", "network_mbps"))
+    totals = plan.cpu_cores, plan.memory_gb, plan.disk_gb, plan.network_mbps
     return [str(plan.instances), *map(format_value, totals)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from coordinator.api.v1.metrics_pb2 import GetAvailabilityResponse, LatencyRow
+from coordinator.api.records import GetAvailabilityResponse, LatencyRow
 from coordinator.common.console.formatting import NOTHING, duration, local_time
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Command, Session, pass_session
@@ -48,7 +48,7 @@ def latency(session: Session, pool: str, task_class: str, by: tuple[str, ...], s
 def _latency_table(rows: list[LatencyRow], pool: str, task_class: str) -> str:
     cells = []
     for row in rows:
-        sla = format_share(row.sla_percent) if row.HasField("sla_percent") else NOTHING
+        sla = format_share(row.sla_percent) if row.sla_percent is not None else NOTHING
         for name in LATENCIES:
             if name in row.latencies:
                 each = row.latencies[name]
@@ -56,7 +56,7 @@ def _latency_table(rows: list[LatencyRow], pool: str, task_class: str) -> str:
                     f"{each.count:,}",
                     *(format_value(ms, "ms") for ms in (each.p50_ms, each.p95_ms, each.p99_ms)),
                 ]
-            elif name == "wait_time" and row.HasField("sla_percent"):  # All of them expired.
+            elif name == "wait_time" and row.sla_percent is not None:  # All of them expired.
                 values = ["0", *[NOTHING] * 3]
             else:
                 continue
@@ -84,7 +84,7 @@ def availability(session: Session, since_ms: int, until_ms: int) -> None:
 
 
 def _availability_text(found: GetAvailabilityResponse) -> str:
-    if not found.HasField("percent"):
+    if found.percent is None:
         return "No data for this period. Measuring begins 20 s after the cluster first serves."
     verdict = "meets" if found.percent >= found.target_percent else "is below"
     return join_lines(

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import click
 
-from coordinator.api.v1.quota_pb2 import GetQuotaUsageResponse, QuotaAccount, QuotaAllocation
-from coordinator.api.v1.quota_types_pb2 import QuotaRule
+from coordinator.api.records import GetQuotaUsageResponse, QuotaAccount, QuotaAllocation, QuotaRule
 from coordinator.common.console.output import join_lines, join_sections
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.table import Column, table
@@ -92,8 +91,8 @@ def set_quota(
     if not (limits or tier or profile or reset):
         raise click.UsageError("nothing to change; give LIMIT=VALUE, --tier, --profile or --reset")
     quotas = session.client(QuotasClient)
-    response = quotas.set(scope, name, limits=limits, tier=tier or "", profile=profile or "", reset=reset)
-    session.show(response, lambda: f"Quota of {scope_label(scope, name)} updated.")
+    quotas.set(scope, name, limits=limits, tier=tier or "", profile=profile or "", reset=reset)
+    session.show({}, lambda: f"Quota of {scope_label(scope, name)} updated.")
 
 
 @quota.command()

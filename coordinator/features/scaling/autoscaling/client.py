@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import scaling_pb2
 from coordinator.api.v1.scaling_pb2_grpc import ScalingServiceStub
 from coordinator.common.rpc.blocking import blocking
@@ -12,31 +14,32 @@ from coordinator.common.rpc.masters import new_request_id
 class AsyncScalingClient(Namespace):
     """`cluster.scaling`: the sizes of autoscaled pools. Naming any other pool raises Refused."""
 
-    async def status(self, pool: str = "") -> scaling_pb2.GetScalingStatusResponse:
+    async def status(self, pool: str = "") -> records.GetScalingStatusResponse:
         """Return the size and the latest evaluation of one pool, or of all."""
         request = scaling_pb2.GetScalingStatusRequest(pool=pool)
-        return await self._masters.call(lambda link: link.stub(ScalingServiceStub).GetScalingStatus, request)
+        response = await self._masters.call(lambda link: link.stub(ScalingServiceStub).GetScalingStatus, request)
+        return from_proto(records.GetScalingStatusResponse, response)
 
-    async def history(self, pool: str = "") -> scaling_pb2.GetScalingHistoryResponse:
+    async def history(self, pool: str = "") -> records.GetScalingHistoryResponse:
         """Return the recorded decisions of one pool, or of all, oldest first."""
         request = scaling_pb2.GetScalingHistoryRequest(pool=pool)
-        return await self._masters.call(lambda link: link.stub(ScalingServiceStub).GetScalingHistory, request)
+        response = await self._masters.call(lambda link: link.stub(ScalingServiceStub).GetScalingHistory, request)
+        return from_proto(records.GetScalingHistoryResponse, response)
 
-    async def set_size(self, pool: str, instances: int, *, request_id: str = "") -> scaling_pb2.SetPoolSizeResponse:
+    async def set_size(self, pool: str, instances: int, *, request_id: str = "") -> records.SetPoolSizeResponse:
         """Set the desired size. Pause the pool first to keep it. Raises InvalidRequest outside the pool's limits."""
         request = scaling_pb2.SetPoolSizeRequest(
             pool=pool, instances=instances, request_id=request_id or new_request_id()
         )
-        return await self._masters.call(lambda link: link.stub(ScalingServiceStub).SetPoolSize, request)
+        response = await self._masters.call(lambda link: link.stub(ScalingServiceStub).SetPoolSize, request)
+        return from_proto(records.SetPoolSizeResponse, response)
 
-    async def set_paused(
-        self, pool: str, paused: bool, *, request_id: str = ""
-    ) -> scaling_pb2.SetScalingPausedResponse:
+    async def set_paused(self, pool: str, paused: bool, *, request_id: str = "") -> None:
         """Suspend or resume automatic decisions. Crashed instances are restarted either way."""
         request = scaling_pb2.SetScalingPausedRequest(
             pool=pool, paused=paused, request_id=request_id or new_request_id()
         )
-        return await self._masters.call(lambda link: link.stub(ScalingServiceStub).SetScalingPaused, request)
+        await self._masters.call(lambda link: link.stub(ScalingServiceStub).SetScalingPaused, request)
 
 
 class ScalingClient(BlockingNamespace[AsyncScalingClient]):

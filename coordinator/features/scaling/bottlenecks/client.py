@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from coordinator.api.v1.bottleneck_pb2 import ListBottlenecksRequest, ListBottlenecksResponse
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
+from coordinator.api.v1.bottleneck_pb2 import ListBottlenecksRequest
 from coordinator.api.v1.bottleneck_pb2_grpc import BottleneckServiceStub
 from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
@@ -11,10 +13,11 @@ from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 class AsyncBottlenecksClient(Namespace):
     """`cluster.bottlenecks`: what limits the cluster."""
 
-    async def list(self) -> ListBottlenecksResponse:
+    async def list(self) -> records.ListBottlenecksResponse:
         """Return the bottlenecks with their evidence, each pipeline's limiting stage, and the latest actions."""
         request = ListBottlenecksRequest()
-        return await self._masters.call(lambda link: link.stub(BottleneckServiceStub).ListBottlenecks, request)
+        response = await self._masters.call(lambda link: link.stub(BottleneckServiceStub).ListBottlenecks, request)
+        return from_proto(records.ListBottlenecksResponse, response)
 
 
 class BottlenecksClient(BlockingNamespace[AsyncBottlenecksClient]):

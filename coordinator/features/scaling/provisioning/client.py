@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import provisioning_pb2
 from coordinator.api.v1.provisioning_pb2_grpc import ProvisioningServiceStub
 from coordinator.common.rpc.blocking import blocking
@@ -12,15 +14,18 @@ from coordinator.common.rpc.masters import new_request_id
 class AsyncInstancesClient(Namespace):
     """`cluster.instances`: the workers that provisioners run."""
 
-    async def list(self) -> provisioning_pb2.ListManagedInstancesResponse:
+    async def list(self) -> records.ListManagedInstancesResponse:
         """List the managed pools and instances."""
         request = provisioning_pb2.ListManagedInstancesRequest()
-        return await self._masters.call(lambda link: link.stub(ProvisioningServiceStub).ListManagedInstances, request)
+        response = await self._masters.call(
+            lambda link: link.stub(ProvisioningServiceStub).ListManagedInstances, request
+        )
+        return from_proto(records.ListManagedInstancesResponse, response)
 
-    async def replace(self, instance_id: str) -> provisioning_pb2.ReplaceInstanceResponse:
+    async def replace(self, instance_id: str) -> None:
         """Request a new instance in place of this one, without waiting for it."""
         request = provisioning_pb2.ReplaceInstanceRequest(id=instance_id, request_id=new_request_id())
-        return await self._masters.call(lambda link: link.stub(ProvisioningServiceStub).ReplaceInstance, request)
+        await self._masters.call(lambda link: link.stub(ProvisioningServiceStub).ReplaceInstance, request)
 
 
 class InstancesClient(BlockingNamespace[AsyncInstancesClient]):

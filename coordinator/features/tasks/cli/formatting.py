@@ -6,14 +6,14 @@ import json
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 
-from coordinator.api.v1 import catalog_pb2, task_pb2
+from coordinator.api import records
 from coordinator.common.console.formatting import NOTHING, age, duration, local_time, money, names, percent, word
 from coordinator.common.console.output import join_lines, join_sections, json_text, multiline
 from coordinator.common.console.session import now_unix_ms
 from coordinator.common.console.structure import Plain, to_plain
 from coordinator.common.console.table import Column, facts, paragraph, table
 from coordinator.features.tasks.history import LogLine, Overview, Retraction, Step, decode_value, shorten
-from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, Priority, state_name
+from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
 from coordinator.features.tasks.model_calls import ModelCall
 from coordinator.features.tasks.summary import PoolSummary, QueueSummary
 
@@ -28,7 +28,7 @@ def value_text(value: object) -> str:
     return multiline(value) if isinstance(value, str) else json_text(value)
 
 
-def task_to_plain(task: task_pb2.Task) -> dict[str, Plain]:
+def task_to_plain(task: records.Task) -> dict[str, Plain]:
     """Convert a task for `-o json` and `-o yaml`, with its payloads decoded."""
     return to_plain(task) | {
         "arguments": decode_value(task.arguments or "{}"),
@@ -36,7 +36,7 @@ def task_to_plain(task: task_pb2.Task) -> dict[str, Plain]:
     }
 
 
-def overview_to_plain(task: task_pb2.Task, overview: Overview) -> dict[str, Plain]:
+def overview_to_plain(task: records.Task, overview: Overview) -> dict[str, Plain]:
     """Convert a task with the shortened steps and logs that `task_text` shows."""
     attempts = [to_plain(each) | {"log": overview.log(task.pipeline.stage, each.number, "")} for each in task.attempts]
     steps = [step_to_plain(step) for step in overview.steps]
@@ -48,9 +48,9 @@ def step_to_plain(step: Step) -> dict[str, Plain]:
     return vars(step) | {"model_call": step.model_call and asdict(step.model_call)}
 
 
-def task_text(task: task_pb2.Task, overview: Overview) -> str:
+def task_text(task: records.Task, overview: Overview) -> str:
     """Format a task with its first steps, and its attempts with the end of their logs."""
-    pipeline, is_waiting = task.pipeline.definition, task.state == task_pb2.TASK_STATE_WAITING
+    pipeline, is_waiting = task.pipeline.definition, task.state == "waiting"
     pairs = [
         ("task", task.id),
         ("name", task.name),
@@ -84,11 +84,11 @@ def task_text(task: task_pb2.Task, overview: Overview) -> str:
     return join_sections(*sections)
 
 
-def _state_text(task: task_pb2.Task) -> str:
-    if task.state == task_pb2.TASK_STATE_SEALING:
-        return f"sealing, then {state_name(task.closing_state)}"
+def _state_text(task: records.Task) -> str:
+    if task.state == "sealing":
+        return f"sealing, then {task.closing_state}"
     is_stopping = task.cancel_requested and not task.finished_unix_ms
-    return state_name(task.state) + (", cancellation requested" if is_stopping else "")
+    return task.state + (", cancellation requested" if is_stopping else "")
 
 
 def step_lines(step: Step, result_json: str) -> list[str]:
@@ -120,7 +120,7 @@ def _call_details(call: ModelCall) -> list[tuple[str, str]]:
     return details + [each for each in (("reply", call.reply), ("error", call.error)) if each[1]]
 
 
-def _usage_text(attempts: Sequence[task_pb2.TaskAttempt]) -> str:
+def _usage_text(attempts: Sequence[records.TaskAttempt]) -> str:
     tokens, cost_usd = sum(each.tokens for each in attempts), sum(each.cost_usd for each in attempts)
     cost = money(cost_usd, sum(each.unpriced_calls for each in attempts))
     is_partial = bool(attempts) and attempts[0].number > 1  # A record keeps only its latest attempts.
@@ -143,9 +143,9 @@ def retraction_text(retraction: Retraction) -> str:
     return f"retracted, because the work was interrupted or redone: {values}"
 
 
-def _attempt_text(attempt: task_pb2.TaskAttempt, details: str) -> str:
+def _attempt_text(attempt: records.TaskAttempt, details: str) -> str:
     took = age(attempt.started_unix_ms, attempt.finished_unix_ms or now_unix_ms())
-    outcome = f"{word(task_pb2.AttemptOutcome.DESCRIPTOR, attempt.outcome)} after" if attempt.outcome else "running for"
+    outcome = f"{word(attempt.outcome)} after" if attempt.outcome else "running for"
     heading = f"attempt {attempt.number} on {attempt.instance_id}: {outcome} {took}"
     return join_lines(heading, multiline(details.rstrip(), "  ")) if details.strip() else heading
 
@@ -154,7 +154,7 @@ def _shorten(payload: str) -> str:
     return payload if len(payload) <= PAYLOAD_CHARS_MAX else f"{payload[:PAYLOAD_CHARS_MAX]}... (see -o json)"
 
 
-def tasks_table(response: task_pb2.ListTasksResponse) -> str:
+def tasks_table(response: records.ListTasksResponse) -> str:
     """Format a list of tasks."""
     now_ms = now_unix_ms()
     rows = [
@@ -163,7 +163,7 @@ def tasks_table(response: task_pb2.ListTasksResponse) -> str:
             task.name,
             task.user or NOTHING,
             _class_name(task.priority),
-            state_name(task.state),
+            task.state,
             age(task.submitted_unix_ms, now_ms),
         ]
         for task in response.tasks
@@ -172,7 +172,7 @@ def tasks_table(response: task_pb2.ListTasksResponse) -> str:
     return join_sections(table(columns, rows) if rows else "no tasks", _truncation_note(response))
 
 
-def dead_letters_table(response: task_pb2.ListTasksResponse) -> str:
+def dead_letters_table(response: records.ListTasksResponse) -> str:
     """Format a list of failed tasks."""
     now_ms = now_unix_ms()
     rows = [
@@ -189,11 +189,11 @@ def dead_letters_table(response: task_pb2.ListTasksResponse) -> str:
     return join_sections(table(columns, rows) if rows else "no dead letters", _truncation_note(response))
 
 
-def _truncation_note(response: task_pb2.ListTasksResponse) -> str:
+def _truncation_note(response: records.ListTasksResponse) -> str:
     return "more tasks may match; raise --limit or add a filter" if response.is_truncated else ""
 
 
-def catalog_table(catalog: catalog_pb2.Catalog) -> str:
+def catalog_table(catalog: records.Catalog) -> str:
     """Format the task and pipeline definitions."""
     rows = [
         [name, task.pool, _class_name(task.priority), _parameters(task), task.description.partition("\n")[0] or NOTHING]
@@ -206,7 +206,7 @@ def catalog_table(catalog: catalog_pb2.Catalog) -> str:
     return table(columns, sorted(rows)) if rows else NO_APPLICATION
 
 
-def _parameters(task: catalog_pb2.TaskDefinition) -> str:
+def _parameters(task: records.TaskDefinition) -> str:
     schema = json.loads(task.arguments_schema or "{}")
     return names([name if name in schema.get("required", ()) else f"[{name}]" for name in schema.get("properties", ())])
 
@@ -270,7 +270,7 @@ def pool_text(pool: PoolSummary) -> str:
     return join_sections(pools_table([pool]), table(columns, rows) if rows else "no instance is connected")
 
 
-def _expiry(task: task_pb2.Task) -> str:
+def _expiry(task: records.Task) -> str:
     if task.has_deadline:
         return local_time(task.expires_unix_ms)
     if task.has_waited:
@@ -278,8 +278,8 @@ def _expiry(task: task_pb2.Task) -> str:
     return local_time(task.expires_unix_ms) + (", or later if it is delayed again" if task.attempts else "")
 
 
-def _class_name(priority: Priority) -> str:
-    return CLASSES[priority or DEFAULT_PRIORITY].name
+def _class_name(priority: records.TaskPriority) -> str:
+    return priority or CLASSES[DEFAULT_PRIORITY].name
 
 
 def _numbers(*titles: str) -> list[Column]:

@@ -9,7 +9,7 @@ from typing import Any, Unpack
 
 import click
 
-from coordinator.api.v1 import task_pb2
+from coordinator.api.conversion import to_proto
 from coordinator.common.console.errors import EXIT_FAILED
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Group, Session, pass_session
@@ -144,7 +144,7 @@ def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow:
         notice.cancel()
     text, exit_status = "", 0
     try:
-        text = formatting.value_text(json.loads(task_result(task)))
+        text = formatting.value_text(json.loads(task_result(to_proto(task))))
     except TaskError as error:
         echo(f"error: {error}", err=True)
         exit_status = EXIT_FAILED
@@ -251,15 +251,15 @@ def cancel(session: Session, task_id: str) -> int:
       clusterctl tasks cancel "$id"
     """
     task = session.client(TasksClient).handle(task_id).cancel()
-    if task.state == task_pb2.TASK_STATE_CANCELLED:
+    if task.state == "cancelled":
         text, exit_status = "is cancelled", 0
-    elif task.state in FINAL_STATES:
-        text, exit_status = f"has already {state_name(task.state)}", EXIT_FAILED
-    elif task.state == task_pb2.TASK_STATE_SEALING and task.closing_state == task_pb2.TASK_STATE_CANCELLED:
+    elif task.state in map(state_name, FINAL_STATES):
+        text, exit_status = f"has already {task.state}", EXIT_FAILED
+    elif task.state == "sealing" and task.closing_state == "cancelled":
         text, exit_status = "is being cancelled, unless it has already succeeded", 0
-    elif task.state == task_pb2.TASK_STATE_SEALING:
-        text, exit_status = f"is already ending as {state_name(task.closing_state)}", EXIT_FAILED
-    elif task.state == task_pb2.TASK_STATE_TAKEN:
+    elif task.state == "sealing":
+        text, exit_status = f"is already ending as {task.closing_state}", EXIT_FAILED
+    elif task.state == "taken":
         text, exit_status = f"is part of task {task.taker_id} and ends with it; cancel that task to stop both", 0
     else:
         text, exit_status = "was asked to stop", 0

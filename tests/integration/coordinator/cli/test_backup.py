@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.v1 import types_pb2
 from coordinator.cli import main as cli_main
 from coordinator.cli.backup.file import read_backup
 from coordinator.client import ClusterClient
@@ -125,7 +124,7 @@ def check_worker_has_to_accept(cluster: LocalCluster, new_id: str, split_later: 
     assert "--accept-cluster" in cluster.process("w1").last_log_line()
     cluster.restart_with("w1", "--accept-cluster", new_id)
     wait_until(
-        lambda: [view.node.state for view in cluster.client().nodes.list().nodes] == [types_pb2.NODE_STATE_ACTIVE],
+        lambda: [view.node.state for view in cluster.client().nodes.list().nodes] == ["active"],
         "the worker is active in the new cluster",
     )
     client = cluster.client()

@@ -91,7 +91,7 @@ def test_restore_into_a_cluster_with_more_workers(tmp_path: Path, capsys: pytest
             load_user_state(client, backup, interrupt)
         last = max(client.shards.list().shards, key=lambda shard: shard.lo)
         page = state_pb2.UserItems(user=USERS[-1], items=[state_pb2.Item(key="name", value=b"partial")])
-        client.state.import_users(last, [page])
+        client.internal.import_users(last, [page])
         for call in (client.state.get, partial(client.state.get, stale=True), client.state.delete):
             with pytest.raises(CoordinatorError, match="being restored"):
                 call(USERS[-1], "name", timeout_s=1)
@@ -109,7 +109,7 @@ def test_restore_into_a_cluster_with_more_workers(tmp_path: Path, capsys: pytest
         expected = CONTENTS | {USERS[0]: {"name": b"new", "empty": b""}}
         assert contents(client) == expected
         with pytest.raises(Refused, match="not being restored"):
-            client.state.import_users(last, [page])
+            client.internal.import_users(last, [page])
         shutil.rmtree(new.directory / "data" / last.primary)
         new.start()
         new.wait_ready()

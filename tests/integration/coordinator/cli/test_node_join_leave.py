@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from coordinator.api.v1 import types_pb2
+from coordinator.api import records
 from coordinator.cli.join_leave import consul_lists
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
@@ -75,7 +75,7 @@ def arguments(cluster: LocalCluster, worker: LocalWorker) -> list[str]:
     return ["--id", worker.id, "--config", str(cluster.config_path), "--dir", str(worker.directory)]
 
 
-def state_of(cluster: LocalCluster, worker_id: str) -> types_pb2.NodeState.ValueType | None:
+def state_of(cluster: LocalCluster, worker_id: str) -> records.NodeState | None:
     """Return a worker's committed state, or None if the masters do not know the worker."""
     views = {view.node.id: view for view in cluster.client().nodes.list().nodes}
     return views[worker_id].node.state if worker_id in views else None
@@ -87,8 +87,7 @@ def begin_run(cluster: LocalCluster, worker_id: str, until: Path) -> str:
     command = ["/bin/sh", "-c", f"until [ -e {until} ]; do sleep 0.1; done"]
     client = cluster.client()
     client.cron.apply(
-        types_pb2.CronJobSpec(id=name, schedule="@yearly", command=command, retry=types_pb2.RETRY_POLICY_NEVER)
-        for name in names
+        records.CronJobSpec(id=name, schedule="@yearly", command=command, retry="never") for name in names
     )
     owned: list[str] = []
     while not owned:
@@ -111,7 +110,7 @@ def test_join_and_leave(cluster: LocalCluster, worker: LocalWorker) -> None:
     joined = tool("node-join", *options, "--weight", "1", "--zone", "")
     assert joined.returncode == 0, joined.stderr
     view = next(view for view in cluster.client().nodes.list(node_id="w9").nodes)
-    assert view.node.state == types_pb2.NODE_STATE_ACTIVE
+    assert view.node.state == "active"
     assert 0.85 * 128 / 3 <= view.replicas <= 1.15 * 128 / 3
     process = worker.process()
     assert process is not None
@@ -124,7 +123,7 @@ def test_join_and_leave(cluster: LocalCluster, worker: LocalWorker) -> None:
     dry = tool("node-leave", "--id", "w9", "--dir", str(worker.directory), "--dry-run")
     assert dry.returncode == 0, dry.stderr
     assert f"would stop process {process.pid}" in dry.stdout
-    assert state_of(cluster, "w9") == types_pb2.NODE_STATE_ACTIVE
+    assert state_of(cluster, "w9") == "active"
     job = begin_run(cluster, "w9", until=worker.directory / "may-end")
     with subprocess.Popen(command_of("node-leave", *options), stderr=subprocess.PIPE, text=True) as leaving:
         assert leaving.stderr is not None
@@ -134,8 +133,8 @@ def test_join_and_leave(cluster: LocalCluster, worker: LocalWorker) -> None:
     assert said, rest
     assert leaving.returncode == 0, rest
     [launch] = cluster.client().cron.history(job_id=job).launches
-    assert (launch.worker, launch.state) == ("w9", types_pb2.LAUNCH_STATE_SUCCEEDED)
-    assert state_of(cluster, "w9") == types_pb2.NODE_STATE_LEFT
+    assert (launch.worker, launch.state) == ("w9", "succeeded")
+    assert state_of(cluster, "w9") == "left"
     assert not psutil.pid_exists(process.pid) or process.status() == psutil.STATUS_ZOMBIE
     again = tool("node-leave", *options)
     assert again.returncode == 0, again.stderr
@@ -148,7 +147,7 @@ def test_leave_is_refused_if_too_few_replicas_would_remain(cluster: LocalCluster
     assert done.returncode == 1
     assert done.stderr.startswith("error: w1 cannot leave now")
     view = next(view for view in cluster.client().nodes.list(node_id="w1").nodes)
-    assert view.node.state == types_pb2.NODE_STATE_ACTIVE
+    assert view.node.state == "active"
     assert not view.node.drain_requested
     assert cluster.process("w1").process_id is not None
 
@@ -210,7 +209,7 @@ def test_repeated_join_recovers_from_a_kill_and_cancels_a_drain(cluster: LocalCl
     joined = tool("node-join", *options)
     assert joined.returncode == 0, joined.stderr
     view = next(view for view in cluster.client().nodes.list(node_id="w9").nodes)
-    assert view.node.state == types_pb2.NODE_STATE_ACTIVE
+    assert view.node.state == "active"
     assert not view.node.drain_requested
     assert view.replicas > 0
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.client import STALE, AsyncClusterClient, ClusterClient
+from coordinator.client import AsyncClusterClient, ClusterClient
 from coordinator.common.model import errors
 from coordinator.common.model.errors import (
     InvalidRequest,
@@ -196,7 +196,7 @@ async def test_consistency_level_is_sent_with_the_request() -> None:
     """A stale read is asked for as such; the default is linearizable."""
     async with masters(always(STATUS)) as (master,):
         async with AsyncClusterClient([master.address]) as client:
-            await client.status(consistency=STALE)
+            await client.status(stale=True)
             await client.status()
     stale, default = (request.consistency for request in master.requests)
     assert stale == cluster_pb2.CONSISTENCY_STALE

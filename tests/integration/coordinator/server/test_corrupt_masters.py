@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.client import STALE
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.core.raft.storage.files import ADVICE
 from coordinator.dev.local_cluster import LocalCluster
@@ -42,7 +41,7 @@ def write(cluster: LocalCluster, count: int = 1) -> list[str]:
 
 def holds(cluster: LocalCluster, master_id: str, wanted: list[str]) -> bool:
     """Return whether this master's local state has all the wanted jobs."""
-    shown = cluster.client([master_id]).cron.list(consistency=STALE).jobs
+    shown = cluster.client([master_id]).cron.list(stale=True).jobs
     return set(wanted) <= {view.job.spec.id for view in shown}
 
 

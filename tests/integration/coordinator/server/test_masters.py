@@ -18,8 +18,8 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.client import STALE, ClusterClient
+from coordinator.api import records
+from coordinator.client import ClusterClient
 from coordinator.common.config.settings import MasterSettings, PlacementSettings
 from coordinator.common.model.errors import InvalidRequest, NoLeader, RefusalReason, Refused, TimedOut
 from coordinator.common.tls import tls
@@ -74,7 +74,7 @@ def test_stale_read_needs_no_quorum(cluster: LocalCluster) -> None:
     for master_id in ("m1", "m2"):
         cluster.kill(master_id)
     client = cluster.client(["m3"], timeout_s=5.0)
-    status = client.status(consistency=STALE)
+    status = client.status(stale=True)
     assert status.shards == SHARDS
     assert [master.id for master in status.masters if master.role == "unreachable"] == ["m1", "m2"]
     assert "no quorum: only 1 of 3 masters respond; changes require 2" in status.problems[0]
@@ -301,7 +301,7 @@ def test_sessions_of_real_workers(tmp_path: Path) -> None:
         assert dict(status.nodes_by_state) == {"active": 2}
         followers = [master_id for master_id in cluster.master_ids if master_id != status.leader_id]
 
-        def connected(client: ClusterClient) -> list[cluster_pb2.NodeView]:
+        def connected(client: ClusterClient) -> list[records.NodeView]:
             views = client.nodes.list().nodes
             return [view for view in views if view.connected and 0 <= view.heartbeat_age_ms < 5_000]
 
@@ -317,5 +317,5 @@ def test_sessions_of_real_workers(tmp_path: Path) -> None:
         cluster.wait_leader(other_than=status.leader_id)
         wait_until(lambda: len(connected(cluster.client(followers))) == 2, "both workers have found the new leader")
         states = {view.node.id: view.node.state for view in cluster.client().nodes.list().nodes}
-        assert states == {"w1": types_pb2.NODE_STATE_ACTIVE, "w2": types_pb2.NODE_STATE_ACTIVE}
+        assert states == {"w1": "active", "w2": "active"}
         assert {shard.id: list(shard.in_sync) for shard in cluster.client().shards.list().shards} == before

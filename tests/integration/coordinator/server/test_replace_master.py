@@ -10,9 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.v1 import cluster_pb2
+from coordinator.api import records
 from coordinator.cli import main as cli_main
-from coordinator.client import STALE
 from coordinator.common.config.loader import render
 from coordinator.common.model.errors import IndefiniteError, NoLeader, Refused
 from coordinator.dev.local_cluster import LocalCluster
@@ -40,7 +39,7 @@ def lose_disk(cluster: LocalCluster, master_id: str) -> Path:
     return kept
 
 
-def master(cluster: LocalCluster, master_id: str) -> cluster_pb2.Master:
+def master(cluster: LocalCluster, master_id: str) -> records.Master:
     """Return a master's entry in the master list."""
     return next(one for one in cluster.client().masters.list().masters if one.id == master_id)
 
@@ -138,7 +137,7 @@ def test_no_leader_is_elected_after_losing_a_majority_of_disks(tmp_path: Path) -
         )
         with pytest.raises((NoLeader, IndefiniteError)):
             cluster.client(timeout_s=3.0).change_settings(replicas=1, request_id="no majority")
-        assert cluster.client([stays]).status(consistency=STALE).settings.replicas == 3
+        assert cluster.client([stays]).status(stale=True).settings.replicas == 3
         with pytest.raises((NoLeader, IndefiniteError, Refused)):
             cluster.client(timeout_s=3.0).masters.replace(lost[0])
 

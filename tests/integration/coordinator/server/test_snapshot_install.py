@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.client import STALE
 from coordinator.common.config.settings import ClusterConfig
 from tests.support.cluster import Cluster
 from tests.support.faults.chaos import job
@@ -89,7 +88,7 @@ def test_health_is_answered_while_a_snapshot_is_installed(tmp_path: Path) -> Non
         alone = cluster.client([away])
 
         def has_last() -> bool:
-            return len(alone.cron.list(job_id=made[-1], consistency=STALE).jobs) == 1
+            return len(alone.cron.list(job_id=made[-1], stale=True).jobs) == 1
 
         wait_until(lambda: watch.answered, "it answers")
         wait_until(lambda: chunks_received(address) >= CHUNKS_MIN, "chunks come in")

@@ -14,7 +14,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import Browser, Locator, Page, async_playwright, expect
 
-from coordinator.api.v1.alert_types_pb2 import AlertRule
+from coordinator.api.records import AlertRule
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import Refused

@@ -67,6 +67,6 @@ def test_a_user_is_remembered_after_the_worker_and_its_disk_are_lost(
             assert reply
 
             def charged(user: str) -> float:
-                return client.quotas.usage(user).accounts[0].usage["tokens_per_day"]
+                return client.quotas.usage(user).accounts[0].usage.get("tokens_per_day", 0)
 
             wait_until(lambda: charged("bob") == TOKENS and charged("ann") >= 3 * TOKENS, "the calls are charged")

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, Task
+from coordinator.api.records import Task
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import BackendUnavailable
 from coordinator.dev.local_cluster import LocalCluster
@@ -98,7 +98,7 @@ class Workload:
                 assert completed.setdefault(message, value) == value
         assert completed.keys() == self._finished.keys()
         for message, task in self._finished.items():
-            assert task.state == TASK_STATE_SUCCEEDED, task
+            assert task.state == "succeeded", task
             assert json.loads(task.result) == completed[message]
             assert self.client.tasks.handle(task.id).get() == task, "a final record changed"
         for user, history in self._histories.items():

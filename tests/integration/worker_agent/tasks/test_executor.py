@@ -15,7 +15,6 @@ import psutil
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
 
-from coordinator.api.v1 import task_pb2
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidArguments
@@ -52,8 +51,7 @@ def client(cluster: LocalCluster) -> ClusterClient:
 
 
 def outcomes(handle: TaskHandle) -> list[str]:
-    names = (task_pb2.AttemptOutcome.Name(attempt.outcome) for attempt in handle.wait(WAIT_S).attempts)
-    return [name.removeprefix("ATTEMPT_OUTCOME_").lower() for name in names]
+    return [attempt.outcome for attempt in handle.wait(WAIT_S).attempts]
 
 
 def log_of(handle: TaskHandle, attempt: int = 1) -> str:
@@ -127,7 +125,7 @@ def test_a_cycle_among_ancestors_fails_at_once(client: ClusterClient, name: str)
     assert task.finished_unix_ms - task.attempts[0].started_unix_ms < 3_000
     assert re.match(r"WaitCycle: plain_call .* is in line behind serial_call \S+ waits for plain_call", task.error)
     (*_, withdrawn) = re.findall(r"\((\S+)\) is in line", task.error)
-    assert client.tasks.handle(withdrawn).get().state == task_pb2.TASK_STATE_CANCELLED
+    assert client.tasks.handle(withdrawn).get().state == "cancelled"
     assert outcomes(client.tasks.submit(name, {"names": ["plain_call"]}, user=name)) == ["succeeded"]
 
 
@@ -223,7 +221,7 @@ def test_a_task_that_always_crashes_is_dead_lettered_and_others_finish(client: C
     first_output(other)
     poison = client.tasks.submit("segfault")
     assert outcomes(poison) == ["crashed"] * 3
-    assert poison.get().state == task_pb2.TASK_STATE_FAILED
+    assert poison.get().state == "failed"
     for attempt in poison.get().attempts:
         assert "SIGSEGV" in attempt.error
         assert re.match("last words\n.*in segfault", log_of(poison, attempt.number), re.DOTALL)

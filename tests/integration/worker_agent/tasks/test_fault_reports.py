@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.v1 import task_pb2
 from coordinator.cli import main
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.settings import ClusterConfig
@@ -50,10 +49,10 @@ def test_a_skewed_worker_and_a_flushed_broker(
             gate = tmp_path / "gate"
             handle = client.tasks.submit("hold", {"path": str(gate)}, deadline_s=0.2)
             assert abs(handle.get().submitted_unix_ms / 1000 - time.time()) < 60
-            assert handle.wait().state == task_pb2.TASK_STATE_EXPIRED
+            assert handle.wait().state == "expired"
             gate.touch()
             assert cli("queues replay --all --expired") == "replayed 1 task"
-            assert handle.wait().state == task_pb2.TASK_STATE_SUCCEEDED
+            assert handle.wait().state == "succeeded"
         wait_until(lambda: "worker w1 is 7200 s ahead" in cli("status"), "the status shows the skew")
         redis.call("CONFIG", "SET", "appendonly", "no")
         report = cli("doctor")

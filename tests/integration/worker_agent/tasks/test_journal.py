@@ -14,7 +14,6 @@ from typing import Any
 import psutil
 import pytest
 
-from coordinator.api.v1.task_pb2 import ATTEMPT_OUTCOME_LOST
 from coordinator.cli.main import run
 from coordinator.client import ClusterClient, Retraction, TaskFailed, TaskNotFound
 from coordinator.common.config.settings import ClusterConfig
@@ -202,7 +201,7 @@ def test_a_last_attempt_that_dies_after_its_commit_has_succeeded(tmp_path: Path,
         cluster.kill("w3")
         cluster.start([dispatcher])
         assert handle.result(2 * WAIT_S) == 1
-        assert [attempt.outcome for attempt in handle.get().attempts] == [ATTEMPT_OUTCOME_LOST]
+        assert [attempt.outcome for attempt in handle.get().attempts] == ["lost"]
 
 
 def on_redis(redis: RedisServer) -> Any:

@@ -15,6 +15,7 @@ import pytest
 import requests
 from click.testing import CliRunner
 
+from coordinator.api.conversion import to_proto
 from coordinator.api.v1 import blob_pb2, blob_pb2_grpc, task_pb2
 from coordinator.cli.main import cli
 from coordinator.client import (
@@ -96,7 +97,7 @@ def test_32_mib_of_bytes_go_in_and_come_back_while_the_record_stays_small(client
     data = noise(32 * MIB)
     handle = client.tasks.submit("reverse", {"data": data}, user="big")
     assert base64.b64decode(handle.result(WAIT_S)) == data[::-1]
-    assert handle.get(load=False).ByteSize() < 1_000
+    assert to_proto(handle.get(load=False)).ByteSize() < 1_000
     with pytest.raises(PayloadTooLarge):
         client.tasks.submit("reverse", {"data": data + data[: 2 * MIB]}, user="big")
 

@@ -18,7 +18,6 @@ from coordinator.client import ClusterClient, Retraction, TaskFailed, mint_user_
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.client import TaskHandle
-from coordinator.features.tasks.model import state_name
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import unique_name
 from tests.support.gateway import gateway_address
@@ -137,8 +136,8 @@ def test_a_cancelled_parents_descendants_have_ended_when_it_has(user: User) -> N
     detached, *attached = first_output(parent)
     detached_below, *attached_below = first_output(tasks.handle(attached[-1]))
     parent.cancel()
-    assert state_name(parent.wait(WAIT_S).state) == "cancelled"
-    assert {state_name(tasks.handle(each).get().state) for each in attached + attached_below} == {"cancelled"}
+    assert parent.wait(WAIT_S).state == "cancelled"
+    assert {tasks.handle(each).get().state for each in attached + attached_below} == {"cancelled"}
     user.gate.touch()
     assert [tasks.handle(each).result(WAIT_S) for each in (detached, detached_below)] == [None, None]
 
@@ -158,14 +157,14 @@ def test_messages_stay_taken_through_a_wait_and_share_a_cancellation(user: User)
     wait_until(lambda: taker.get().wait.signals == ["second"], "the turn waits again")
     assert tasks.submit("approve", {"text": "d"}, user=user.name).result(WAIT_S) == "d"
     taker.cancel()
-    assert {state_name(each.wait(WAIT_S).state) for each in (taker, taken, child)} == {"cancelled"}
+    assert {each.wait(WAIT_S).state for each in (taker, taken, child)} == {"cancelled"}
     assert user.history() == ["ab", "c", "d"]
 
 
 def test_a_turn_that_is_suspended_for_a_child_is_interrupted(user: User) -> None:
     """It still holds its user's line. It steps aside, because starting again could submit a second child."""
     turn = user.client.tasks.submit("delegate", {"gate": str(user.gate)}, user=user.name)
-    wait_until(lambda: (task := turn.get()).wait.children and state_name(task.state) == "waiting", "it is suspended")
+    wait_until(lambda: (task := turn.get()).wait.children and task.state == "waiting", "it is suspended")
     assert user.client.tasks.submit("delegate", {"gate": ""}, user=user.name).result(WAIT_S) == 1
     user.gate.touch()
     assert turn.result(WAIT_S) == 1

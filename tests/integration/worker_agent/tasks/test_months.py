@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.api import records
 from coordinator.api.v1.state_pb2 import ScanRequest
 from coordinator.cli.main import run
 from coordinator.client import InvalidRequest
@@ -51,11 +52,13 @@ def test_an_erasure_beside_waiting_turns(tmp_path: Path, redis: RedisServer, rab
             assert [each.result(WAIT_S) for each in turns[user]] == [[len(LARGE)] * 2] * 2
 
         for user in gone:
-            rows = client.state.send(ScanRequest(user=user, include_hidden=True)).items
+            rows = client.internal.send_state(ScanRequest(user=user, include_hidden=True)).items
             assert [row.key for row in rows] == [GENERATION_KEY]
             assert not client.users.show(user).exists
         for shard in client.shards.list().shards:
-            assert not any(SECRET.encode() in each.SerializeToString() for each in client.state.export_shard(shard.lo))
+            assert not any(
+                SECRET.encode() in each.SerializeToString() for each in client.internal.export_shard(shard.lo)
+            )
 
 
 VERSION = """
@@ -137,7 +140,10 @@ def test_nothing_runs_twice_or_is_stranded_when_a_task_moves(tmp_path: Path, is_
         def deploy(worker_id: str) -> None:
             cluster.stop([worker_id])
             cluster.start([worker_id])
-            wait_until(lambda: "newer" in client.tasks.catalog().instances[worker_id].slots, "it has registered")
+            wait_until(
+                lambda: "newer" in client.tasks.catalog().instances.get(worker_id, records.AppInstance()).slots,
+                "it has registered",
+            )
             cluster.wait_ready()
 
         holder = parent.get().attempts[-1].instance_id
@@ -221,7 +227,9 @@ def test_waits_and_schedules_survive_shard_moves_and_are_erased_after_a_restore(
         (task := client.tasks.handle(waiting["kept"].id)).signal("never")
         task.result(WAIT_S)
         for shard in client.shards.list().shards:
-            assert not any(SECRET.encode() in each.SerializeToString() for each in client.state.export_shard(shard.lo))
+            assert not any(
+                SECRET.encode() in each.SerializeToString() for each in client.internal.export_shard(shard.lo)
+            )
         for user in ("early", "late"):
             assert not client.users.show(user).exists
             assert client.tasks.submit("remember", {"text": "new"}, user=user).result(WAIT_S) == [[], None]

@@ -14,7 +14,6 @@ import aiohttp
 import pytest
 from click.testing import CliRunner
 
-from coordinator.api.v1.task_pb2 import TASK_STATE_RUNNING
 from coordinator.cli import main
 from coordinator.client import (
     ClusterClient,
@@ -107,7 +106,7 @@ def test_a_parent_can_wait_for_a_delayed_child(client: ClusterClient) -> None:
 def test_a_wait_commits_the_outbox_once(client: ClusterClient) -> None:
     """The replay after the wait repeats neither the reminder nor the schedule, which a client has deleted since."""
     task = client.tasks.submit("approve", user="hal")
-    wait_until(lambda: count(client, "hal") and task.get().state != TASK_STATE_RUNNING, "it nags, and has been parked")
+    wait_until(lambda: count(client, "hal") and task.get().state != "running", "it nags, and has been parked")
     assert client.schedules.delete("nag", user="hal") == 1
     task.signal("approval")
     assert task.result(WAIT_S) == [2, 1]

@@ -63,7 +63,7 @@ def check_data(client: ClusterClient, user: str) -> None:
 
 def check_erased(client: ClusterClient, user: str) -> None:
     assert not client.users.show(user).exists
-    rows = client.state.send(ScanRequest(user=user, include_hidden=True)).items
+    rows = client.internal.send_state(ScanRequest(user=user, include_hidden=True)).items
     assert [each.key for each in rows] == [GENERATION_KEY]
 
 

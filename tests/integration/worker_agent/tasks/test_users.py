@@ -69,7 +69,7 @@ def clusterctl(cluster: LocalCluster, *arguments: object) -> str:
 
 
 def row_keys(client: ClusterClient, user: str) -> list[str]:
-    return [item.key for item in client.state.send(ScanRequest(user=user, include_hidden=True)).items]
+    return [item.key for item in client.internal.send_state(ScanRequest(user=user, include_hidden=True)).items]
 
 
 def private_entries(cluster: LocalCluster, redis: RedisServer) -> tuple[int, int]:

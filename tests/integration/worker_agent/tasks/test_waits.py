@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from coordinator.api.v1.task_pb2 import TASK_STATE_WAITING, Task
+from coordinator.api.records import Task
 from coordinator.cli.main import run
 from coordinator.client import TaskFailed, TaskFinished, TaskNotFound
 from coordinator.common.config.settings import ClusterConfig
@@ -32,7 +32,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def is_suspended(task: Task) -> bool:
-    return task.state == TASK_STATE_WAITING and task.HasField("wait")
+    return task.state == "waiting" and bool(task.wait)
 
 
 def wait_for_signal(handle: TaskHandle) -> None:

@@ -19,7 +19,9 @@ from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.api.v1 import cluster_pb2, cron_pb2, types_pb2
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
+from coordinator.api.v1 import types_pb2
 from coordinator.cli import main as cli_main
 from coordinator.cli.events import KINDS, event_text
 from coordinator.cli.masters import masters_table
@@ -125,7 +127,7 @@ class TestFormatting:
     def test_enum_names_drop_their_prefix(self) -> None:
         """Enum names lose their protobuf prefix, and an unknown number is kept."""
         assert formatting.enum_name(types_pb2.NodeState.DESCRIPTOR, types_pb2.NODE_STATE_ACTIVE) == "active"
-        assert formatting.word(types_pb2.LaunchState.DESCRIPTOR, types_pb2.LAUNCH_STATE_TIMED_OUT) == "timed out"
+        assert formatting.word("timed_out") == "timed out"
         assert formatting.enum_name(types_pb2.NodeState.DESCRIPTOR, 99) == "99"
 
     @pytest.mark.parametrize(("part", "text"), [(0, "0.00%"), (1 / 256, "0.39%"), (0.125, "12.5%"), (1, "100%")])
@@ -187,7 +189,7 @@ class TestTable:
 class TestStructuredOutput:
     def test_output_includes_every_field(self) -> None:
         """Structured output uses the .proto field names, includes defaults, and keeps numbers as numbers."""
-        plain = to_plain(types_pb2.Shard(id=(1 << 63) + 1, hi=1 << 62, in_sync=["w1", "w2"]))
+        plain = to_plain(records.Shard(id=(1 << 63) + 1, hi=1 << 62, in_sync=["w1", "w2"]))
         assert plain == {
             "id": (1 << 63) + 1,
             "lo": 0,
@@ -210,29 +212,29 @@ class TestStructuredOutput:
             "lo_hex": "0x0000000000000000",
             "last_hex": "0x3fffffffffffffff",
         }
-        assert to_plain(types_pb2.Shard())["last_hex"] == "0x" + "f" * 16
+        assert to_plain(records.Shard())["last_hex"] == "0x" + "f" * 16
         assert json.loads(json.dumps(plain)) == plain
 
     def test_enums_maps_bytes_and_absence(self) -> None:
         """Enum names are short, maps are sorted, bytes become text, and an absent message is omitted."""
-        node = types_pb2.Node(state=types_pb2.NODE_STATE_DRAINING, labels={"b": "2", "a": "1"})
+        node = records.Node(state="draining", labels={"b": "2", "a": "1"})
         plain = to_plain(node)
         assert plain["state"] == "draining"
         assert list(plain["labels"].items()) == [("a", "1"), ("b", "2")]  # type: ignore[union-attr]
-        assert to_plain(types_pb2.Launch(output=b"caf\xc3\xa9 \xff"))["output"] == "café \ufffd"
-        assert "latest" not in to_plain(cron_pb2.CronJobView())
+        assert to_plain(records.Launch(output=b"caf\xc3\xa9 \xff"))["output"] == "café \ufffd"
+        assert "latest" not in to_plain(records.CronJobView())
 
 
 class TestViews:
     def test_status_shows_warnings_first(self) -> None:
         """Warnings come first in the status output."""
-        answer = cluster_pb2.GetStatusResponse(
+        answer = records.GetStatusResponse(
             cluster_name="demo",
             leader_id="m1",
             problems=["worker w2 is down since 12:00, and 17 shards are short of a replica " * 3],
             nodes_by_state={"active": 2, "down": 1},
             shards=256,
-            masters=[cluster_pb2.Master(id="m1", role="leader", grpc_address="127.0.0.1:7101")],
+            masters=[records.Master(id="m1", role="leader", grpc_address="127.0.0.1:7101")],
         )
         text = status_text(answer)
         assert text.startswith("warning: worker w2 is down")
@@ -242,19 +244,19 @@ class TestViews:
     def test_tables_fit_with_long_names(self) -> None:
         """All tables keep the width and the ids with names as long as those of Kubernetes pods."""
         pod, other = "fleet-worker-5d8f7c9b6d-x2vqk", "fleet-worker-5d8f7c9b6d-7hjk2"
-        node = types_pb2.Node(id=pod, zone="europe-west1-b", state=types_pb2.NODE_STATE_ACTIVE, weight=1.5)
-        view = cluster_pb2.NodeView(node=node, primaries=1234, replicas=5678, connected=True, key_share=0.12)
-        shard = types_pb2.Shard(id=65_535, epoch=99_999, primary=pod, in_sync=[other, pod], joining=[other])
-        move = types_pb2.Move(id=7, shard_id=9, source=pod, target=other, reason="balance " * 30)
-        spec = types_pb2.CronJobSpec(id="nightly_report_of_everything", schedule="*/15 0-6 1,15 * 1-5")
-        job = types_pb2.CronJob(spec=spec, owner=pod, backups=[other, pod])
-        launch = types_pb2.Launch(job_id=spec.id, worker=pod, reason="its worker was lost " * 5)
+        node = records.Node(id=pod, zone="europe-west1-b", state="active", weight=1.5)
+        view = records.NodeView(node=node, primaries=1234, replicas=5678, connected=True, key_share=0.12)
+        shard = records.Shard(id=65_535, epoch=99_999, primary=pod, in_sync=[other, pod], joining=[other])
+        move = records.Move(id=7, shard_id=9, source=pod, target=other, reason="balance " * 30)
+        spec = records.CronJobSpec(id="nightly_report_of_everything", schedule="*/15 0-6 1,15 * 1-5")
+        job = records.CronJob(spec=spec, owner=pod, backups=[other, pod])
+        launch = records.Launch(job_id=spec.id, worker=pod, reason="its worker was lost " * 5)
         for text in (
             nodes_table([view]),
             node_text(view),
             shards_table([shard]),
             moves_table([move]),
-            jobs_text(cron_pb2.ListJobsResponse(jobs=[cron_pb2.CronJobView(job=job)])),
+            jobs_text(records.ListJobsResponse(jobs=[records.CronJobView(job=job)])),
             launches_table([launch]),
         ):
             assert_fits(text)
@@ -262,8 +264,8 @@ class TestViews:
 
     def test_copy_progress_is_shown(self) -> None:
         """The list and the detail view show a copy's progress, rate and remaining time, or "-" if unknown."""
-        moves = [types_pb2.Move(id=number, shard_id=9, source="w1", target="w2", reason="balance") for number in (7, 8)]
-        progress = cluster_pb2.MoveProgress(
+        moves = [records.Move(id=number, shard_id=9, source="w1", target="w2", reason="balance") for number in (7, 8)]
+        progress = records.MoveProgress(
             move_id=7, copied_rows=250, copy_rows=1_000, copied_bytes=3 << 20, bytes_per_s=1_572_864.0, remaining_s=12.0
         )
         header, running, waiting = moves_table(moves, [progress]).splitlines()
@@ -275,17 +277,17 @@ class TestViews:
 
     def test_unreachable_master_says_why(self) -> None:
         """A master that does not answer has no stats but a reason."""
-        master = cluster_pb2.Master(id="m3", role="unreachable", grpc_address="h:1", problem="connection refused")
+        master = records.Master(id="m3", role="unreachable", grpc_address="h:1", problem="connection refused")
         text = masters_table([master])
         assert text.splitlines()[-1] == "m3: connection refused"
 
     def test_skewed_clock_is_reported(self) -> None:
         """The list of masters names each skewed clock, its offset and the consequence."""
-        off = cluster_pb2.Master(id="m2", role="follower", clock_offset_ms=-830, clock_is_skewed=True)
-        bad = cluster_pb2.Master(
+        off = records.Master(id="m2", role="follower", clock_offset_ms=-830, clock_is_skewed=True)
+        bad = records.Master(
             id="m3", role="follower", clock_offset_ms=9_996, clock_is_skewed=True, refuses_to_lead=True
         )
-        text = masters_table([cluster_pb2.Master(id="m1", role="leader"), off, bad])
+        text = masters_table([records.Master(id="m1", role="leader"), off, bad])
         assert text.splitlines()[-2:] == [
             "m2: its wall clock is 0.83 s behind the other masters'",
             "m3: its wall clock is 10 s ahead of the other masters', so it refuses to lead",
@@ -312,9 +314,11 @@ class TestJobFiles:
 
     def test_what_is_printed_can_be_applied(self) -> None:
         """`cron apply` takes what `cron show` and `cron list` print, with every option of a job."""
-        view = cron_pb2.CronJobView(job=types_pb2.CronJob(spec=job_spec_to_proto(EVERY_OPTION), owner="w1"))
+        view = records.CronJobView(
+            job=records.CronJob(spec=from_proto(records.CronJobSpec, job_spec_to_proto(EVERY_OPTION)), owner="w1")
+        )
         assert parse_jobs(to_plain(view), "shown") == [EVERY_OPTION]
-        assert parse_jobs(to_plain(cron_pb2.ListJobsResponse(jobs=[view])), "listed") == [EVERY_OPTION]
+        assert parse_jobs(to_plain(records.ListJobsResponse(jobs=[view])), "listed") == [EVERY_OPTION]
         assert parse_jobs(to_plain(view)["job"], "job") == [EVERY_OPTION]
 
     def test_sample_job_sets_every_option(self) -> None:
@@ -504,7 +508,7 @@ class TestCommands:
 def test_rebalance_changes_the_number_of_replicas() -> None:
     """Only the given setting is changed, and the output shows the resulting settings."""
     client = mock.Mock()
-    client.change_settings.return_value.settings = types_pb2.Settings(replicas=3)
+    client.change_settings.return_value.settings = records.Settings(replicas=3)
     result = CliRunner().invoke(cli_main.cli, ["rebalance", "--replicas", "3"], obj=FakeSession(client))
     assert result.output == "rebalancing is on; each shard gets 3 replicas; the copy rate is not limited\n"
     client.change_settings.assert_called_once_with(rebalance_paused=None, copy_bytes_per_s=None, replicas=3)
@@ -512,10 +516,10 @@ def test_rebalance_changes_the_number_of_replicas() -> None:
 
 def test_an_event_with_a_long_name_stays_readable() -> None:
     """The message of an event with a long subject gets its own lines, within the width."""
-    event = types_pb2.Event(kind="cron", subject="a" * 63, message="owner is w3, was nobody; " * 5)
+    event = records.Event(kind="cron", subject="a" * 63, message="owner is w3, was nobody; " * 5)
     first, *rest = event_text(event).splitlines()
     assert first.endswith("a" * 63)
     assert all(len(line) <= WIDTH for line in (first, *rest))
     assert len(rest) == 2
-    short = types_pb2.Event(kind="cron", subject="loop_01", message="owner is w3, was nobody")
+    short = records.Event(kind="cron", subject="loop_01", message="owner is w3, was nobody")
     assert event_text(short).endswith("loop_01   owner is w3, was nobody")

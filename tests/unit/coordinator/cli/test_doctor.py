@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from coordinator import __version__
+from coordinator.api import records
 from coordinator.cli.doctor.checks import DAY_MS, evaluate
 from coordinator.cli.doctor.survey import ClockSample, Daemon, Survey
 from coordinator.common.tls.certificates import Role
@@ -26,8 +27,12 @@ WORKER = Daemon(
 @pytest.fixture
 def survey() -> Survey:
     survey = Survey(DAY_MS, local_certificates={"the CA": 900 * DAY_MS})
+    masters = [
+        records.Master(id=name, grpc_address="host:1", peer_address=f"{name}:3", connected_peers=MASTERS)
+        for name in MASTERS
+    ]
+    survey.status = records.GetStatusResponse(masters=masters)
     for name in MASTERS:
-        survey.status.masters.add(id=name, grpc_address="host:1", peer_address=f"{name}:3", connected_peers=MASTERS)
         survey.daemons.append(replace(WORKER, role=Role.MASTER, id=name))
     return survey
 
@@ -50,7 +55,7 @@ def problem(survey: Survey) -> str:
         ({"certificate_expires_ms": 1}, "certificates failed"),
         ({"certificate_expires_ms": 4 * DAY_MS}, "certificates warning: the certificate of worker w1 expires in 3"),
         ({"certificate_problem": "cannot renew"}, "certificates warning: worker w1: cannot renew"),
-        ({"confinement_gaps": ("no Landlock",)}, "confinement warning: on w1, no Landlock; see worker_agent/"),
+        ({"confinement_gaps": ("no Landlock",)}, "confinement warning: on w1, no Landlock; see tools/docs/"),
         ({"disk_percent": 90}, "disks warning"),
         ({"disk_percent": 99}, "disks failed"),
         ({"unwritable_shards": 1}, "disks failed"),
@@ -72,7 +77,8 @@ def test_a_wrong_local_clock_is_not_blamed_on_the_cluster(survey: Survey) -> Non
 
 def test_a_missing_raft_connection_names_the_port(survey: Survey) -> None:
     """The cluster may have a leader all the same."""
-    survey.status.masters[1].connected_peers.remove("m3")
+    m1, m2, m3 = survey.status.masters
+    survey.status = replace(survey.status, masters=[m1, replace(m2, connected_peers=["m1", "m2"]), m3])
     assert "from m3 to m2 at m2:3" in problem(survey)
 
 

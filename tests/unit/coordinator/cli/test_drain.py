@@ -8,7 +8,8 @@ import click
 import pytest
 from click.testing import CliRunner, Result
 
-from coordinator.api.v1 import cluster_pb2, cron_pb2, types_pb2
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.cli import drain as emptying
 from coordinator.cli import main as cli_main
 from coordinator.cli.drain import REFRESH_S, SETTLE_S, DrainMonitor
@@ -42,42 +43,47 @@ class FakeCluster:
     def close(self) -> None:
         """Do nothing."""
 
-    def drain_node(self, node_id: str, *, dry_run: bool = False) -> cluster_pb2.DrainNodeResponse:
+    def drain_node(self, node_id: str, *, dry_run: bool = False) -> records.DrainNodeResponse:
         """Report the drain as safe."""
-        return cluster_pb2.DrainNodeResponse(safe=True)
+        return records.DrainNodeResponse(safe=True)
 
-    def list_nodes(self, *, node_id: str = "") -> cluster_pb2.ListNodesResponse:
+    def list_nodes(self, *, node_id: str = "") -> records.ListNodesResponse:
         """Return the worker."""
-        node = types_pb2.Node(id="w1", state=types_pb2.NODE_STATE_DRAINING, drain_requested=True)
-        view = cluster_pb2.NodeView(node=node, replicas=self.shards, connected=True)
-        view.metrics.running_launches = len(self.running) if self.counted is None else self.counted
-        view.heartbeat_age_ms = self.heartbeat_age_ms
-        view.metrics.running_tasks, view.metrics.accepts_tasks = self.tasks, self.accepts_tasks
-        return cluster_pb2.ListNodesResponse(nodes=[view])
+        node = records.Node(id="w1", state="draining", drain_requested=True)
+        launches = len(self.running) if self.counted is None else self.counted
+        metrics = records.NodeMetrics(
+            running_launches=launches, running_tasks=self.tasks, accepts_tasks=self.accepts_tasks
+        )
+        view = records.NodeView(
+            node=node, replicas=self.shards, connected=True, heartbeat_age_ms=self.heartbeat_age_ms, metrics=metrics
+        )
+        return records.ListNodesResponse(nodes=[view])
 
-    def list_jobs(self) -> cron_pb2.ListJobsResponse:
+    def list_jobs(self) -> records.ListJobsResponse:
         """Return the jobs; another worker also runs one launch of each."""
         self.looks += 1
         specs = [CronJobSpec(id=name, schedule="* * * * *", command=("true",), retry=JOBS[name]) for name in JOBS]
-        jobs = [types_pb2.CronJob(spec=job_spec_to_proto(spec), owner="w2") for spec in specs]
-        return cron_pb2.ListJobsResponse(jobs=[cron_pb2.CronJobView(job=job, running=1) for job in jobs])
+        jobs = [
+            records.CronJob(spec=from_proto(records.CronJobSpec, job_spec_to_proto(spec)), owner="w2") for spec in specs
+        ]
+        return records.ListJobsResponse(jobs=[records.CronJobView(job=job, running=1) for job in jobs])
 
-    def list_launches(self, *, job_id: str, latest: int) -> cron_pb2.ListLaunchesResponse:
+    def list_launches(self, *, job_id: str, latest: int) -> records.ListLaunchesResponse:
         """Return running and ended launches."""
-        running, ended = types_pb2.LAUNCH_STATE_RUNNING, types_pb2.LAUNCH_STATE_SUCCEEDED
-        stand = [("w2", running), ("w1", ended), *[("w1", running)] * self.running.count(job_id)]
+        stand: list[tuple[str, records.LaunchState]] = [("w2", "running"), ("w1", "succeeded")]
+        stand += [("w1", "running") for each in self.running if each == job_id]
         launches = [
-            types_pb2.Launch(
+            records.Launch(
                 job_id=job_id,
                 attempt=1,
                 worker=worker,
                 state=state,
-                trigger=types_pb2.LAUNCH_TRIGGER_SCHEDULE,
+                trigger="schedule",
                 started_unix_ms=BEGAN_MS,
             )
             for worker, state in stand
         ]
-        return cron_pb2.ListLaunchesResponse(launches=launches)
+        return records.ListLaunchesResponse(launches=launches)
 
 
 def drain(cluster: FakeCluster, *options: str) -> Result:

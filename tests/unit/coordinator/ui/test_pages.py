@@ -7,12 +7,22 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from coordinator.api.v1.alert_pb2 import ListAlertsResponse
-from coordinator.api.v1.cluster_pb2 import ListMovesResponse, ListShardsResponse, MoveProgress
-from coordinator.api.v1.metrics_pb2 import CapacityIndicator, GetCapacityResponse
-from coordinator.api.v1.scaling_pb2 import DemandForecast, GetScalingStatusResponse, ScalingStatus
-from coordinator.api.v1.scaling_types_pb2 import ScalingDecision
-from coordinator.api.v1.types_pb2 import MOVE_PHASE_COPYING, Event, Move, Shard
+from coordinator.api import records
+from coordinator.api.records import (
+    CapacityIndicator,
+    DemandForecast,
+    Event,
+    GetCapacityResponse,
+    GetScalingStatusResponse,
+    ListAlertsResponse,
+    ListMovesResponse,
+    ListShardsResponse,
+    Move,
+    MoveProgress,
+    ScalingDecision,
+    ScalingStatus,
+    Shard,
+)
 from coordinator.client import AsyncClusterClient
 from coordinator.common.model import SystemClock
 from coordinator.common.model.scope import Scope
@@ -80,7 +90,7 @@ async def test_a_copy_in_progress_and_a_forecast() -> None:
     cluster.metrics.current.return_value = cluster.metrics.query.return_value = {}
     cluster.shards.list.return_value = ListShardsResponse()
     cluster.moves.list.return_value = ListMovesResponse(
-        moves=[Move(id=1, phase=MOVE_PHASE_COPYING)], progress=[MoveProgress(move_id=1, copied_rows=1, copy_rows=4)]
+        moves=[Move(id=1, phase="copying")], progress=[MoveProgress(move_id=1, copied_rows=1, copy_rows=4)]
     )
     pool = ScalingStatus(pool="gpt", forecast=DemandForecast(slots=12, shadow=True), start_error="no engine")
     cluster.scaling.status.return_value = GetScalingStatusResponse(pools=[pool])
@@ -136,6 +146,7 @@ async def test_a_capacity_emergency_has_a_cause_and_a_next_step() -> None:
 async def test_commands_in_an_alert_are_shown_as_code() -> None:
     """The built-in rules quote commands with backticks."""
     cluster = quiet_cluster([])
-    cluster.alerts.list.return_value = alerts = ListAlertsResponse()
-    alerts.alerts.add(state="firing", summary="See `clusterctl <health>`.")
+    cluster.alerts.list.return_value = ListAlertsResponse(
+        alerts=[records.AlertView(state="firing", summary="See `clusterctl <health>`.")]
+    )
     assert "<code>clusterctl &lt;health&gt;</code>" in await render_path("/alerts", cluster)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from coordinator.api.v1 import task_pb2
-from coordinator.api.v1.task_pb2 import JournalEntry, Task, TaskAttempt
+from coordinator.api.records import Task, TaskAttempt
+from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.usage import Usage
 from coordinator.features.tasks.model_calls import ModelCall, ModelMessage
 from coordinator.ui.pages.task import Window
@@ -24,12 +26,10 @@ def row(kind: str, name: str, attempt: int = 1, start_ms: int = 1, end_ms: int =
 
 def suspended_task() -> tuple[Task, list[Row]]:
     attempts = [
-        TaskAttempt(number=number, started_unix_ms=start_ms, finished_unix_ms=start_ms + 100)
+        TaskAttempt(number=number, started_unix_ms=start_ms, finished_unix_ms=start_ms + 100, outcome="suspended")
         for number, start_ms in ((1, 100), (2, 900))
     ]
-    for attempt in attempts:
-        attempt.outcome = task_pb2.ATTEMPT_OUTCOME_SUSPENDED
-    return Task(state=task_pb2.TASK_STATE_WAITING, submitted_unix_ms=50, attempts=attempts), [
+    return Task(state="waiting", submitted_unix_ms=50, attempts=attempts), [
         row("step", "ctx.submit fetch", 1, 110, 111, child_id="kid"),
         row("wait", "ctx.wait_for yes", 1, 150, key="p"),
         row("wake", "ctx.wait_for yes", 2, 150, 910, key='["p", "signal-id"]', value="true"),
@@ -39,7 +39,7 @@ def suspended_task() -> tuple[Task, list[Row]]:
 
 def test_waits_and_children_span_attempts() -> None:
     task, steps = suspended_task()
-    child = Task(state=task_pb2.TASK_STATE_FAILED, finished_unix_ms=9_000)
+    child = Task(state="failed", finished_unix_ms=9_000)
     rows = arrange(task, steps, {"kid": child}, is_first=True, is_last=True)
     assert [(each.name, each.start_ms, each.end_ms, each.state or each.note) for each in rows] == [
         ("Queued", 50, 100, ""),
@@ -62,7 +62,7 @@ def test_an_earlier_window_does_not_claim_that_a_wait_still_lasts() -> None:
 
 def test_steps_outlive_the_record_of_their_attempt() -> None:
     task, steps = suspended_task()
-    del task.attempts[0]
+    task = replace(task, attempts=task.attempts[1:])
     rows = arrange(task, steps, {}, is_first=True, is_last=True)
     assert [each.name for each in rows[:3]] == ["Attempt 1", "fetch", "ctx.wait_for yes"]
 

@@ -2,9 +2,7 @@
 
 import pytest
 
-from coordinator.api.v1.cluster_pb2 import GetStatusResponse, Master, NodeView
-from coordinator.api.v1.session_pb2 import NodeMetrics
-from coordinator.api.v1.types_pb2 import NODE_STATE_LEFT, Node, Shard
+from coordinator.api.records import GetStatusResponse, Master, Node, NodeMetrics, NodeView, Shard
 from coordinator.cli.wait import find_pending
 from worker_agent.telemetry.readiness import has_caught_up
 
@@ -23,7 +21,7 @@ def test_wait_names_everything_that_reduces_redundancy() -> None:
         NodeView(node=Node(id="w2")),
         NodeView(node=Node(id="w3"), connected=True),
         NodeView(node=Node(id="w4", is_stateless=True)),
-        NodeView(node=Node(id="w5", state=NODE_STATE_LEFT)),
+        NodeView(node=Node(id="w5", state="left")),
     ]
     assert list(find_pending(GetStatusResponse(masters=masters, shards_short_of_replicas=1), nodes)) == [
         "master m2 is not voting",

@@ -7,7 +7,8 @@ from typing import Any
 import click
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from coordinator.api.v1.access_pb2 import GetAccessStatusResponse, ListAuditRecordsResponse
+from coordinator.api.conversion import to_proto
+from coordinator.api.records import GetAccessStatusResponse, ListAuditRecordsResponse
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Command, Session, pass_session
@@ -57,7 +58,7 @@ def revoke(session: Session, role: str, identifier: str) -> None:
     if (own.role.value, own.id) == (role, identifier):
         pending = ["any daemon (you revoked your own certificate)"]
     else:
-        revoked_ms = Policy(client.policy()).revoked_ms
+        revoked_ms = Policy(to_proto(client.policy())).revoked_ms
         skipped = (identifier,) if Role(role) in certificates.DAEMON_ROLES else ()
         pending = wait_for_daemons(client, lambda each: each.revoked_unix_ms >= revoked_ms, CONFIRM_TIMEOUT_S, skipped)
     lines = [f"warning: not confirmed by {each}" for each in pending] or ["All daemons refuse them."]

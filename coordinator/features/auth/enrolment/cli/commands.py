@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from coordinator.api.conversion import to_proto
 from coordinator.common.console.formatting import ahead, duration
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
@@ -76,7 +77,7 @@ def list_tokens(session: Session) -> None:
             token.node_id or "any",
             "worker" if token.terms.holds_shards else "instance",
             ",".join(token.terms.pools) or "any",
-            "yes" if allows_gateway(token.terms) else "no",
+            "yes" if allows_gateway(to_proto(token.terms)) else "no",
             str(token.uses_left),
             ahead(token.expires_unix_ms, now_unix_ms()),
         ]
@@ -97,4 +98,5 @@ def revoke(session: Session, token: str) -> None:
     Examples:
       clusterctl join-tokens revoke 3f9c2a71d04be856
     """
-    session.show(session.client(JoinTokensClient).revoke(token), lambda: "Join token revoked.")
+    session.client(JoinTokensClient).revoke(token)
+    session.show({}, lambda: "Join token revoked.")

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from coordinator.api.v1.token_types_pb2 import TokenScope
+from coordinator.api.records import TokenScope
 from coordinator.common.console.formatting import ahead, duration, local_time
 from coordinator.common.console.output import echo
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
@@ -126,7 +126,8 @@ def revoke(session: Session, name: str) -> None:
     Examples:
       clusterctl tokens revoke website
     """
-    session.show(session.client(TokensClient).revoke(name), lambda: f"Token {name} revoked.")
+    session.client(TokensClient).revoke(name)
+    session.show({}, lambda: f"Token {name} revoked.")
 
 
 def _parse_ttl_s(ttl: str) -> float:

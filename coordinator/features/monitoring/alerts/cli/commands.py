@@ -6,7 +6,8 @@ from pathlib import Path
 
 import click
 
-from coordinator.api.v1.alert_pb2 import ListAlertsResponse
+from coordinator.api.conversion import to_proto
+from coordinator.api.records import ListAlertsResponse
 from coordinator.common.console.formatting import age, ahead, duration
 from coordinator.common.console.output import echo, join_lines, join_sections, json_text, yaml_text
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
@@ -196,7 +197,7 @@ def prometheus(session: Session, built_in: bool, job: str) -> None:
     Examples:
       clusterctl alerts export prometheus > fleet.rules.yml
     """
-    groups = rule_groups(BUILT_IN.values() if built_in else session.client(AlertsClient).rules(), job)
+    groups = rule_groups(BUILT_IN.values() if built_in else map(to_proto, session.client(AlertsClient).rules()), job)
     session.show(groups, lambda: yaml_text(groups, width=1_000))
 
 

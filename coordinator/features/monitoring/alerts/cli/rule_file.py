@@ -6,7 +6,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
 
-from coordinator.api.v1.alert_types_pb2 import AlertRule
+from coordinator.api.conversion import to_proto
+from coordinator.api.records import AlertRule
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.reader import read_settings
 from coordinator.common.config.toml import KeyPath
@@ -42,7 +43,7 @@ class _Entry:
         return AlertRule(duration_s=duration_s, **fields)
 
     def check(self, report: Report, path: KeyPath) -> None:
-        for key, problem in find_problems(self.to_rule()):
+        for key, problem in find_problems(to_proto(self.to_rule())):
             report.reject((*path, key), problem)
 
 

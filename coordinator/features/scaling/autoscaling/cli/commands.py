@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import click
 
-from coordinator.api.v1.scaling_pb2 import DemandForecast, ScalingStatus
-from coordinator.api.v1.scaling_types_pb2 import ScalingDecision
+from coordinator.api.conversion import to_proto
+from coordinator.api.records import DemandForecast, ScalingDecision, ScalingStatus
 from coordinator.common.console.formatting import NOTHING, age, ahead, local_time
 from coordinator.common.console.output import join_lines, join_sections
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
@@ -50,8 +52,7 @@ def history(session: Session, pool: str, limit: int) -> None:
       clusterctl scale history gpt --limit 5
     """
     response = session.client(ScalingClient).history(pool)
-    for each in response.pools:
-        del each.decisions[:-limit]
+    response = replace(response, pools=[replace(each, decisions=each.decisions[-limit:]) for each in response.pools])
     rows = [(each.pool, decision) for each in response.pools for decision in each.decisions]
     lines = []
     for name, decision in sorted(rows, key=lambda row: row[1].at_unix_ms):
@@ -92,7 +93,8 @@ def pause(session: Session, pool: str) -> None:
     Examples:
       clusterctl scale pause gpt
     """
-    session.show(session.client(ScalingClient).set_paused(pool, True), lambda: f"Autoscaling of pool {pool} paused.")
+    session.client(ScalingClient).set_paused(pool, True)
+    session.show({}, lambda: f"Autoscaling of pool {pool} paused.")
 
 
 @scale.command()
@@ -105,7 +107,8 @@ def resume(session: Session, pool: str) -> None:
     Examples:
       clusterctl scale resume gpt
     """
-    session.show(session.client(ScalingClient).set_paused(pool, False), lambda: f"Autoscaling of pool {pool} resumed.")
+    session.client(ScalingClient).set_paused(pool, False)
+    session.show({}, lambda: f"Autoscaling of pool {pool} resumed.")
 
 
 def _format_status(pool: ScalingStatus) -> str:
@@ -116,12 +119,12 @@ def _format_status(pool: ScalingStatus) -> str:
         ("pool", pool.pool + (" (paused)" if pool.paused else "")),
         ("policy", f"{pool.policy}, {pool.instances_min} to {pool.instances_max} instances"),
         ("instances", f"{pool.desired} desired, {ready}, {pool.starting} starting, {pool.draining} draining"),
-        ("decision", _describe(pool.decision) if pool.HasField("decision") else "waiting for the first metrics"),
+        ("decision", _describe(pool.decision) if pool.decision else "waiting for the first metrics"),
         ("inputs", _format_inputs(pool.decision)),
         ("cooldowns", f"scale-out allowed {scale_out}, scale-in allowed {scale_in}"),
         ("forecast", _format_forecast(pool.forecast)),
     ]
-    if pool.HasField("last_change"):
+    if pool.last_change:
         pairs.append(("last change", f"{age(pool.last_change.at_unix_ms, now_ms)} ago: {_describe(pool.last_change)}"))
     if pool.start_failures:
         pairs.append(("failed starts", f"{pool.start_failures} in a row: {pool.start_error}"))
@@ -131,7 +134,7 @@ def _format_status(pool: ScalingStatus) -> str:
 
 
 def _describe(decision: ScalingDecision) -> str:
-    return Decision.from_proto(decision).describe()
+    return Decision.from_proto(to_proto(decision)).describe()
 
 
 def _format_inputs(decision: ScalingDecision) -> str:
@@ -139,7 +142,7 @@ def _format_inputs(decision: ScalingDecision) -> str:
 
 
 def _format_forecast(forecast: DemandForecast) -> str:
-    if not forecast.HasField("slots"):
+    if forecast.slots is None:
         return f"none ({forecast.absent_reason})"
     errors = ", ".join(f"{model} {error:.1%}" for model, error in sorted(forecast.errors.items()))
     mode = "shadow mode" if forecast.shadow else "active"

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import click
 
-from coordinator.api.v1.bottleneck_pb2 import Bottleneck, ListBottlenecksResponse, PipelineAnalysis
+from coordinator.api.records import Bottleneck, ListBottlenecksResponse, PipelineAnalysis
 from coordinator.common.console.formatting import age
 from coordinator.common.console.output import join_lines, join_sections
 from coordinator.common.console.session import Command, Session, now_unix_ms, pass_session
@@ -50,7 +50,7 @@ def _format_bottleneck(found: Bottleneck) -> str:
     if found.cause:
         lines.append(paragraph(found.cause, "  cause     "))
     for each in found.indicators:
-        result = "met" if each.is_met else "not met" if each.HasField("is_met") else NO_DATA
+        result = "met" if each.is_met else "not met" if each.is_met is not None else NO_DATA
         values = ", ".join(f"{name}={format_value(value)}" for name, value in sorted(each.values.items()))
         lines.append(paragraph(each.condition + (f" ({values})" if values else ""), f"  {result:<10}"))
     lines += [paragraph(each, "  withheld  ") for each in found.withheld]
@@ -68,8 +68,8 @@ def _format_pipeline(pipeline: PipelineAnalysis) -> str:
             stage.pool,
             str(stage.waiting),
             str(stage.running),
-            format_value(stage.wait_ms if stage.HasField("wait_ms") else None, "ms"),
-            format_value(stage.service_ms if stage.HasField("service_ms") else None, "ms"),
+            format_value(stage.wait_ms, "ms"),
+            format_value(stage.service_ms, "ms"),
         ]
         for stage in pipeline.stages
     ]

@@ -9,7 +9,6 @@ from coordinator.common.console.formatting import local_time
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.table import Column, table
 from coordinator.features.scaling.provisioning.client import InstancesClient
-from coordinator.features.scaling.provisioning.model import Phase
 
 COLUMNS = (Column("INSTANCE"), Column("POOL"), Column("PHASE"), Column("SINCE"), Column("REASON"))
 
@@ -30,8 +29,7 @@ def list_instances(session: Session) -> None:
     """
     response = session.client(InstancesClient).list()
     rows = [
-        [row.id, row.pool, Phase(row.phase).name.lower(), local_time(row.since_unix_ms), row.reason or "-"]
-        for row in response.instances
+        [row.id, row.pool, row.phase, local_time(row.since_unix_ms), row.reason or "-"] for row in response.instances
     ]
     session.show(response, lambda: table(COLUMNS, rows) if rows else "No managed instances.")
     for pool in response.pools:
@@ -52,5 +50,5 @@ def replace(session: Session, instance: str) -> None:
     Examples:
       clusterctl instances replace gpt-3f9c2a71d0
     """
-    response = session.client(InstancesClient).replace(instance)
-    session.show(response, lambda: f"{instance} will be drained when its replacement is ready.")
+    session.client(InstancesClient).replace(instance)
+    session.show({}, lambda: f"{instance} will be drained when its replacement is ready.")

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.api import records
 from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import NOTHING
 from coordinator.common.console.nodes import get_node
@@ -21,7 +21,7 @@ COLUMNS = (Column("NODE"), Column("STATUS"), *(Column(name.upper()) for name in 
 CHECK_LABELS = {"healthy": "ok", "starting": "pending", "degraded": "failed", "unhealthy": "failed"}
 
 
-def health_report(view: cluster_pb2.NodeView) -> dict[str, Any]:
+def health_report(view: records.NodeView) -> dict[str, Any]:
     """Return a worker's id, health status, checks by layer, and reasons."""
     metrics = view.metrics
     if not view.connected or view.node.suspect_since_unix_ms or not metrics.health:
@@ -53,7 +53,7 @@ def health(session: Session, node: str | None) -> int:
     if node:
         views = [get_node(client, node)]
     else:
-        views = [view for view in client.nodes.list().nodes if view.node.state != types_pb2.NODE_STATE_LEFT]
+        views = [view for view in client.nodes.list().nodes if view.node.state != "left"]
     reports: list[Any] = [health_report(view) for view in views]
     session.show({"workers": reports}, lambda: table(COLUMNS, list(map(_row, reports))) if reports else "No workers.")
     return 0 if reports and all(report["status"] == "healthy" for report in reports) else 1

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from coordinator.api.conversion import to_proto
 from coordinator.common.console.output import echo, multiline
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.model.errors import CoordinatorError
@@ -128,7 +129,7 @@ def _proxy_path(path: str | Path) -> str:
 
 
 def _with_backends(session: Session, edge: Edge) -> Edge:
-    return replace(edge, backends=select_backends(session.client(TasksClient).catalog()))
+    return replace(edge, backends=select_backends(to_proto(session.client(TasksClient).catalog())))
 
 
 def _report_update(session: Session, file: Path, edge: Edge) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from coordinator.api.v1 import types_pb2
+from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import render
 from coordinator.common.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
@@ -95,7 +95,7 @@ def passing(agent: ConsulAgent, query: str) -> set[str]:
     return {daemon_id for daemon_id, status in by_status(agent, query).items() if status == "passing"}
 
 
-def event_log(client: ClusterClient, after: int = 0) -> list[types_pb2.Event]:
+def event_log(client: ClusterClient, after: int = 0) -> list[records.Event]:
     """Return the cluster's events with a sequence number above `after`."""
     return [event for event in client.events(latest=10_000) if event.sequence > after]
 
@@ -110,7 +110,7 @@ def wait_launches(client: ClusterClient, count: int) -> None:
 
     def succeeded() -> set[int]:
         launches = client.cron.history(job_id="tick", latest=200).launches
-        return {one.scheduled_at_unix_ms for one in launches if one.state == types_pb2.LAUNCH_STATE_SUCCEEDED}
+        return {one.scheduled_at_unix_ms for one in launches if one.state == "succeeded"}
 
     before = succeeded()
     wait_until(lambda: len(succeeded() - before) >= count, f"{count} launches of a job")

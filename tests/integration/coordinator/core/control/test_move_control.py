@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.v1 import types_pb2
+from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
@@ -44,7 +44,7 @@ def test_move_can_be_observed_throttled_and_rolled_back(tmp_path: Path) -> None:
             line = [CLUSTERCTL, "--config", str(cluster.config_path), *words]
             return subprocess.run(line, capture_output=True, text=True, timeout=WAIT_S, check=True).stdout
 
-        def running() -> types_pb2.Move | None:
+        def running() -> records.Move | None:
             return next(iter(client.moves.list().moves), None)
 
         def copied_bytes() -> int:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.v1 import types_pb2
+from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from tests.support.cluster import Cluster
@@ -33,7 +33,7 @@ def test_shard_that_crashes_workers_is_quarantined(tmp_path: Path) -> None:
         cluster.wait_ready()
         client = cluster.client()
 
-        def shard() -> types_pb2.Shard:
+        def shard() -> records.Shard:
             [only] = client.shards.list().shards
             return only
 

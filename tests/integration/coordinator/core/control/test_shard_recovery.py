@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.v1 import types_pb2
+from coordinator.api import records
 from coordinator.cli import main as cli_main
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
@@ -33,7 +33,7 @@ class Scenario:
         self.a = self.shard().primary
         [self.b] = set(self.shard().in_sync) - {self.a}
 
-    def shard(self) -> types_pb2.Shard:
+    def shard(self) -> records.Shard:
         return self.client.shards.list().shards[0]
 
     def put(self, value: bytes) -> None:

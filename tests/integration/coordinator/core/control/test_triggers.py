@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.v1 import types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.client.state import AsyncStateClient
 from coordinator.common.config.settings import ClusterConfig
@@ -84,8 +83,8 @@ async def test_shard_splits_and_merges_with_its_user_count(tmp_path: Path) -> No
             await client.put(names[-1], "name", b"one too many")
             await asyncio.to_thread(wait_users, USERS_MAX // 2, USERS_MAX // 2 + 1)
             moves = cluster.client().moves.list(include_ended=True).moves
-            [cut] = [move for move in moves if move.kind == types_pb2.MOVE_KIND_SPLIT]
-            assert cut.phase == types_pb2.MOVE_PHASE_DONE
+            [cut] = [move for move in moves if move.kind == "split"]
+            assert cut.phase == "done"
             assert cut.reason == "1201 users exceed the limit of 1200"
             for start in range(0, len(names), BATCH):
                 part = names[start : start + BATCH]

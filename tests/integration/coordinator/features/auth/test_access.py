@@ -114,10 +114,10 @@ def test_a_service_cannot_reach_internal_keys(cluster: LocalCluster, tmp_path: P
         for method, request in requests.items():
             assert "reserved prefix" in error_of(worker, service, f"StateService/{method}", request)
             with pytest.raises(InvalidRequest, match="reserved prefix"):
-                client.state.send(request)
+                client.internal.send_state(request)
     batch = state_pb2.ExecuteRequest(operations=[state_pb2.Operation(write=requests["Write"])])
     assert error_of(worker, service, "StateService/Execute", batch) == ""
-    assert not cluster.client().state.send(requests["Scan"]).items
+    assert not cluster.client().internal.send_state(requests["Scan"]).items
 
 
 def test_changes_are_audited(cluster: LocalCluster) -> None:

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.v1 import types_pb2
+from coordinator.api import records
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
@@ -31,10 +31,10 @@ from tests.support.waiting import WAIT_S
 CAMPAIGN_S = float(os.environ.get("CRON_CHAOS_SECONDS", "600"))
 SEED = int(os.environ.get("CHAOS_SEED", "1"))
 WORKERS = 4
-ALLOW, SKIP = types_pb2.OVERLAP_POLICY_ALLOW, types_pb2.OVERLAP_POLICY_SKIP
-QUEUE, CANCEL = types_pb2.OVERLAP_POLICY_QUEUE, types_pb2.OVERLAP_POLICY_CANCEL_PREVIOUS
-NEVER, ON_LOST = types_pb2.RETRY_POLICY_NEVER, types_pb2.RETRY_POLICY_ON_LOST
-ON_FAILURE = types_pb2.RETRY_POLICY_ON_FAILURE
+ALLOW, SKIP = "allow", "skip"
+QUEUE, CANCEL = "queue", "cancel_previous"
+NEVER, ON_LOST = "never", "on_lost"
+ON_FAILURE = "on_failure"
 
 log = logging.getLogger(__name__)
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="SIGSTOP is POSIX's, and so is the shell")
@@ -53,7 +53,7 @@ def quick(config: ClusterConfig) -> ClusterConfig:
     )
 
 
-def jobs(sink: Path) -> list[types_pb2.CronJobSpec]:
+def jobs(sink: Path) -> list[records.CronJobSpec]:
     """Return jobs that cover every possible outcome of a scheduled time.
 
     They are due every second, except the Python job, which is the most expensive and is due every third second.
@@ -71,16 +71,19 @@ def jobs(sink: Path) -> list[types_pb2.CronJobSpec]:
         _job("hasty", sink, retry=NEVER, overlap=ALLOW, overlap_limit=100, start_deadline_s=1.0, jitter_s=1.0),
     ]
     whole = _job("whole", sink, retry=ON_LOST, overlap=ALLOW, overlap_limit=100, start_deadline_s=300.0)
-    whole.attempts_max, whole.catch_up = 20, types_pb2.CATCH_UP_POLICY_ALL
-    whole.catch_up_window_s, whole.catch_up_limit = 600.0, 600
+    whole = replace(whole, attempts_max=20, catch_up="all", catch_up_window_s=600.0, catch_up_limit=600)
     python = _job("python", sink, retry=NEVER, overlap=ALLOW, overlap_limit=100)
-    del python.command[:]
-    python.python, python.schedule = "tests.support.launch_targets:tell_sink", "*/3 * * * * *"
-    python.environment["SINK"] = str(sink)
+    python = replace(
+        python,
+        command=[],
+        python="tests.support.launch_targets:tell_sink",
+        schedule="*/3 * * * * *",
+        environment={"SINK": str(sink)},
+    )
     return [*made, whole, python]
 
 
-def _job(job_id: str, sink: Path, work: str = "", **fields: object) -> types_pb2.CronJobSpec:
+def _job(job_id: str, sink: Path, work: str = "", **fields: object) -> records.CronJobSpec:
     settings: dict[str, object] = {
         "overlap_limit": 10,
         "start_deadline_s": 30.0,
@@ -88,17 +91,16 @@ def _job(job_id: str, sink: Path, work: str = "", **fields: object) -> types_pb2
         "retry_backoff_s": 0.2,
         "retry_backoff_s_max": 2.0,
     }
-    spec = types_pb2.CronJobSpec(
+    spec = records.CronJobSpec(
         id=job_id,
         schedule="* * * * * *",
         time_zone="UTC",
         priority_class=4,
         command=command(str(sink), work),
         timeout_s=20.0,
-        catch_up=types_pb2.CATCH_UP_POLICY_NONE,
+        catch_up="none",
     )
-    spec.MergeFrom(types_pb2.CronJobSpec(**(settings | fields)))  # type: ignore[arg-type]
-    return spec
+    return replace(spec, **(settings | fields))  # type: ignore[arg-type]
 
 
 class Faults:
@@ -219,9 +221,9 @@ class Faults:
             os.kill(process_id, signal.SIGCONT)
 
 
-async def history(client: AsyncClusterClient, job_ids: list[str]) -> list[types_pb2.Launch]:
+async def history(client: AsyncClusterClient, job_ids: list[str]) -> list[records.Launch]:
     """Return the full launch history of the jobs."""
-    found: list[types_pb2.Launch] = []
+    found: list[records.Launch] = []
     for job_id in job_ids:
         found += (await client.cron.history(job_id=job_id, latest=10_000)).launches
     return found
@@ -248,7 +250,7 @@ async def settle(client: AsyncClusterClient, job_ids: list[str], until_s: int) -
         raise AssertionError(f"not settled within {WAIT_S:g} s: {open_now[:5]}") from None
 
 
-def _decided_s(job: types_pb2.CronJob) -> float:
+def _decided_s(job: records.CronJob) -> float:
     return job.decided_until_unix_ms / 1_000
 
 

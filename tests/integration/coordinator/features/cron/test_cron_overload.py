@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.v1 import types_pb2
+from coordinator.api import records
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from tests.support.cluster import Cluster
@@ -40,18 +40,18 @@ async def test_started_attempt_is_never_retried_under_overload(tmp_path: Path) -
     """With three times more work than slots, a launch is never retried after an earlier attempt has started."""
     sink = tmp_path / "sink"
     specs = [
-        types_pb2.CronJobSpec(
+        records.CronJobSpec(
             id=f"job-{number}",
             schedule="* * * * * *",
             time_zone="UTC",
             priority_class=4,
             command=command(str(sink), "sleep 0.1"),
             timeout_s=20.0,
-            overlap=types_pb2.OVERLAP_POLICY_ALLOW,
+            overlap="allow",
             overlap_limit=100,
-            catch_up=types_pb2.CATCH_UP_POLICY_NONE,
+            catch_up="none",
             start_deadline_s=60.0,
-            retry=types_pb2.RETRY_POLICY_ON_LOST,
+            retry="on_lost",
             attempts_max=5,
             retry_backoff_s=0.2,
             retry_backoff_s_max=1.0,
@@ -90,7 +90,7 @@ def test_a_burst_runs_once_and_keeps_the_sessions(tmp_path: Path) -> None:
         due = time.gmtime(time.time() + 40)  # A job created after this would not run, and a busy master is slow.
         schedule = f"{due.tm_sec} {due.tm_min} * * * *"
         client.cron.apply(
-            types_pb2.CronJobSpec(id=name, schedule=schedule, command=["sh", "-c", script], start_deadline_s=180)
+            records.CronJobSpec(id=name, schedule=schedule, command=["sh", "-c", script], start_deadline_s=180)
             for name in names
         )
         wait_until(lambda: any("cron backlog" in line for line in client.status().problems), "the warning", 2 * WAIT_S)

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.v1 import types_pb2
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.formatting import local_time
 from coordinator.common.model.errors import Refused
@@ -71,7 +72,7 @@ def test_the_newest_launch_wins_and_its_output_is_followed(tmp_path: Path) -> No
         cluster.start()
         cluster.wait_ready()
         client = cluster.client()
-        client.cron.apply([job_spec_to_proto(spec)])
+        client.cron.apply([from_proto(records.CronJobSpec, job_spec_to_proto(spec))])
         wait_until(lambda: sink.exists() and sink.read_text(), "the first run")
         with follow(cluster, "--follow") as following:
             assert following.stdout is not None
@@ -84,7 +85,7 @@ def test_the_newest_launch_wins_and_its_output_is_followed(tmp_path: Path) -> No
         with contextlib.suppress(Refused):  # The pause may come between two runs.
             client.cron.cancel("tick", reason="the test is over")
 
-        def ended() -> list[types_pb2.Launch]:
+        def ended() -> list[records.Launch]:
             launches = list(client.cron.history(job_id="tick").launches)
             return launches if all(launch.finished_unix_ms for launch in launches) else []
 
@@ -95,7 +96,7 @@ def test_the_newest_launch_wins_and_its_output_is_followed(tmp_path: Path) -> No
             ["begin", end[1]] for end in lines[1::2]
         ]
         ran = [launch for launch in launches if launch.started_unix_ms]
-        assert {launch.state for launch in ran} == {types_pb2.LAUNCH_STATE_CANCELLED}
+        assert {launch.state for launch in ran} == {"cancelled"}
         # A run that was stopped before it installed its signal handler has written nothing.
         heard = [launch for launch in ran if launch.exit_status != -signal.SIGTERM]
         tokens = [f"tick/{launch.scheduled_at_unix_ms}/{launch.attempt}" for launch in heard]
@@ -134,11 +135,11 @@ def test_run_of_a_killed_worker_ends_before_the_next_attempt(tmp_path: Path) -> 
     with Cluster(tmp_path / "cluster", masters=1, workers=2, change=short_lease) as cluster:
         cluster.start()
         cluster.wait_ready()
-        cluster.client().cron.apply([job_spec_to_proto(spec)])
+        cluster.client().cron.apply([from_proto(records.CronJobSpec, job_spec_to_proto(spec))])
 
-        def running() -> list[types_pb2.Launch]:
+        def running() -> list[records.Launch]:
             found = cluster.client().cron.history(job_id="tick").launches
-            return [launch for launch in found if launch.state == types_pb2.LAUNCH_STATE_RUNNING]
+            return [launch for launch in found if launch.state == "running"]
 
         first = wait_until(running, "the first attempt")[0]
         wait_until(sink.exists, "what it does")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.v1 import types_pb2
+from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.model.errors import Forbidden
 from coordinator.common.runtime.files import read_if_exists
@@ -49,7 +49,7 @@ def cluster(shared_cluster: LocalCluster, tmp_path_factory: pytest.TempPathFacto
     """Return the cluster, with a job that has printed its secret and failed."""
     key = tmp_path_factory.mktemp("secrets") / "key"
     key.write_text(f"{FILE_SECRET}\n")
-    job = types_pb2.CronJobSpec(
+    job = records.CronJobSpec(
         id=JOB,
         schedule="0 0 29 2 *",
         command=["sh", "-c", "echo $API_KEY ${#FROM_FILE}; exit 1"],

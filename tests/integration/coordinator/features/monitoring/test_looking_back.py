@@ -17,7 +17,7 @@ import pytest
 import requests
 import yaml
 
-from coordinator.api.v1.metrics_pb2 import LatencyRow
+from coordinator.api.records import LatencyRow
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.dashboard import running_dashboard
@@ -101,7 +101,7 @@ def test_the_sla_ends_at_the_handler_and_a_wait_is_not_latency(cluster: LocalClu
     client = cluster.client()
     waiter = client.tasks.submit("approve", {}, user="ann")
     wait_for_row(cluster, "P5", "wait_time", 1)
-    wait_until(lambda: waiter.get().HasField("wait"), "it waits")
+    wait_until(lambda: waiter.get().wait, "it waits")
     started_s = time.monotonic()
     client.tasks.submit("batched", {"items": 1}).result(WAIT_S)
     late = wait_for_row(cluster, "P0", "wait_time", 1)
@@ -199,7 +199,7 @@ def test_prometheus_keeps_the_samples_of_each_worker(cluster: LocalCluster, tmp_
 def test_an_outage_of_every_master_is_downtime_and_loses_no_event(cluster: LocalCluster) -> None:
     """The events are the last thing that the master hears before it is killed."""
     client = cluster.client()
-    wait_until(lambda: client.metrics.availability().HasField("percent"), "measuring has begun")
+    wait_until(lambda: client.metrics.availability().percent is not None, "measuring has begun")
     for _ in range(5):
         client.tasks.submit("ask", {"model_ms": 100}, priority="P2").result(WAIT_S)
     cluster.kill("m1")

@@ -46,7 +46,7 @@ def running(directory: Path, size: int) -> Iterator[LocalCluster]:
         cluster.start()
         cluster.wait_ready()
         client = cluster.client()
-        wait_until(lambda: client.tasks.catalog().instances and client.quotas.set("user"), "all is ready")
+        wait_until(lambda: client.tasks.catalog().instances and client.quotas.set("user") is None, "all is ready")
         yield cluster
         for log in (directory / "logs").iterdir():
             assert "Traceback" not in log.read_text(), log
@@ -83,7 +83,7 @@ async def quotas(cluster: LocalCluster) -> AsyncIterator[AsyncQuotasClient]:
 def settled_tokens(client: ClusterClient, user: str) -> float:
     """Wait until a user has no open calls, and return its tokens of this month."""
     wait_until(lambda: "concurrency" not in client.quotas.usage(user).accounts[0].usage, "all is settled")
-    return client.quotas.usage(user).accounts[0].usage["tokens_per_month"]
+    return client.quotas.usage(user).accounts[0].usage.get("tokens_per_month", 0)
 
 
 async def test_simultaneous_reservations_are_exact(quotas: AsyncQuotasClient) -> None:
@@ -278,4 +278,4 @@ async def test_64_clients_share_one_budget_through_a_failover(replicated: LocalC
         await asyncio.gather(*(spend(each.quotas, number) for number, each in enumerate(clients)))
     usage = admin.quotas.usage()
     assert spent <= budget
-    assert (usage.accounts[1].usage["tokens_per_month"], usage.open_reservations) == (spent, 0)
+    assert (usage.accounts[1].usage.get("tokens_per_month", 0), usage.open_reservations) == (spent, 0)

@@ -12,8 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from coordinator.api.v1.scaling_pb2 import ScalingStatus
-from coordinator.api.v1.scaling_types_pb2 import ScalingDecision
+from coordinator.api.records import ScalingDecision, ScalingStatus
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, make_config
@@ -93,7 +92,7 @@ def start_pool(directory: Path, settings: PoolScalingSettings, masters: int = 1)
         cluster.wait_ready()
         pool = Pool(cluster)
         # A pool that may be empty can shrink before its first instance counts as ready.
-        pool.wait("the first instance has started", lambda now: now.ready or now.HasField("last_change"))
+        pool.wait("the first instance has started", lambda now: now.ready or now.last_change)
         yield pool
 
 
@@ -185,7 +184,7 @@ def test_slow_starts_are_pending_until_they_fail(tmp_path: Path) -> None:
         pool.cluster.start(["m1"])
         pool.cluster.wait_leader()
         wait_until(lambda: counts() == (2, 0), "the desired size is published")
-        assert not pool.client.scaling.status().pools[0].HasField("decision")
+        assert not pool.client.scaling.status().pools[0].decision
 
 
 @pytest.mark.full

@@ -13,7 +13,7 @@ from typing import Any
 import psutil
 import pytest
 
-from coordinator.api.v1.bottleneck_pb2 import Bottleneck
+from coordinator.api.records import Bottleneck
 from coordinator.client import ClusterClient
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings

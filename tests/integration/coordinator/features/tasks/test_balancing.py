@@ -219,7 +219,7 @@ def test_consul_shows_each_layer_and_admits_a_worker_that_is_starting(agent: Con
     discovery = DiscoverySettings("consul", ConsulSettings(address=agent.address, check_interval_s=1))
     with start_fleet(tmp_path / "cluster", 1, discovery) as fleet:
         with fleet.fault("loading", "w1"):
-            wait_until(lambda: fleet.client.status().nodes_by_state["active"], "w1 is admitted")
+            wait_until(lambda: fleet.client.status().nodes_by_state.get("active", 0), "w1 is admitted")
             wait_checks(http="critical", application="critical")
         checks = wait_checks(tcp="passing", http="passing", application="passing", dependencies="passing")
         assert checks["tcp"]["Type"] == "tcp"

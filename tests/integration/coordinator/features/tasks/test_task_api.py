@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from coordinator.api.v1 import task_pb2, types_pb2
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.cli import main
 from coordinator.client import ClusterClient, connect_async
 from coordinator.common.config.environment import CONFIG_VARIABLE
@@ -158,7 +159,7 @@ def test_draining_a_stateless_instance_waits_for_its_task(cli: Cli, client: Clus
     assert "tasks left: 1" in cli("nodes drain w3 --wait --wait-timeout 0.1", 1)
     (tmp_path / "go").touch()
     cli("nodes drain w3 --wait")
-    assert [attempt.outcome for attempt in task.get().attempts] == [task_pb2.ATTEMPT_OUTCOME_SUCCEEDED]
+    assert [attempt.outcome for attempt in task.get().attempts] == ["succeeded"]
     waiting = client.tasks.submit("hold", {"path": str(tmp_path / "go")})
     assert "pool default: no instance accepts tasks (1 ready)" in cli("pools list")
     assert "draining" in cli("pools show default")
@@ -170,12 +171,12 @@ def trigger(client: ClusterClient, job_id: str, task: str, path: Path, **options
     """Create a job that submits a task for the user `job_id`, and launch it."""
     arguments = json.dumps({"path": str(path)})
     spec = CronJobSpec(job_id, "0 0 29 2 *", task=task, task_arguments=arguments, task_user=job_id, **options)
-    client.cron.apply([job_spec_to_proto(spec)])
+    client.cron.apply([from_proto(records.CronJobSpec, job_spec_to_proto(spec))])
     wait_until(lambda: client.cron.trigger(job_id), "the job has an owner")
 
 
-def wait_launch(client: ClusterClient, job_id: str, state: int, attempt: int = 1) -> types_pb2.Launch:
-    def find() -> types_pb2.Launch | None:
+def wait_launch(client: ClusterClient, job_id: str, state: records.LaunchState, attempt: int = 1) -> records.Launch:
+    def find() -> records.Launch | None:
         launches = client.cron.history(job_id=job_id).launches
         return next((launch for launch in launches if (launch.state, launch.attempt) == (state, attempt)), None)
 
@@ -194,13 +195,13 @@ def test_a_launch_has_the_outcome_of_its_task(cli: Cli, client: ClusterClient, t
     trigger(client, "bad", "read", tmp_path / "private")
     trigger(client, "typo", "raed", tmp_path)
     trigger(client, "slow", "hold", tmp_path / "never", timeout_s=0.3)
-    wait_launch(client, "good", types_pb2.LAUNCH_STATE_SUCCEEDED)
+    wait_launch(client, "good", "succeeded")
     assert "contents" in cli("cron logs good")
     assert "P5" in cli("tasks list --user good")
-    failed = wait_launch(client, "bad", types_pb2.LAUNCH_STATE_FAILED)
+    failed = wait_launch(client, "bad", "failed")
     assert (b"private" in failed.output, "private" in failed.reason) == (True, False)
-    assert "unknown task 'raed'" in wait_launch(client, "typo", types_pb2.LAUNCH_STATE_FAILED).reason
-    wait_launch(client, "slow", types_pb2.LAUNCH_STATE_TIMED_OUT)
+    assert "unknown task 'raed'" in wait_launch(client, "typo", "failed").reason
+    wait_launch(client, "slow", "timed_out")
     assert not client.tasks.list(user="slow", states=["waiting", "running"]).tasks
 
 
@@ -211,8 +212,8 @@ def test_overlap_and_cancellation_apply_to_the_task(client: ClusterClient, tmp_p
     with pytest.raises(errors.Refused):
         client.cron.trigger("long")
     client.cron.cancel("long")
-    wait_launch(client, "long", types_pb2.LAUNCH_STATE_CANCELLED)
-    assert task.get().state == task_pb2.TASK_STATE_CANCELLED
+    wait_launch(client, "long", "cancelled")
+    assert task.get().state == "cancelled"
 
 
 @pytest.mark.full
@@ -220,10 +221,10 @@ def test_a_retried_launch_finds_its_task(cluster: LocalCluster, client: ClusterC
     """Killing the job's owner neither interrupts the task nor submits a second one."""
     trigger(client, "moved", "hold", tmp_path / "go")
     task = running_task(client, "moved")
-    cluster.kill(wait_launch(client, "moved", types_pb2.LAUNCH_STATE_RUNNING).worker)
+    cluster.kill(wait_launch(client, "moved", "running").worker)
     cluster.start()
-    wait_launch(client, "moved", types_pb2.LAUNCH_STATE_RUNNING, attempt=2)
+    wait_launch(client, "moved", "running", attempt=2)
     (tmp_path / "go").touch()
-    wait_launch(client, "moved", types_pb2.LAUNCH_STATE_SUCCEEDED, attempt=2)
+    wait_launch(client, "moved", "succeeded", attempt=2)
     assert [each.id for each in client.tasks.list(user="moved").tasks] == [task.id]
     assert len(task.get().attempts) == 1

@@ -38,7 +38,7 @@ def client(cluster: LocalCluster) -> ClusterClient:
 
 def charged_tokens(client: ClusterClient, user: str) -> float:
     wait_until(lambda: not client.quotas.usage(user).open_reservations, "all reservations are settled")
-    return client.quotas.usage(user).accounts[0].usage["tokens_per_day"]
+    return client.quotas.usage(user).accounts[0].usage.get("tokens_per_day", 0)
 
 
 def text_of(output: Iterable[Any]) -> str:
@@ -142,7 +142,7 @@ def stored_bytes(client: ClusterClient, user: str) -> tuple[int, int]:
     """Return the size of a user's state, and that of the journals."""
     request, journals = ScanRequest(user=user, include_hidden=True, limit=1000), 0
     while True:
-        page = client.state.send(request)
+        page = client.internal.send_state(request)
         journals += sum(item.ByteSize() for item in page.items)
         if not page.next_key:
             return client.state.describe_user(user).bytes, journals

@@ -55,7 +55,7 @@ def client(cluster: LocalCluster) -> ClusterClient:
 
 def settled_tokens(client: ClusterClient, user: str) -> float:
     wait_until(lambda: not client.quotas.usage().open_reservations, "all reservations are settled")
-    return client.quotas.usage(user).accounts[0].usage["tokens_per_day"]
+    return client.quotas.usage(user).accounts[0].usage.get("tokens_per_day", 0)
 
 
 def test_retried_task_is_charged_once_and_recorded_in_metrics(client: ClusterClient, provider: Provider) -> None:

@@ -9,7 +9,9 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from coordinator.api.v1 import cluster_pb2, cron_pb2, types_pb2
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
+from coordinator.api.v1 import cron_pb2
 from coordinator.cli import main as cli_main
 from coordinator.common.console.formatting import duration, local_time
 from coordinator.common.console.table import WIDTH
@@ -37,10 +39,12 @@ def _now(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordinator.common.console.times.now_unix_ms", lambda: NOW_MS)
 
 
-def view_of(spec: CronJobSpec, *next_unix_ms: int, **fields: object) -> cron_pb2.CronJobView:
+def view_of(spec: CronJobSpec, *next_unix_ms: int, **fields: object) -> records.CronJobView:
     """Return a job view as a master would."""
-    job = types_pb2.CronJob(spec=job_spec_to_proto(spec), owner="w1", backups=["w2"], source="api")
-    return cron_pb2.CronJobView(job=job, next_unix_ms=next_unix_ms, **fields)  # type: ignore[arg-type]
+    job = records.CronJob(
+        spec=from_proto(records.CronJobSpec, job_spec_to_proto(spec)), owner="w1", backups=["w2"], source="api"
+    )
+    return records.CronJobView(job=job, next_unix_ms=next_unix_ms, **fields)  # type: ignore[arg-type]
 
 
 def spec_of(**fields: object) -> CronJobSpec:
@@ -51,34 +55,40 @@ def spec_of(**fields: object) -> CronJobSpec:
 class TestList:
     def test_list_shows_running_waiting_and_lateness(self) -> None:
         """The list has NOW and LATE columns, counts ages from the due time, and fits the width."""
-        latest = types_pb2.Launch(
+        latest = records.Launch(
             job_id="tick",
             scheduled_at_unix_ms=NOW_MS - 60_000,
             due_unix_ms=NOW_MS - 50_000,
-            state=types_pb2.LAUNCH_STATE_WAITING,
+            state="waiting",
         )
         stats = {"latest": latest, "running": 1, "waiting": 2, "lateness_ms": 42}
         view = view_of(spec_of(schedule="0 */12 * * *"), NOW_MS + 5_000, **stats)
-        text = jobs_text(cron_pb2.ListJobsResponse(jobs=[view]))
+        text = jobs_text(records.ListJobsResponse(jobs=[view]))
         assert text.splitlines()[0].split() == "JOB SCHEDULE CLASS OWNER BACKUPS NEXT NOW LAST LATE".split()
         assert "in 5.0s  1 running, 2 waiting  waiting 50s ago  42ms" in text
         assert max(map(len, text.splitlines())) <= WIDTH
 
     def test_lateness_is_never_negative(self) -> None:
         """A worker clock 3 ms behind the leader's gives a lateness of 0 ms, not a negative one."""
-        launch = types_pb2.Launch(job_id="tick", scheduled_at_unix_ms=NOW_MS, worker="w1", attempt=1)
-        launch.started_unix_ms, launch.state = NOW_MS - 3, types_pb2.LAUNCH_STATE_RUNNING
+        launch = records.Launch(
+            job_id="tick",
+            scheduled_at_unix_ms=NOW_MS,
+            worker="w1",
+            attempt=1,
+            started_unix_ms=NOW_MS - 3,
+            state="running",
+        )
         assert launches_table([launch]).split()[-3:] == ["0ms", "-", "-"]
         view = view_of(spec_of(), NOW_MS + HOUR_MS, latest=launch, lateness_ms=-3)
         assert "last start was 0ms late" in job_text(view)
 
     def test_list_shows_last_result_and_jobs_without_a_worker(self) -> None:
         """The output has the last result although another run is active, and since when and why a job has no worker."""
-        failed = types_pb2.Launch(scheduled_at_unix_ms=NOW_MS - 120_000, state=types_pb2.LAUNCH_STATE_FAILED)
-        running = types_pb2.Launch(scheduled_at_unix_ms=NOW_MS - 60_000, state=types_pb2.LAUNCH_STATE_RUNNING)
+        failed = records.Launch(scheduled_at_unix_ms=NOW_MS - 120_000, state="failed")
+        running = records.Launch(scheduled_at_unix_ms=NOW_MS - 60_000, state="running")
         starved = {"starved_since_unix_ms": NOW_MS - 90_000, "starved_reason": "w1 is down"}
         view = view_of(spec_of(), NOW_MS + 5_000, latest=running, last_ended=failed, **starved)
-        listed = " ".join(jobs_text(cron_pb2.ListJobsResponse(jobs=[view])).split())
+        listed = " ".join(jobs_text(records.ListJobsResponse(jobs=[view])).split())
         assert "failed 2m ago" in listed
         assert "running" not in listed
         assert "waits" not in listed
@@ -88,7 +98,7 @@ class TestList:
 
     def test_global_pause_is_shown_first(self) -> None:
         """A global pause is announced first, since it explains why nothing is due."""
-        text = jobs_text(cron_pb2.ListJobsResponse(jobs=[view_of(spec_of())], cron_paused=True))
+        text = jobs_text(records.ListJobsResponse(jobs=[view_of(spec_of())], cron_paused=True))
         assert text.startswith("all schedules are paused; `clusterctl cron resume --all` resumes them\n\nJOB")
         assert " paused " in text.splitlines()[-1]
 
@@ -153,20 +163,20 @@ class TestShow:
 class TestHistory:
     def test_each_attempt_has_a_row(self) -> None:
         """The latest attempt comes first, and each row has its worker, lateness and reason."""
-        launch = types_pb2.Launch(
+        launch = records.Launch(
             job_id="tick",
             scheduled_at_unix_ms=NOW_MS,
             due_unix_ms=NOW_MS + 1_000,
             attempt=2,
             worker="w2",
-            state=types_pb2.LAUNCH_STATE_RUNNING,
+            state="running",
             reason="its worker was lost",
             started_unix_ms=NOW_MS + 6_000,
             earlier_attempts=[
-                types_pb2.LaunchAttempt(
+                records.LaunchAttempt(
                     attempt=1,
                     worker="w1",
-                    state=types_pb2.LAUNCH_STATE_LOST,
+                    state="lost",
                     reason="its worker was lost",
                     started_unix_ms=NOW_MS + 1_005,
                     finished_unix_ms=NOW_MS + 4_005,
@@ -181,35 +191,40 @@ class TestHistory:
     @pytest.mark.parametrize(
         ("fields", "words"),
         [
-            ({"state": 9, "reason": "queued behind 03:00:00Z"}, "waiting  -  -  queued behind 03:00:00Z"),
-            ({"state": 9, "not_before_unix_ms": NOW_MS}, "attempt 1 not before "),
+            ({"state": "waiting", "reason": "queued behind 03:00:00Z"}, "waiting  -  -  queued behind 03:00:00Z"),
+            ({"state": "waiting", "not_before_unix_ms": NOW_MS}, "attempt 1 not before "),
             (
-                {"state": 9, "attempt": 1, "reason": "x", "earlier_attempts": [types_pb2.LaunchAttempt(reason="x")]},
+                {
+                    "state": "waiting",
+                    "attempt": 1,
+                    "reason": "x",
+                    "earlier_attempts": [records.LaunchAttempt(reason="x")],
+                },
                 "attempt 2 pending",
             ),
-            ({"state": 2, "cancel_reason": "by ann"}, "cancellation requested: by ann"),
-            ({"state": 10, "reason": "by ann", "cancel_reason": "by ann"}, "cancelled  -  -  by ann"),
-            ({"state": 4, "exit_status": 3, "trigger": 2}, "manual trigger; exit status 3"),
-            ({"state": 4, "exit_status": 3, "reason": "exit status 3 after 5 s"}, "-  exit status 3 after 5 s"),
+            ({"state": "running", "cancel_reason": "by ann"}, "cancellation requested: by ann"),
+            ({"state": "cancelled", "reason": "by ann", "cancel_reason": "by ann"}, "cancelled  -  -  by ann"),
+            ({"state": "failed", "exit_status": 3, "trigger": "manual"}, "manual trigger; exit status 3"),
+            ({"state": "failed", "exit_status": 3, "reason": "exit status 3 after 5 s"}, "-  exit status 3 after 5 s"),
         ],
     )
     def test_why_column_explains_waits_and_stops(self, fields: dict[str, object], words: str) -> None:
         """The WHY column says what a launch waits for or why it stops, without repeating a reason."""
-        launch = types_pb2.Launch(job_id="t", scheduled_at_unix_ms=NOW_MS, **fields)  # type: ignore[arg-type]
+        launch = records.Launch(job_id="t", scheduled_at_unix_ms=NOW_MS, **fields)  # type: ignore[arg-type]
         row = launches_table([launch]).splitlines()[1]
         assert " ".join(words.split()) in " ".join(row.split())
 
 
 class TestApply:
     CHANGES = (
-        cron_pb2.JobFieldChange(job_id="new", field="schedule", after='"@daily"'),
-        cron_pb2.JobFieldChange(job_id="old", field="timeout_s", before="300.0", after="600.0"),
-        cron_pb2.JobFieldChange(job_id="old", field="environment.NAME", before='"x"', after=""),
+        records.JobFieldChange(job_id="new", field="schedule", after='"@daily"'),
+        records.JobFieldChange(job_id="old", field="timeout_s", before="300.0", after="600.0"),
+        records.JobFieldChange(job_id="old", field="environment.NAME", before='"x"', after=""),
     )
 
     def test_diff_is_shown_field_by_field(self) -> None:
         """The output lists created, changed, deleted and unchanged jobs, with the fields that differ."""
-        answer = cron_pb2.ApplyJobsResponse(
+        answer = records.ApplyJobsResponse(
             created=["new"], changed=["old"], deleted=["gone"], unchanged=["a", "b"], changes=self.CHANGES
         )
         assert applied_text(answer, dry_run=True).splitlines() == [
@@ -259,38 +274,38 @@ class FakeClient:
     def close(self) -> None:
         """Do nothing."""
 
-    def change_settings(self, **changes: object) -> cluster_pb2.ChangeSettingsResponse:
+    def change_settings(self, **changes: object) -> records.ChangeSettingsResponse:
         """Record the changes."""
         self.asked.append(("all", changes))
-        return cluster_pb2.ChangeSettingsResponse(settings=types_pb2.Settings(launches_kept=9, launches_kept_s=60))
+        return records.ChangeSettingsResponse(settings=records.Settings(launches_kept=9, launches_kept_s=60))
 
     def set_job_paused(self, job: str, paused: bool) -> cron_pb2.SetJobPausedResponse:
         """Record the pause."""
         self.asked.append((job, paused))
         return cron_pb2.SetJobPausedResponse()
 
-    def status(self) -> cluster_pb2.GetStatusResponse:
+    def status(self) -> records.GetStatusResponse:
         """Return the settings."""
-        settings = types_pb2.Settings(launches_kept=self.launches_kept, launches_kept_s=30 * 86_400)
-        return cluster_pb2.GetStatusResponse(settings=settings)
+        settings = records.Settings(launches_kept=self.launches_kept, launches_kept_s=30 * 86_400)
+        return records.GetStatusResponse(settings=settings)
 
-    def list_jobs(self) -> cron_pb2.ListJobsResponse:
+    def list_jobs(self) -> records.ListJobsResponse:
         """Return two jobs."""
-        return cron_pb2.ListJobsResponse(jobs=[view_of(spec_of(id=name)) for name in ("tick", "tock")])
+        return records.ListJobsResponse(jobs=[view_of(spec_of(id=name)) for name in ("tick", "tock")])
 
-    def list_launches(self, **fields: object) -> cron_pb2.ListLaunchesResponse:
+    def list_launches(self, **fields: object) -> records.ListLaunchesResponse:
         """Return a running manual launch and an ended scheduled one in the same second."""
         self.asked.append(("list", fields))
-        states = ((NOW_MS + 123, types_pb2.LAUNCH_STATE_RUNNING), (NOW_MS, types_pb2.LAUNCH_STATE_FAILED))
-        return cron_pb2.ListLaunchesResponse(
-            launches=[types_pb2.Launch(job_id="tick", scheduled_at_unix_ms=at, state=state) for at, state in states],
+        states: list[tuple[int, records.LaunchState]] = [(NOW_MS + 123, "running"), (NOW_MS, "failed")]
+        return records.ListLaunchesResponse(
+            launches=[records.Launch(job_id="tick", scheduled_at_unix_ms=at, state=state) for at, state in states],
             without_output=1,
         )
 
-    def cancel_launches(self, job: str, **fields: object) -> cron_pb2.CancelLaunchesResponse:
+    def cancel_launches(self, job: str, **fields: object) -> records.CancelLaunchesResponse:
         """Record the cancellation."""
         self.asked.append((job, fields))
-        return cron_pb2.CancelLaunchesResponse(launches=[types_pb2.Launch(job_id=job, cancel_reason="x")])
+        return records.CancelLaunchesResponse(launches=[records.Launch(job_id=job, cancel_reason="x")])
 
 
 class TestCommands:

@@ -10,7 +10,8 @@ from types import SimpleNamespace
 import pytest
 import yaml
 
-from coordinator.api.v1 import cron_pb2, launch_pb2, types_pb2
+from coordinator.api import records
+from coordinator.api.v1 import launch_pb2
 from coordinator.common.console.errors import EXIT_FAILED, explain
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import OutcomeUnknown, RefusalReason, Refused, WorkerUnreachable
@@ -21,10 +22,10 @@ from coordinator.features.cron.output_reader import RunOutputReader, worker_of
 from tests.support.fakes.session import FakeSession
 
 PIECES = (
-    launch_pb2.ReadOutputResponse(attempt=2),
-    launch_pb2.ReadOutputResponse(attempt=2, data="Grüße".encode()[:3]),
-    launch_pb2.ReadOutputResponse(attempt=2, offset_bytes=3, data="Grüße".encode()[3:]),
-    launch_pb2.ReadOutputResponse(attempt=2, offset_bytes=1_000_007, data=b"end\n"),
+    records.ReadOutputResponse(attempt=2),
+    records.ReadOutputResponse(attempt=2, data="Grüße".encode()[:3]),
+    records.ReadOutputResponse(attempt=2, offset_bytes=3, data="Grüße".encode()[3:]),
+    records.ReadOutputResponse(attempt=2, offset_bytes=1_000_007, data=b"end\n"),
 )
 
 
@@ -56,28 +57,28 @@ def test_structured_output_has_one_document_per_chunk(output: str, capsys: pytes
 
 def test_each_attempt_has_its_worker() -> None:
     """Each attempt, current or earlier, maps to its worker; an unknown attempt maps to none."""
-    earlier = types_pb2.LaunchAttempt(attempt=1, worker="w1")
-    launch = types_pb2.Launch(attempt=3, worker="w3", earlier_attempts=[earlier])
+    earlier = records.LaunchAttempt(attempt=1, worker="w1")
+    launch = records.Launch(attempt=3, worker="w3", earlier_attempts=[earlier])
     assert [worker_of(launch, attempt) for attempt in (1, 2, 3, 4)] == ["w1", "", "w3", ""]
 
 
 class _Kept:
     """A fake client whose history has the given launches."""
 
-    def __init__(self, *launches: types_pb2.Launch) -> None:
+    def __init__(self, *launches: records.Launch) -> None:
         self.cron = SimpleNamespace(history=self.list_launches)
         self._launches = launches
 
-    def list_launches(self, **fields: object) -> cron_pb2.ListLaunchesResponse:
+    def list_launches(self, **fields: object) -> records.ListLaunchesResponse:
         """Return all launches."""
-        return cron_pb2.ListLaunchesResponse(launches=self._launches)
+        return records.ListLaunchesResponse(launches=self._launches)
 
 
 def test_latest_launch_prefers_one_that_has_started() -> None:
     """A launch held until it is due has no output, so it is chosen only if no other has started."""
-    held = types_pb2.Launch(scheduled_at_unix_ms=3_000, worker="w1", state=types_pb2.LAUNCH_STATE_COMMITTED)
-    running = types_pb2.Launch(scheduled_at_unix_ms=2_000, worker="w1", started_unix_ms=2_001)
-    ended = types_pb2.Launch(scheduled_at_unix_ms=1_000, worker="w1", started_unix_ms=1_001, output=b"x")
+    held = records.Launch(scheduled_at_unix_ms=3_000, worker="w1", state="committed")
+    running = records.Launch(scheduled_at_unix_ms=2_000, worker="w1", started_unix_ms=2_001)
+    ended = records.Launch(scheduled_at_unix_ms=1_000, worker="w1", started_unix_ms=1_001, output=b"x")
     for kept, latest in (((held, running, ended), running), ((held, ended), ended), ((held,), held)):
         session = FakeSession(_Kept(*kept))
         assert find_launch(session, "tick", None) == latest
@@ -86,8 +87,8 @@ def test_latest_launch_prefers_one_that_has_started() -> None:
 async def test_error_names_the_worker_that_is_down() -> None:
     """The error for a worker that is down names the worker and does not suggest starting masters."""
 
-    async def find_launch() -> types_pb2.Launch:
-        return types_pb2.Launch(job_id="tick", attempt=1, worker="w1", state=types_pb2.LAUNCH_STATE_SUCCEEDED)
+    async def find_launch() -> records.Launch:
+        return records.Launch(job_id="tick", attempt=1, worker="w1", state="succeeded")
 
     async def find_address(worker_id: str) -> str:
         return "127.0.0.1:9"
@@ -104,8 +105,8 @@ async def test_error_names_the_worker_that_is_down() -> None:
 class _Attempts(RunOutputReader):
     """A reader of fake workers, which return the given output or do not know the attempt."""
 
-    def __init__(self, launches: list[types_pb2.Launch], printed: dict[tuple[str, int], bytes]) -> None:
-        async def find_launch() -> types_pb2.Launch:
+    def __init__(self, launches: list[records.Launch], printed: dict[tuple[str, int], bytes]) -> None:
+        async def find_launch() -> records.Launch:
             return launches.pop(0) if len(launches) > 1 else launches[0]
 
         super().__init__(None, find_launch, None, timeout_s=10.0)  # type: ignore[arg-type]
@@ -113,10 +114,10 @@ class _Attempts(RunOutputReader):
 
     async def _stream_attempt(
         self, worker_id: str, request: launch_pb2.ReadOutputRequest
-    ) -> AsyncGenerator[launch_pb2.ReadOutputResponse, None]:
+    ) -> AsyncGenerator[records.ReadOutputResponse, None]:
         if (worker_id, request.attempt) not in self._printed:
             raise Refused(RefusalReason.NOT_FOUND, f"{worker_id} does not know it")
-        yield launch_pb2.ReadOutputResponse(attempt=request.attempt, data=self._printed[(worker_id, request.attempt)])
+        yield records.ReadOutputResponse(attempt=request.attempt, data=self._printed[(worker_id, request.attempt)])
 
 
 async def test_a_quiet_run_is_followed_across_connections_that_break_hours_apart(
@@ -131,25 +132,25 @@ async def test_a_quiet_run_is_followed_across_connections_that_break_hours_apart
     class Quiet(_Attempts):
         async def _stream_attempt(
             self, worker_id: str, request: launch_pb2.ReadOutputRequest
-        ) -> AsyncGenerator[launch_pb2.ReadOutputResponse, None]:
-            yield launch_pb2.ReadOutputResponse(attempt=1)
+        ) -> AsyncGenerator[records.ReadOutputResponse, None]:
+            yield records.ReadOutputResponse(attempt=1)
             hours[0] += 1
             if hours[0] < 4:
                 raise OutcomeUnknown("the connection ended")
-            yield launch_pb2.ReadOutputResponse(attempt=1, data=b"done")
+            yield records.ReadOutputResponse(attempt=1, data=b"done")
 
-    runs = types_pb2.Launch(job_id="tick", attempt=1, worker="w1", state=types_pb2.LAUNCH_STATE_RUNNING)
+    runs = records.Launch(job_id="tick", attempt=1, worker="w1", state="running")
     assert b"".join([piece.data async for piece in Quiet([runs], {}).read(0, follow=True)]) == b"done"
 
 
 async def test_follow_continues_with_the_attempt_after_a_decline() -> None:
     """Following waits while no worker has the launch, and fails with the reason if none ever gets it."""
-    declined = types_pb2.Launch(job_id="tick", attempt=1, worker="w1", state=types_pb2.LAUNCH_STATE_COMMITTED)
-    waits = types_pb2.Launch(job_id="tick", attempt=1, state=types_pb2.LAUNCH_STATE_WAITING)
-    runs = types_pb2.Launch(job_id="tick", attempt=2, worker="w2", state=types_pb2.LAUNCH_STATE_RUNNING)
+    declined = records.Launch(job_id="tick", attempt=1, worker="w1", state="committed")
+    waits = records.Launch(job_id="tick", attempt=1, state="waiting")
+    runs = records.Launch(job_id="tick", attempt=2, worker="w2", state="running")
     reader = _Attempts([declined, waits, waits, waits, runs], {("w2", 2): b"here"})
     assert [piece.data async for piece in reader.read(0, follow=True)] == [b"here"]
-    missed = types_pb2.Launch(job_id="tick", attempt=1, state=types_pb2.LAUNCH_STATE_MISSED, reason="no slot")
+    missed = records.Launch(job_id="tick", attempt=1, state="missed", reason="no slot")
     with pytest.raises(Refused, match="did not run: missed; no slot"):
         _ = [piece async for piece in _Attempts([declined, waits, missed], {}).read(0, follow=True)]
     with pytest.raises(Refused, match="w1 does not know it"):

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.api.v1.alert_types_pb2 import AlertRule
+from coordinator.api.records import AlertRule
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest

@@ -66,7 +66,7 @@ def wait_for(cluster: LocalCluster, *phases: Phase, without: str = "") -> dict[s
 
     def has_phases() -> bool:
         rows = client.instances.list().instances
-        return tuple(Phase(row.phase) for row in rows) == phases and all(row.id != without for row in rows)
+        return tuple(Phase[row.phase.upper()] for row in rows) == phases and all(row.id != without for row in rows)
 
     wait_until(has_phases, f"the instances are {phases}")
     running = processes(cluster)

@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 import yaml
 
+from coordinator.api import records
+from coordinator.api.conversion import from_proto, to_proto
 from coordinator.api.v1.alert_types_pb2 import ChangeAlertRules
 from coordinator.common.config.loader import load, render, shared_digest
 from coordinator.common.model.errors import ConfigError, InvalidRequest
@@ -22,12 +24,12 @@ from worker_agent.process.environment import without_secrets
 
 def check(directory: Path, text: str) -> ChangeAlertRules:
     (directory / "alerts.yaml").write_text(text)
-    return validate_change(ChangeAlertRules(rules=load_rules(directory / "alerts.yaml")), State(), ())
+    return validate_change(ChangeAlertRules(rules=map(to_proto, load_rules(directory / "alerts.yaml"))), State(), ())
 
 
 def test_listed_rules_can_be_applied(tmp_path: Path) -> None:
     """The built-in rules are valid and survive a round trip through a file."""
-    text = yaml.safe_dump({"alerts": [to_entry(rule) for rule in BUILT_IN.values()]})
+    text = yaml.safe_dump({"alerts": [to_entry(from_proto(records.AlertRule, rule)) for rule in BUILT_IN.values()]})
     assert list(check(tmp_path, text).rules) == list(BUILT_IN.values())
 
 
@@ -35,7 +37,12 @@ def test_the_guide_is_current(tmp_path: Path) -> None:
     """Its table matches the built-in rules, and its example is valid."""
     guide = (ROOT / "tools/docs/operate/alerts.md").read_text()
     for rule in BUILT_IN.values():
-        assert "| `{name}` | `{condition}` | {scope} | {duration} | {severity} |".format(**to_entry(rule)) in guide
+        assert (
+            "| `{name}` | `{condition}` | {scope} | {duration} | {severity} |".format(
+                **to_entry(from_proto(records.AlertRule, rule))
+            )
+            in guide
+        )
     assert check(tmp_path, guide.split("```yaml")[1].split("```")[0]).rules
 
 
