@@ -24,7 +24,12 @@ if __name__ == "__main__":
 from tools.dev import debian_package, systemd_install
 from tools.dev.environment import LOCK_NAME, ROOT, InstallError, cache_directory, ensure_environment, python_of, run_uv
 
-MODULES = {"test": "tools.dev.run_tests", "generate": "tools.dev.generate", "bench": "tools.benchmarks.main"}
+MODULES = {
+    "test": "tools.dev.run_tests",
+    "generate": "tools.dev.generate",
+    "bench": "tools.benchmarks.main",
+    "docs": "tools.docs.site.main",
+}
 """The tools that run in the development environment."""
 TOOLS = ("quickstart", "node-join", "node-leave", "install-consul", "lock", systemd_install.TOOL, *MODULES)
 

@@ -12,7 +12,7 @@ from worker_agent import App, BlockingContext, Context
 
 app = App()
 
-_, _SAMPLE, *_ = re.findall(r"```python\n(.*?)```", (ROOT / "tools/docs/agents/workspaces.md").read_text(), re.S)
+_, _SAMPLE, *_ = re.findall(r"```python.*?\n(.*?)```", (ROOT / "tools/docs/agents/workspaces.md").read_text(), re.S)
 exec(_SAMPLE.replace("def shell", "def shell_of_guide"), {"app": app, "__name__": __name__})
 
 

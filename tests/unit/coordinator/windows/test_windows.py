@@ -16,7 +16,7 @@ from coordinator.windows.broker.policy import Policy, Request, parse_policy
 from tools.dev.environment import ROOT
 
 GUIDE = (ROOT / "tools/docs/deploy/windows.md").read_bytes()
-POLICY = parse_policy(GUIDE.split(b"```toml")[1].split(b"```")[0], "the guide")
+POLICY = parse_policy(GUIDE.split(b'```toml title="policy.toml"')[1].split(b"```")[0], "the guide")
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import sys
 from collections.abc import Callable, Iterator
 from datetime import date
@@ -14,15 +13,9 @@ import pytest
 from pydantic import BaseModel, Field
 
 from coordinator.common.model.errors import ConfigError, InvalidArguments, InvalidRequest, PayloadTooLarge
-from tools.dev.environment import ROOT
 from worker_agent import App, BlockingContext, Context, PermanentError, Throttled
 from worker_agent.sdk.loader import load_app
 from worker_agent.sdk.testing import AppTester
-
-
-def guide_examples() -> list[str]:
-    pages = [ROOT / f"tools/docs/agents/{name}.md" for name in ("handlers", "memory", "waiting", "pipelines")]
-    return re.findall(r"```python\n(.*?)```", "".join(page.read_text() for page in pages), re.DOTALL)
 
 
 @pytest.fixture
@@ -34,24 +27,6 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 class Trip(BaseModel):
     day: date
-
-
-def test_the_guides_examples_run(module: Path) -> None:
-    """The guide's test passes, and its pipeline and pools work."""
-    agent, _client, test, memory, waiting, extras = guide_examples()
-    module.write_text(agent + memory + extras)
-    names: dict[str, Any] = {}
-    exec(test, names)
-    asyncio.run(names["test_chat"]())
-    waits: dict[str, Any] = {"app": App(), "Context": Context, "AppTester": AppTester}
-    exec(waiting, waits)
-    asyncio.run(waits["test_send_report"]())
-    assert asyncio.run(AppTester(names["app"]).run("reply_length", {"message": "hi"}, user="ann")) == 12
-    assert names["app"].pools() == {"gpt": (10, 0), "cpu": (64, 2)}
-    tester = AppTester(names["app"])
-    tester.state["ann"]["history"] = ["old"] * 5_001
-    assert asyncio.run(tester.run("compact", user="ann")) == ["history", "summaries"]
-    assert len(tester.state["ann"]["history"]) == 4_501
 
 
 async def test_arguments_follow_the_type_hints() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import sys
 from typing import Any
 
@@ -37,7 +38,7 @@ def tokens() -> None:
 
 
 @tokens.command()
-@click.argument("name")
+@click.argument("name", required=False, default=lambda: f"token-{secrets.token_hex(4)}")
 @click.option(
     "--role",
     type=click.Choice(TOKEN_ROLES),
@@ -54,7 +55,8 @@ def tokens() -> None:
 def create(session: Session, /, name: str, role: str, ttl: str, **scope: Any) -> None:
     """Create a token and print its secret.
 
-    The cluster stores only a hash, so the secret cannot be shown again.
+    The cluster stores only a hash, so the secret cannot be shown again. NAME must be unused, and is generated if you
+    omit it.
 
     \b
     Examples:

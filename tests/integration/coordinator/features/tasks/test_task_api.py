@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shlex
-import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -17,19 +16,15 @@ from coordinator.api.conversion import from_proto
 from coordinator.cli import main
 from coordinator.client import ClusterClient, connect_async
 from coordinator.common.config.environment import CONFIG_VARIABLE
-from coordinator.common.config.loader import parse, render
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import errors
-from coordinator.dev.local_cluster import LocalCluster, make_config
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.tasks.client import TaskHandle
-from tests.integration.coordinator.client.test_readme import blocks, run
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
-
-GUIDE = ROOT / "tools/docs/calling/tasks.md"
 
 
 @pytest.fixture(scope="module")
@@ -70,18 +65,6 @@ class Cli:
 @pytest.fixture
 def cli(client: ClusterClient, capsys: pytest.CaptureFixture[str]) -> Cli:
     return Cli(capsys)
-
-
-def test_the_examples_in_the_guide(cli: Cli) -> None:
-    """The commands, the Python code and the configuration work unmodified."""
-    catalog, reply = (cli(line.removeprefix("clusterctl ")) for line in blocks(GUIDE, "sh")[0].splitlines())
-    assert "Reply with the user's history." in catalog
-    assert reply == "hi"
-    assert run(sys.executable, "-W", "error", "-c", blocks(GUIDE, "python")[0]) == "hi hi\n{'turn': 3}\n"
-    config = parse(
-        "\n".join([render(make_config(1, 2)), *blocks(ROOT / "tools/docs/operate/cron.md", "toml")]), "guide"
-    )
-    assert config.cron.jobs[0].task == "chat"
 
 
 def test_submit_many_reports_each_outcome(client: ClusterClient) -> None:

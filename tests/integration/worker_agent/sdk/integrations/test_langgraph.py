@@ -6,7 +6,6 @@ import asyncio
 import json
 import operator
 import random
-import re
 import threading
 import warnings
 from collections import Counter
@@ -35,7 +34,6 @@ from tests.support.apps.frameworks import langgraph_tasks
 from tests.support.cluster import unique_name
 from tests.support.servers.scripted_model import ScriptedModel, call, script
 from tests.support.waiting import WAIT_S
-from tools.dev.environment import ROOT
 from worker_agent import App, Context, Throttled, current_context
 from worker_agent.examples import langgraph_agent
 from worker_agent.sdk.errors import NonDeterministic
@@ -618,16 +616,10 @@ async def test_the_events_of_a_prebuilt_agent_are_replayed(model: ScriptedModel)
     assert set(model.visits(job).values()) == {1}
 
 
-async def test_the_example_and_the_guide(model: ScriptedModel, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_example(model: ScriptedModel, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(langgraph_agent, "ChatOpenAI", partial(ChatOpenAI, default_headers={"Connection": "close"}))
     async with AppTester(langgraph_agent.app) as tester:
         task_id = await tester.start("chat", {"message": script("-", [call("refund", order=17)], "ok")}, user="ann")
         assert await answer_all(tester, task_id, lambda _: True) == ["Refund order 17?"]
         await tester.result(task_id)
         assert (tester.output[1:], model.requests[-1]["messages"][-1]["content"]) == (["ok"], "refunded")
-    guide = await asyncio.to_thread((ROOT / "tools/docs/frameworks/langgraph.md").read_text)
-    exec(re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[0], sample := dict[str, Any]())
-    async with AppTester(sample["app"]) as tester:
-        task_id = await tester.start("chat", {"message": "hi"}, user="ann")
-        await answer_all(tester, task_id, lambda _: True)
-        assert await tester.result(task_id) == "Sent."

@@ -43,7 +43,7 @@ def test_the_guide_is_current(tmp_path: Path) -> None:
             )
             in guide
         )
-    assert check(tmp_path, guide.split("```yaml")[1].split("```")[0]).rules
+    assert check(tmp_path, guide.split('```yaml title="alerts.yaml"')[1].split("```")[0]).rules
 
 
 @pytest.mark.parametrize(

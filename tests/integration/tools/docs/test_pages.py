@@ -1,0 +1,134 @@
+"""What can be checked without a cluster: links, the form of every sample, and the site's build."""
+
+import ast
+import re
+import shlex
+import subprocess
+import sys
+import tomllib
+from contextlib import suppress
+from pathlib import Path
+
+import click
+import pytest
+import yaml
+
+from coordinator.common.config.loader import parse
+from tests.support.samples import FENCE, PAGES, RUNNABLE, Sample, page_name, read_samples
+from tools.dev.environment import ROOT
+from tools.docs.site.pages import LINK
+from tools.docs.site.references import PROGRAMS
+
+DIRECTORIES = (".github", "coordinator", "proto", "tests", "tools", "worker_agent")
+MASTER = '[masters.m9]\ngrpc_address = "127.0.0.1:1"\npeer_address = "127.0.0.1:2"\nhttp_address = "127.0.0.1:3"\n'
+
+
+def files(pattern: str) -> list[Path]:
+    return [*ROOT.glob(pattern), *(path for name in DIRECTORIES for path in (ROOT / name).rglob(pattern))]
+
+
+def prose(page: Path) -> str:
+    return FENCE.sub("", page.read_text(encoding="utf-8"))
+
+
+def anchors(page: Path) -> set[str]:
+    """Return the anchors that GitHub gives to the headings."""
+    titles = re.findall(r"(?m)^#+ (.*)", prose(page))
+    return {"#" + re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
+
+
+def test_every_relative_link_has_a_target() -> None:
+    broken = []
+    for page in files("*.md"):
+        for link in LINK.finditer(prose(page)):
+            target = page.parent / (link["path"] or page.name)
+            if not target.exists() or (link["anchor"] and link["anchor"] not in anchors(target)):
+                broken.append(f"{page_name(page)}: {link[0]}")
+    assert broken == []
+
+
+def test_the_guides_that_the_code_names_exist() -> None:
+    code = "".join(path.read_text(encoding="utf-8") for path in [*files("*.py"), *files("*.proto")])
+    named = set(re.findall(r"\b(?:tools|coordinator|worker_agent)/[\w/-]+\.md", code))
+    assert [name for name in named if not (ROOT / name).exists()] == []
+
+
+def check_command(command: click.Command, words: list[str]) -> None:
+    """Raise UsageError for an unknown subcommand or option. Values are not checked, as many are placeholders."""
+    context = click.Context(command)
+    with suppress(click.BadOptionUsage):  # Prose names options without their values.
+        _, rest, _ = command.make_parser(context).parse_args(words)
+        if isinstance(command, click.Group) and rest:
+            _, child, rest = command.resolve_command(context, rest)
+            assert child
+            check_command(child, rest)
+
+
+def check_script(script: str) -> None:
+    """Check the calls of our programs, and the configuration variables."""
+    script = re.sub(r"\\\n|(?<!\S)#.*", "", script)
+    arguments = r"""(?:'[^'\n]*'|"[^"\n]*"|[^'"\n|;&<>)])*"""
+    for name, rest in re.findall(rf"(?<![\w/-])(?<!--job )({'|'.join(PROGRAMS)}) ({arguments})", script):
+        check_command(PROGRAMS[name], shlex.split(rest))
+    if variables := re.findall(r"\b(CLUSTER__\w+)='?([^'\s]+)", script):
+        with pytest.MonkeyPatch.context() as patch:
+            for name, value in variables:
+                patch.setenv(name, value)
+            parse("" if "__MASTERS__" in script else MASTER, "variables", use_environment=True)
+
+
+def check_sample(sample: Sample) -> None:
+    assert sample.language in (*RUNNABLE, "toml") or sample.file or sample.reason, "say why this block cannot run"
+    for script, _ in sample.commands():
+        subprocess.run(["bash", "-n", "-c", script], check=True)
+        check_script(script)
+    match sample.language:
+        case "python":
+            ast.parse(sample.code)
+        case "powershell":
+            check_script(sample.code)
+        case "yaml":
+            yaml.safe_load(sample.code)
+        case "toml" if sample.file:
+            tomllib.loads(sample.code)
+        case "toml":
+            parse(MASTER + sample.code, sample.place)
+
+
+@pytest.mark.parametrize("page", PAGES, ids=page_name)
+def test_commands_and_options_exist(page: Path) -> None:
+    """This covers the samples that cannot run here, and the commands in the text."""
+    for sample in read_samples(page):
+        check_sample(sample)
+    for command in re.findall(r"`((?:clusterctl|worker-agent) [^`]+)`", prose(page)):
+        check_script(command)
+
+
+@pytest.mark.parametrize("script", ["clusterctl task list", "X=$(clusterctl -o json tasks list --usr ann)"])
+def test_a_wrong_command_is_noticed(script: str) -> None:
+    with pytest.raises(click.UsageError):
+        check_script(script)
+
+
+def test_python_samples_import_what_they_use(tmp_path: Path) -> None:
+    for sample in (each for page in PAGES for each in read_samples(page) if each.language == "python"):
+        (tmp_path / (re.sub(r"\W", "_", sample.place) + ".py")).write_text(sample.code)
+    subprocess.run([sys.executable, "-m", "ruff", "check", "--no-cache", "--select=F821", tmp_path], check=True)
+
+
+@pytest.mark.full
+def test_the_site_builds(tmp_path: Path) -> None:
+    """The build has no warning, fills in the references, and loads nothing from other hosts."""
+    subprocess.run([sys.executable, "-m", "tools.docs.site.main", "build", "-d", tmp_path], cwd=ROOT, check=True)
+    expected = {
+        "sdk": "Context.wait_for",
+        "client": "AsyncTasksClient.submit",
+        "client-types": "WouldMissDeadline",
+        "cli": "clusterctl tasks submit",
+        "http": "/v1/tasks/{id}/cancel",
+        "metrics": "wait_time_p95",
+    }
+    for name, text in expected.items():
+        assert text in (tmp_path / f"reference/{name}.html").read_text(), name
+    remote = re.compile(r'<(script|link|img)[^>]* (src|href)="https?:')
+    assert [page for page in tmp_path.rglob("*.html") if remote.search(page.read_text())] == []

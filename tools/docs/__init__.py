@@ -1,0 +1,1 @@
+"""The documentation. `python3 tools/docs` builds and serves it."""
