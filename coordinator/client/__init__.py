@@ -72,6 +72,8 @@ from coordinator.common.tls.credentials import load_credentials
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
 from coordinator.features.quotas.usage import UsageTotal
 from coordinator.features.schedules.model import Schedule
+from coordinator.features.tasks.client import AsyncTaskHandle, TaskHandle, TaskOptions, TaskRequest
+from coordinator.features.tasks.functions import TaskFunction
 from coordinator.features.tasks.history import LogLine, Retraction, Step
 from coordinator.features.tasks.model_calls import ModelCall
 
@@ -79,6 +81,7 @@ __all__ = [
     "Append",
     "AsyncClusterClient",
     "AsyncStateClient",
+    "AsyncTaskHandle",
     "BackendUnavailable",
     "ClusterClient",
     "ConfigError",
@@ -122,7 +125,11 @@ __all__ = [
     "TaskExpired",
     "TaskFailed",
     "TaskFinished",
+    "TaskFunction",
+    "TaskHandle",
     "TaskNotFound",
+    "TaskOptions",
+    "TaskRequest",
     "TimedOut",
     "TooFewReplicas",
     "TooManySchedules",

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Literal, NamedTuple, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Literal, NamedTuple, TypedDict, TypeVar, Unpack, cast, overload
 
 from coordinator.api.v1.catalog_pb2 import PipelineDefinition, TaskDefinition
 from coordinator.common.model.options import DAY_S, check_id
 from coordinator.features.tasks import model
+from worker_agent.sdk.decorators import Async, BatchDecorator, Declared, P, T, TaskDecorator
 from worker_agent.sdk.handler import Handler
 from worker_agent.sdk.webhooks.endpoint import Webhook
 from worker_agent.sdk.webhooks.model import Outcome, Reply, Verifier, WebhookRequest
@@ -61,14 +62,16 @@ class App:
         self._pools: dict[str, Pool] = {}
 
     @overload
-    def task(self, function: F, /, **options: Unpack[TaskOptions]) -> F: ...
+    def task(self, function: Callable[P, Async[T]], /, **options: Unpack[TaskOptions]) -> Declared[P, Async[T], T]: ...
     @overload
-    def task(self, /, **options: Unpack[TaskOptions]) -> Callable[[F], F]: ...
+    def task(self, function: Callable[P, T], /, **options: Unpack[TaskOptions]) -> Declared[P, T, T]: ...
+    @overload
+    def task(self, /, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
     def task(self, function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
         """Register an async or plain function as a task, with `@app.task` or `@app.task(...)`."""
         return (lambda function: self._add(function, options)) if function is None else self._add(function, options)
 
-    def batch(self, *, size: int, wait_s: float = 0.05, **options: Unpack[TaskOptions]) -> Callable[[F], F]:
+    def batch(self, *, size: int, wait_s: float = 0.05, **options: Unpack[TaskOptions]) -> BatchDecorator:
         """Register a function that handles up to `size` tasks per call, waiting up to `wait_s` to collect them.
 
         Each parameter is a list with one item per task. Return a list of the same length; an exception in it fails
@@ -77,7 +80,7 @@ class App:
         """
         _check_range("size", size, 1, 10_000)
         _check_range("wait_s", wait_s, 0.0, DAY_S)
-        return lambda function: self._add(function, options, size, wait_s)
+        return cast(BatchDecorator, lambda function: self._add(function, options, size, wait_s))
 
     def pipeline(
         self,

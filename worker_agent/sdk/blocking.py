@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from functools import wraps
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from worker_agent.sdk.invoke import act_for, current_caller
@@ -33,8 +34,8 @@ async def _run_for(caller: object, call: Coroutine[Any, Any, T]) -> T:
 def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
     """Turn an async method of the target into a method of its `BlockingView`."""
 
+    @wraps(method)
     def call(self: BlockingView[Any], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return self._wait(method(self._target, *args, **kwargs))
 
-    call.__doc__ = method.__doc__
     return call

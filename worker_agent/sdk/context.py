@@ -12,17 +12,24 @@ from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, NamedTuple, ParamSpec, TypeVar, Unpack, overload
+from typing import Any, NamedTuple, ParamSpec, TypeVar, Unpack, cast, overload
 from uuid import UUID, uuid4
 
-from coordinator.common.model.errors import InvalidRequest, TaskNotFound, UnknownTask
+from coordinator.common.model.errors import InvalidRequest, TaskNotFound
 from coordinator.common.model.keys import check_key
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.schedules.model import ScheduleOptions, define
 from coordinator.features.tasks.children import ENTRY_PREFIX
+from coordinator.features.tasks.functions import (
+    Returned,
+    TaskFunction,
+    result_decoder,
+    task_name,
+)
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.pacing import loads
+from coordinator.features.tasks.payloads import to_json
 from coordinator.features.tasks.waits import WAIT_S_MAX, check_duration, check_signal_name, new_signal
 from worker_agent.sdk.blobs import Blobs, BlockingBlobs
 from worker_agent.sdk.blocking import BlockingView, blocking
@@ -279,7 +286,7 @@ class Context(_TaskInfo):
 
     async def submit(
         self,
-        name: str,
+        name: TaskFunction | str,
         arguments: Mapping[str, Any] | None = None,
         *,
         user: str | None = None,
@@ -299,6 +306,7 @@ class Context(_TaskInfo):
         A child with `delay_s` commits with this task's state changes, and its delay counts from then. If this task
         fails first, the child never exists. Waiting for its result submits it at once instead.
         """
+        name = task_name(name)
         if delay_s and not _is_awaited.get():
             self._outbox.refuse_in_step("submits a delayed task")
         user = self.user if user is None else user
@@ -345,7 +353,7 @@ class Context(_TaskInfo):
     async def schedule(
         self,
         name: str,
-        task: str | Callable[..., Any],
+        task: TaskFunction | str,
         arguments: Mapping[str, Any] | None = None,
         **options: Unpack[ScheduleOptions],
     ) -> None:
@@ -360,19 +368,14 @@ class Context(_TaskInfo):
             InvalidRequest: InvalidSchedule, TooManySchedules, UnknownTask, InvalidArguments or PayloadTooLarge.
             Forbidden: The priority is above this task's limit.
         """
-        if callable(task):
-            names = [each for each, function in self._resources.task_functions.items() if function == task]
-            if len(names) != 1:
-                raise UnknownTask(f"{task!r} is not exactly one task of this app; pass the task's name")
-            task = names[0]
-        await self._outbox.schedule(name, await self._codec.run(define, task, arguments, **options))
+        await self._outbox.schedule(name, await self._codec.run(define, task_name(task), arguments, **options))
 
     async def unschedule(self, name: str) -> None:
         """Delete one of this user's schedules when this task commits. A missing one is not an error."""
         await self._codec.catch_up()
         self._outbox.unschedule(name)
 
-    async def result(self, task_id: str) -> Any:
+    async def result(self, task_id: str, task: TaskFunction[Returned] | str = "") -> Returned:
         """Wait for a task's result without occupying a slot.
 
         Raises:
@@ -381,6 +384,7 @@ class Context(_TaskInfo):
             WaitCycle: It waits for this task.
         """
         check_key(task_id, "task id")
+        decode = result_decoder(task)
         submission = self._children.pop(task_id, None)
         identity = Identity("ctx.result", digest(["ctx.result", task_id]))
         await self._outbox.release(task_id)
@@ -397,20 +401,25 @@ class Context(_TaskInfo):
                 await self._outbox.submit_again(task_id, submission)
             return await outcome()
 
-        return await self._replay.step(identity, wait, ResultType(), has_effect=False)
+        # The journal holds plain JSON, so a deployment may change a name into a function while the task waits.
+        value = await self._replay.step(identity, wait, ResultType(), has_effect=False)
+        return cast(Returned, await self._codec.run(lambda: decode(to_json(value))) if decode else value)
 
-    async def call(self, /, name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> Any:
+    async def call(
+        self, /, name: TaskFunction[Returned] | str, arguments: Mapping[str, Any] | None = None, **options: Any
+    ) -> Returned:
         """Submit a child task and wait for its result. Takes the options of `submit`.
 
         Unless it is `detached`, the child expires at this task's deadline at the latest. If the work ahead of it would
         take longer than its deadline allows, this raises WouldMissDeadline.
         """
+        result_decoder(name)  # Refuse an unusable return type before the child exists.
         token = _is_awaited.set(True)
         try:
             task_id = await self.submit(name, arguments, **options)
         finally:
             _is_awaited.reset(token)
-        return await self.result(task_id)
+        return await self.result(task_id, name)
 
     @property
     def cache(self) -> Cache:
@@ -526,5 +535,13 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
     submit = blocking(Context.submit)
     schedule = blocking(Context.schedule)
     unschedule = blocking(Context.unschedule)
-    result = blocking(Context.result)
-    call = blocking(Context.call)
+
+    def result(self, task_id: str, task: TaskFunction[Returned] | str = "") -> Returned:
+        """See `Context.result`."""
+        return self._wait(self._target.result(task_id, task))
+
+    def call(
+        self, /, name: TaskFunction[Returned] | str, arguments: Mapping[str, Any] | None = None, **options: Any
+    ) -> Returned:
+        """See `Context.call`."""
+        return self._wait(self._target.call(name, arguments, **options))

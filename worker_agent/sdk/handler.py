@@ -5,9 +5,12 @@ from __future__ import annotations
 import contextlib
 import inspect
 import json
+import operator
 import re
 from collections.abc import Callable, Sequence
-from typing import Any, get_args, get_origin, get_type_hints
+from functools import partial, reduce
+from types import UnionType
+from typing import Any, Union, get_args, get_origin, get_type_hints
 
 import pydantic
 from pydantic.fields import FieldInfo
@@ -15,9 +18,12 @@ from pydantic.json_schema import GenerateJsonSchema
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.common.model.errors import InvalidArguments
+from coordinator.features.tasks.functions import (
+    declare,
+)
 from worker_agent.sdk.argument_cost import is_cheap
 from worker_agent.sdk.context import BlockingContext, Context
-from worker_agent.sdk.payloads import decoder
+from worker_agent.sdk.payloads import decoder, task_result_decoder
 
 PROBLEMS_MAX = 20
 _CONFIG = pydantic.ConfigDict(extra="forbid", val_json_bytes="base64", ser_json_bytes="base64")
@@ -51,6 +57,13 @@ def _mixes_bytes_and_text(schema: Any) -> bool:
         if kinds >= {"bytes", "str"}:
             return True
     return _mixes_bytes_and_text([part for key, part in schema.items() if key != "default"])
+
+
+def _without_errors(hint: Any) -> Any:
+    """Remove the exceptions from a union. A batch handler returns them, but no caller gets one as a result."""
+    members = get_args(hint) if get_origin(hint) in (Union, UnionType) else [hint]
+    results = [each for each in members if not (isinstance(each, type) and issubclass(each, BaseException))]
+    return reduce(operator.or_, results or [Any])
 
 
 class Handler:
@@ -106,12 +119,14 @@ class Handler:
                 f"task {definition.name!r} has a parameter that takes both bytes and str, which look the same in JSON; "
                 "use one parameter or field for each"
             )
+        returned = _without_errors(hints.get("return", Any)) if batch_size else hints.get("return", Any)
         with contextlib.suppress(pydantic.PydanticUserError):  # The result's schema is only documentation.
-            result = pydantic.TypeAdapter(hints.get("return", Any))
+            result = pydantic.TypeAdapter(returned)
             definition.result_schema = json.dumps(result.json_schema(mode="serialization", schema_generator=_Schemas))
         if definition.chat and not {"message", "messages"} & set(self.parameters):
             raise TypeError(f"chat task {definition.name!r} needs a parameter `message: str` or `messages: list[dict]`")
         definition.description = inspect.getdoc(function) or ""
+        declare(function, definition.name, partial(task_result_decoder, definition.name, returned))
 
     def is_cheap(self, arguments: str) -> bool:
         """Return whether `decode` is certain to be quick, apart from the app's own validators."""

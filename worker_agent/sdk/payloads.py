@@ -115,11 +115,36 @@ class ResultType(NamedTuple):
                 return text, restored
             problem = "it comes back as another value"
         except pydantic.ValidationError as error:
-            count = error.error_count()
-            problem = error.errors()[0]["msg"] if count <= LISTED_ERRORS_MAX else f"{count} items do not fit"
+            problem = _first_problem(error)
         except ValueError as error:
             problem = str(error)
         raise InvalidRequest(f"{what} cannot be restored as the function's return type: {problem}; fix the annotation")
+
+
+def task_result_decoder(name: str, hint: Any) -> Callable[[str], Any]:
+    """Return a function that restores a task's result as its return type. Both raise InvalidRequest."""
+    advice = "fix the annotation, or pass the task's name to get plain JSON"
+    try:
+        decode = loads if hint is Any else decoder(hint)
+    except (NameError, TypeError, pydantic.PydanticUserError) as error:
+        reason = str(error).splitlines()[0].partition(". ")[0]
+        raise InvalidRequest(f"cannot restore the return type of task {name!r} ({reason}); {advice}") from None
+
+    def restore(text: str) -> Any:
+        try:
+            return decode(text)
+        except pydantic.ValidationError as error:
+            raise InvalidRequest(
+                f"task {name!r} has succeeded, but its result does not fit the function's return type "
+                f"({_first_problem(error)}); {advice}"
+            ) from None
+
+    return restore
+
+
+def _first_problem(error: pydantic.ValidationError) -> str:
+    count = error.error_count()
+    return error.errors()[0]["msg"] if count <= LISTED_ERRORS_MAX else f"{count} items do not fit"
 
 
 def _is_same(restored: Any, value: Any) -> bool:

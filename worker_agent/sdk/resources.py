@@ -64,8 +64,6 @@ class Resources:
 
     def __init__(self, settings: SdkSettings) -> None:
         self.settings = settings
-        self.task_functions: dict[str, object] = {}
-        """The app's handlers by task name."""
         self._created: dict[object, Resource] = {}
         self._lock = threading.Lock()
 

@@ -55,7 +55,6 @@ class Runner:
         meter_clients()
         self._app = app
         self._resources = Resources(settings)
-        self._resources.task_functions = {name: handler.function for name, handler in app.handlers.items()}
         self._batchers = {
             name: Batcher(handler.function, handler.batch_size, handler.batch_wait_s, bool(handler.context_parameter))
             for name, handler in app.handlers.items()

@@ -36,7 +36,14 @@ from coordinator.features.blobs.reference import NAME_PREFIX, WORKSPACE_KEY, is_
 from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks import model
 from coordinator.features.tasks.children import Child
+from coordinator.features.tasks.functions import (
+    Returned,
+    TaskFunction,
+    result_decoder,
+    task_name,
+)
 from coordinator.features.tasks.model_calls import ModelCall
+from coordinator.features.tasks.payloads import to_json
 from coordinator.features.tasks.waits import check_duration, check_room, new_signal
 from worker_agent.sdk.app import App
 from worker_agent.sdk.cache.tuning import CacheTuning
@@ -203,25 +210,34 @@ class AppTester:
         await self._runner.close()
 
     async def run(
-        self, name: str, arguments: Mapping[str, Any] | None = None, *, user: str = "", task_id: str = ""
-    ) -> Any:
+        self,
+        name: TaskFunction[Returned] | str,
+        arguments: Mapping[str, Any] | None = None,
+        *,
+        user: str = "",
+        task_id: str = "",
+    ) -> Returned:
         """Run one attempt of a task or pipeline. Return its result, or raise the handler's exception.
 
         Repeat a `task_id` to test a retry, which reuses completed steps and children.
         """
         task_id = task_id or secrets.token_hex(12)
+        decode = result_decoder(name)
+        name = task_name(name)
         self._begin(task_id, name, user)
         try:
             with self._clock.skipping(task_id):
-                return await self._run_item(name, arguments, user, task_id)
+                value = await self._run_item(name, arguments, user, task_id)
         finally:
             self._clock.end(task_id)
+        return cast(Returned, decode(to_json(value)) if decode else value)
 
     async def start(
-        self, name: str, arguments: Mapping[str, Any] | None = None, *, user: str = "", task_id: str = ""
+        self, name: TaskFunction | str, arguments: Mapping[str, Any] | None = None, *, user: str = "", task_id: str = ""
     ) -> str:
         """Run a task until it waits or ends, and return its id, for `signal` and `result`."""
         task_id = task_id or secrets.token_hex(12)
+        name = task_name(name)
         if name not in self._app.pipelines:
             self._check(name, user)
         self._spawn(name, arguments, user, task_id)
@@ -277,11 +293,14 @@ class AppTester:
             self._start_child(task_id)
         await self._clock.settle()
 
-    def send(self, name: str, arguments: Mapping[str, Any] | None = None, *, user: str, on_busy: str = "") -> str:
+    def send(
+        self, name: TaskFunction | str, arguments: Mapping[str, Any] | None = None, *, user: str, on_busy: str = ""
+    ) -> str:
         """Queue a message for a serial task, and return its id.
 
         A running or later turn can take it, and `on_busy` applies as in a cluster. `result` runs it if no turn does.
         """
+        name = task_name(name)
         self._check(name, user)
         if not (definition := self._app.handlers[name].definition).serial:
             raise InvalidRequest(f"task {name!r} has no line to wait in; declare it serial=True, or use `start`")
@@ -465,8 +484,12 @@ class AppTester:
         check_duration(child.delay_s, "delay_s")
         self._app.handlers[name].decode(self._blobs.load(child.arguments))
 
-    async def result(self, task_id: str) -> Any:
+    async def result(self, task_id: str, task: TaskFunction[Returned] | str = "") -> Returned:
         """Return the result of a started task, or of a child, which runs unless it has. Raises TaskFailed."""
+        decode, value = result_decoder(task), await self._outcome(task_id)
+        return cast(Returned, decode(to_json(value)) if decode else value)
+
+    async def _outcome(self, task_id: str) -> Any:
         while message := self._line.messages.get(task_id):
             if not (turn := message.taker or self._line.running(message.name, message.user)):
                 break

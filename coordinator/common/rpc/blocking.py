@@ -6,7 +6,7 @@ and the docstring:
     class NodesClient(Blocking[AsyncNodesClient]):
         drain = blocking(AsyncNodesClient.drain)
 
-Use `blocking_iterator` for an async generator, and `blocking_handle` when the result has async methods of its own.
+Use `blocking_iterator` for an async generator.
 """
 
 from __future__ import annotations
@@ -17,9 +17,8 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from coordinator.common.rpc.loop_thread import LoopThread
 
-Wrapped = TypeVar("Wrapped")
+Wrapped = TypeVar("Wrapped", covariant=True)
 Result = TypeVar("Result")
-Handle = TypeVar("Handle")
 P = ParamSpec("P")
 
 
@@ -35,18 +34,10 @@ def blocking(
     method: Callable[Concatenate[Wrapped, P], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[Blocking[Wrapped], P], Result]:
     """Convert an async method to one that waits for the result."""
-    return blocking_handle(method, lambda result, _: result)
-
-
-def blocking_handle(
-    method: Callable[Concatenate[Wrapped, P], Coroutine[Any, Any, Result]],
-    handle: Callable[[Result, LoopThread], Handle],
-) -> Callable[Concatenate[Blocking[Wrapped], P], Handle]:
-    """Convert an async method to one that waits for the result and wraps it in `handle`, a `Blocking` subclass."""
 
     @wraps(method)
-    def call(self: Blocking[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> Handle:
-        return handle(self._loop.run(method(self._wrapped, *args, **kwargs)), self._loop)
+    def call(self: Blocking[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> Result:
+        return self._loop.run(method(self._wrapped, *args, **kwargs))
 
     return call
 

@@ -17,6 +17,10 @@ from coordinator.common.rpc.masters import new_request_id
 from coordinator.common.tls import attribution
 from coordinator.features.schedules import model
 from coordinator.features.schedules.model import Schedule, ScheduleOptions
+from coordinator.features.tasks.functions import (
+    TaskFunction,
+    task_name,
+)
 
 
 def not_found(user: str, name: str) -> Refused:
@@ -38,7 +42,7 @@ class AsyncSchedulesClient(Namespace):
     async def create(
         self,
         name: str,
-        task: str,
+        task: TaskFunction | str,
         arguments: Mapping[str, Any] | None = None,
         *,
         user: str,
@@ -52,7 +56,7 @@ class AsyncSchedulesClient(Namespace):
         Raises:
             InvalidRequest: InvalidSchedule, TooManySchedules, UnknownTask, InvalidArguments or PayloadTooLarge.
         """
-        return await self._put(user, name, model.define(task, arguments, **options), paused)
+        return await self._put(user, name, model.define(task_name(task), arguments, **options), paused)
 
     async def put(self, user: str, name: str, definition: records.ScheduleDefinition, paused: bool) -> Schedule:
         """Like `create`, with a definition that only the cluster checks."""

@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from copy import copy
 from dataclasses import replace
-from typing import Any, Required, TypedDict, Unpack
+from typing import Any, Generic, Required, TypedDict, Unpack, cast
 
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
@@ -24,13 +24,21 @@ from coordinator.common.model.errors import (
     TaskNotFound,
     TimedOut,
 )
-from coordinator.common.rpc.blocking import Blocking, blocking, blocking_handle, blocking_iterator
+from coordinator.common.rpc.blocking import Blocking, blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
 from coordinator.common.rpc.loop_thread import LoopThread
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference, split_reference
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks import model, router
+from coordinator.features.tasks.functions import (
+    Decode,
+    Returned,
+    Returned_co,
+    TaskFunction,
+    result_decoder,
+    task_name,
+)
 from coordinator.features.tasks.history import LogLine, OutputDecoder, Overview, Step
 from coordinator.features.tasks.payloads import to_json
 from coordinator.features.tasks.summary import PoolSummary, QueueSummary, summarize_pools, summarize_queues
@@ -61,11 +69,13 @@ class TaskOptions(TypedDict, total=False):
     """For a serial task: "queue" behind the user's running task of the same name, or "interrupt" it."""
 
 
-class TaskRequest(TaskOptions, total=False):
+class TaskRequest(TaskOptions, Generic[Returned], total=False):
     """One item of `submit_many`: the arguments of `submit`, as a dictionary."""
 
-    name: Required[str]
+    name: Required[TaskFunction[Returned] | str]
+    """The task's function, or the name of a task or pipeline."""
     arguments: Mapping[str, Any]
+    """The handler's arguments by name."""
 
 
 def open_router(connection: Connection) -> router.TaskRouter:
@@ -75,10 +85,13 @@ def open_router(connection: Connection) -> router.TaskRouter:
     return task_router
 
 
-class AsyncTaskHandle:
+class AsyncTaskHandle(Generic[Returned_co]):
     """A submitted task. Its methods raise TaskNotFound once the task's record has expired."""
 
-    def __init__(self, task_router: router.TaskRouter, task_id: str, is_duplicate: bool = False) -> None:
+    def __init__(
+        self, task_router: router.TaskRouter, task_id: str, is_duplicate: bool = False, decode: Decode | None = None
+    ) -> None:
+        self._decode = decode or json.loads
         self._router = task_router
         self.id = task_id
         self.is_duplicate = is_duplicate
@@ -87,7 +100,7 @@ class AsyncTaskHandle:
     def __repr__(self) -> str:
         return f"<task {self.id}>"
 
-    async def result(self, timeout_s: float | None = None) -> Any:
+    async def result(self, timeout_s: float | None = None) -> Returned_co:
         """Wait for the task and return what its handler returned.
 
         Raises:
@@ -95,7 +108,8 @@ class AsyncTaskHandle:
             TimedOut: It did not finish within `timeout_s`. The task is not cancelled.
         """
         task = await self._wait(timeout_s)
-        return json.loads(await load_value(self._router.blobs(task.user), router.task_result(task)))
+        text = await load_value(self._router.blobs(task.user), router.task_result(task))
+        return cast(Returned_co, self._decode(text))
 
     async def wait(self, timeout_s: float | None = None, *, load: bool = True) -> records.Task:
         """Wait for the task and return its final record, whatever the outcome. Raises TimedOut. See `get`."""
@@ -197,10 +211,10 @@ class AsyncTaskHandle:
             ) from None
 
 
-class TaskHandle(Blocking[AsyncTaskHandle]):
+class TaskHandle(Blocking[AsyncTaskHandle[Returned_co]]):
     """The blocking form of `AsyncTaskHandle`."""
 
-    def __init__(self, wrapped: AsyncTaskHandle, loop: LoopThread) -> None:
+    def __init__(self, wrapped: AsyncTaskHandle[Returned_co], loop: LoopThread) -> None:
         super().__init__(wrapped, loop)
         self.id = wrapped.id
         self.is_duplicate = wrapped.is_duplicate
@@ -208,7 +222,10 @@ class TaskHandle(Blocking[AsyncTaskHandle]):
     def __repr__(self) -> str:
         return repr(self._wrapped)
 
-    result = blocking(AsyncTaskHandle.result)
+    def result(self, timeout_s: float | None = None) -> Returned_co:
+        """See `AsyncTaskHandle.result`."""
+        return self._loop.run(self._wrapped.result(timeout_s))
+
     wait = blocking(AsyncTaskHandle.wait)
     stream = blocking_iterator(AsyncTaskHandle.stream)
     steps = blocking_iterator(AsyncTaskHandle.steps)
@@ -227,42 +244,52 @@ class AsyncTasksClient(Namespace):
         self._router = connection.shared(open_router)
 
     async def submit(
-        self, name: str, arguments: Mapping[str, Any] | None = None, **options: Unpack[TaskOptions]
-    ) -> AsyncTaskHandle:
+        self,
+        name: TaskFunction[Returned] | str,
+        arguments: Mapping[str, Any] | None = None,
+        **options: Unpack[TaskOptions],
+    ) -> AsyncTaskHandle[Returned]:
         """Submit a task or pipeline and return once it is durable. Arguments may hold JSON values, bytes and models.
 
         Raises:
             DefiniteError: It was refused: UnknownTask, InvalidArguments, QueueFull, WouldMissDeadline and others.
             IndefiniteError: It may have been accepted. Submitting again is safe with an idempotency key.
         """
-        return self._accepted(await self._router.submit(await self._stored(_submission(name, arguments, **options))))
+        decode, submission = result_decoder(name), _submission(name, arguments, **options)
+        return self._accepted(await self._router.submit(await self._stored(submission)), decode)
 
-    async def submit_many(self, requests: Iterable[TaskRequest]) -> builtins.list[AsyncTaskHandle | CoordinatorError]:
+    async def submit_many(
+        self, requests: Iterable[TaskRequest[Returned]]
+    ) -> builtins.list[AsyncTaskHandle[Returned] | CoordinatorError]:
         """Submit independent tasks in order, and return a handle or an error for each.
 
         Raises:
             InvalidRequest: A request cannot be encoded. Nothing was submitted.
         """
         prepared: builtins.list[task_pb2.TaskSubmission | CoordinatorError] = []
-        for submission in [_submission(**request) for request in requests]:
+        encoded = [(_submission(**request), result_decoder(request["name"])) for request in requests]
+        for submission, _ in encoded:
             try:
                 prepared.append(await self._stored(submission))
             except CoordinatorError as error:
                 prepared.append(error)
         sent = iter(await self._router.submit_many([each for each in prepared if not isinstance(each, Exception)]))
         outcomes = [each if isinstance(each, CoordinatorError) else next(sent) for each in prepared]
-        return [each if isinstance(each, CoordinatorError) else self._accepted(each) for each in outcomes]
+        return [
+            each if isinstance(each, CoordinatorError) else self._accepted(each, decode)
+            for each, (_, decode) in zip(outcomes, encoded, strict=True)
+        ]
 
-    def handle(self, task_id: str) -> AsyncTaskHandle:
+    def handle(self, task_id: str, task: TaskFunction[Returned] | str = "") -> AsyncTaskHandle[Returned]:
         """Return a handle for a task that any client submitted, without contacting the cluster."""
-        return AsyncTaskHandle(self._router, task_id)
+        return AsyncTaskHandle(self._router, task_id, decode=result_decoder(task))
 
     async def list(
         self,
         *,
         pool: str = "",
         queue: str = "",
-        name: str = "",
+        name: TaskFunction | str = "",
         user: str = "",
         states: Sequence[str] = (),
         since_ms: int = 0,
@@ -276,7 +303,7 @@ class AsyncTasksClient(Namespace):
         check_period(since_ms, until_ms)
         if not 1 <= limit <= model.LIST_TASKS_MAX:
             raise InvalidRequest(f"invalid limit {limit}; use 1 to {model.LIST_TASKS_MAX}")
-        request = task_pb2.ListTasksRequest(pool=pool, queue=queue, name=name, user=user, limit=limit)
+        request = task_pb2.ListTasksRequest(pool=pool, queue=queue, name=task_name(name), user=user, limit=limit)
         request.since_unix_ms, request.until_unix_ms = since_ms, until_ms
         request.states.extend(map(model.parse_state, _as_list(states)))
         return from_proto(records.ListTasksResponse, await self._router.list_tasks(request))
@@ -285,13 +312,13 @@ class AsyncTasksClient(Namespace):
         """Return the task and pipeline definitions, and the instances that run them."""
         return from_proto(records.Catalog, await self._router.catalog.refresh())
 
-    async def undefine(self, *names: str) -> None:
+    async def undefine(self, *names: TaskFunction | str) -> None:
         """Delete task and pipeline definitions, so that new submissions fail. Queued tasks are kept.
 
         Raises:
             Refused: A name is unknown, or a remaining pipeline uses it. Nothing is deleted.
         """
-        request = catalog_pb2.DeleteDefinitionsRequest(names=names, request_id=new_request_id())
+        request = catalog_pb2.DeleteDefinitionsRequest(names=[*map(task_name, names)], request_id=new_request_id())
         await self._masters.call(lambda link: link.stub(CatalogServiceStub).DeleteDefinitions, request)
         await self._router.catalog.refresh()
 
@@ -301,14 +328,8 @@ class AsyncTasksClient(Namespace):
             submission.arguments = await store_value(blobs, submission.arguments, PAYLOAD_INLINE_BYTES_MAX)
         return submission
 
-    def _accepted(self, outcome: task_pb2.SubmitOutcome) -> AsyncTaskHandle:
-        return AsyncTaskHandle(self._router, outcome.id, outcome.is_duplicate)
-
-
-def _blocking_outcomes(
-    outcomes: list[AsyncTaskHandle | CoordinatorError], loop: LoopThread
-) -> list[TaskHandle | CoordinatorError]:
-    return [each if isinstance(each, CoordinatorError) else TaskHandle(each, loop) for each in outcomes]
+    def _accepted(self, outcome: task_pb2.SubmitOutcome, decode: Decode | None) -> AsyncTaskHandle:
+        return AsyncTaskHandle(self._router, outcome.id, outcome.is_duplicate, decode)
 
 
 class TasksClient(BlockingNamespace[AsyncTasksClient]):
@@ -316,15 +337,29 @@ class TasksClient(BlockingNamespace[AsyncTasksClient]):
 
     _ASYNC = AsyncTasksClient
 
-    submit = blocking_handle(AsyncTasksClient.submit, TaskHandle)
-    submit_many = blocking_handle(AsyncTasksClient.submit_many, _blocking_outcomes)
     list = blocking(AsyncTasksClient.list)
     catalog = blocking(AsyncTasksClient.catalog)
     undefine = blocking(AsyncTasksClient.undefine)
 
-    def handle(self, task_id: str) -> TaskHandle:
-        """Return a handle for a task that any client submitted, without contacting the cluster."""
-        return TaskHandle(self._wrapped.handle(task_id), self._loop)
+    def submit(
+        self,
+        name: TaskFunction[Returned] | str,
+        arguments: Mapping[str, Any] | None = None,
+        **options: Unpack[TaskOptions],
+    ) -> TaskHandle[Returned]:
+        """See `AsyncTasksClient.submit`."""
+        return TaskHandle(self._loop.run(self._wrapped.submit(name, arguments, **options)), self._loop)
+
+    def submit_many(
+        self, requests: Iterable[TaskRequest[Returned]]
+    ) -> builtins.list[TaskHandle[Returned] | CoordinatorError]:
+        """See `AsyncTasksClient.submit_many`."""
+        outcomes = self._loop.run(self._wrapped.submit_many(requests))
+        return [each if isinstance(each, CoordinatorError) else TaskHandle(each, self._loop) for each in outcomes]
+
+    def handle(self, task_id: str, task: TaskFunction[Returned] | str = "") -> TaskHandle[Returned]:
+        """See `AsyncTasksClient.handle`."""
+        return TaskHandle(self._wrapped.handle(task_id, task), self._loop)
 
 
 class AsyncQueuesClient(Namespace):
@@ -410,7 +445,10 @@ class PoolsClient(BlockingNamespace[AsyncPoolsClient]):
     list = blocking(AsyncPoolsClient.list)
 
 
-def _submission(name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> task_pb2.TaskSubmission:
+def _submission(
+    name: TaskFunction | str, arguments: Mapping[str, Any] | None = None, **options: Any
+) -> task_pb2.TaskSubmission:
+    name = task_name(name)
     if unknown := options.keys() - TaskOptions.__optional_keys__:
         raise InvalidRequest(f"unknown task option {min(unknown)!r}; pass the handler's arguments as a dictionary")
     if not isinstance(arguments, Mapping | None):

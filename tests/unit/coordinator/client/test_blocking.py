@@ -5,12 +5,13 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncGenerator
 from contextlib import closing
-from typing import Any, assert_type, get_args
+from typing import Any, assert_type, get_args, get_origin
+from unittest.mock import AsyncMock
 
 import pytest
 
 from coordinator.client import AsyncClusterClient, ClusterClient
-from coordinator.common.rpc.blocking import Blocking, blocking, blocking_handle, blocking_iterator
+from coordinator.common.rpc.blocking import Blocking, blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace
 from coordinator.common.rpc.loop_thread import LoopThread
 
@@ -24,29 +25,15 @@ class AsyncHandle:
         yield 1
 
 
-class AsyncQueue:
-    async def submit(self) -> AsyncHandle:
-        return AsyncHandle()
-
-    async def close(self) -> None:
-        pass
-
-
 class Handle(Blocking[AsyncHandle]):
     result = blocking(AsyncHandle.result)
     stream = blocking_iterator(AsyncHandle.stream)
 
 
-class Queue(Blocking[AsyncQueue]):
-    submit = blocking_handle(AsyncQueue.submit, Handle)
-    close = blocking(AsyncQueue.close)
-
-
 def test_handles_are_blocking_and_typed() -> None:
-    """A returned handle blocks too, mypy checks its arguments and results, and None does not end a stream."""
-    queue = AsyncQueue()
-    with closing(LoopThread("test", queue.close)) as loop:
-        handle = assert_type(Queue(queue, loop).submit(), Handle)
+    """A handle blocks, mypy checks its arguments and results, and None does not end a stream."""
+    with closing(LoopThread("test", AsyncMock())) as loop:
+        handle = Handle(AsyncHandle(), loop)
         assert assert_type(handle.result(default=7), int) == 7
         assert list(handle.stream()) == [None, 1]
         with pytest.raises(TypeError):
@@ -66,6 +53,7 @@ def public(value: object) -> set[str]:
 def test_every_method_has_a_blocking_form(view: Any) -> None:
     """Each blocking class has the methods and signatures of its asyncio class."""
     [wrapped] = get_args(view.__orig_bases__[0])
+    wrapped = get_origin(wrapped) or wrapped
     assert public(view) == public(wrapped) - {"on_behalf_of"}  # Only a gateway needs that.
     for name, method in inspect.getmembers(wrapped, inspect.isfunction):
         if name in public(view):

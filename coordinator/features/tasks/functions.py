@@ -1,0 +1,54 @@
+"""Refer to a task by its function. `App` declares the functions here, and callers look up names and result types."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Protocol, cast
+from weakref import WeakKeyDictionary
+
+from typing_extensions import TypeVar
+
+from coordinator.common.model.errors import UnknownTask
+
+Returned = TypeVar("Returned", default=Any)
+"""The result of a task. It is plain JSON, typed as Any, if the task is given by name."""
+Returned_co = TypeVar("Returned_co", covariant=True, default=Any)
+Decode = Callable[[str], Any]
+
+# Not an attribute of the function: a bound method takes none, and `functools.wraps` would copy it to another task.
+_declared: WeakKeyDictionary[object, dict[str, Callable[[], Decode]]] = WeakKeyDictionary()
+
+
+class TaskFunction(Protocol[Returned_co]):
+    """A function decorated with `App.task` or `App.batch`. Its type argument is the result of one task."""
+
+    def _task_result(self) -> Returned_co:
+        """Exists only for type checkers."""
+
+
+def declare(function: object, name: str, create_decoder: Callable[[], Decode]) -> None:
+    """Record that a function is the task `name`."""
+    with suppress(TypeError):  # An unhashable object can be called only by name.
+        _declared.setdefault(function, {})[name] = create_decoder
+
+
+def task_name(task: TaskFunction | str) -> str:
+    """Return the name of a task's function, and anything else as it is. Raises UnknownTask."""
+    if not callable(task):
+        return cast(str, task)
+    names: list[str] = []
+    with suppress(TypeError):
+        names = sorted(_declared.get(task, ()))
+    if len(names) == 1:
+        return names[0]
+    label = getattr(task, "__qualname__", type(task).__name__)
+    if names:
+        raise UnknownTask(f"function {label} is declared as the tasks {', '.join(names)}; pass one of these names")
+    raise UnknownTask(f"function {label} is not a task; make @app.task its top decorator, or pass the task's name")
+
+
+def result_decoder(task: TaskFunction | str) -> Decode | None:
+    """Return what restores a function's result from JSON, or None for a name. Raises InvalidRequest."""
+    name = task_name(task)
+    return _declared[task][name]() if callable(task) else None
