@@ -6,6 +6,9 @@
 
 `connect_async()` offers the same methods as coroutines. Every error that a call raises is a `CoordinatorError`, and
 can be imported from here. After a `DefiniteError` nothing has changed; after an `IndefiniteError` it may have.
+
+Besides the errors that it lists, any call can raise `InvalidRequest` for an invalid argument, `Forbidden` for a role
+that may not make it, and `Unreachable`, `NoLeader`, `Overloaded` or `TimedOut` when it gives up retrying.
 """
 
 from coordinator.api import records

@@ -156,10 +156,16 @@ def connect(
         credentials: A certificate directory, or loaded credentials. Defaults to $CLUSTER_CERTIFICATES, then the
             directory in the configuration.
         identity: The certificate to use if the directory holds several, as NAME or ROLE-NAME.
-        timeout_s: The default time limit of each call, including retries.
+        timeout_s: The default time limit of each call in seconds, including retries.
 
     Raises:
         ConfigError: The configuration or the certificate is missing or invalid.
+
+    Examples:
+        ```python
+        with connect() as cluster:
+            print(cluster.tasks.submit(chat, {"message": "hi"}, user="ann").result())
+        ```
     """
     addresses, credentials = _resolve(addresses, config, credentials, identity)
     return ClusterClient(addresses, timeout_s=timeout_s, credentials=credentials)
@@ -173,7 +179,18 @@ def connect_async(
     identity: str = "",
     timeout_s: float = TIMEOUT_S,
 ) -> AsyncClusterClient:
-    """Find a cluster and return an asyncio client, for use in `async with`. See `connect` for the arguments."""
+    """Find a cluster and return an asyncio client, for use in `async with`. The defaults are those of `connect`.
+
+    Args:
+        addresses: The host:port of one or more masters.
+        config: A configuration file.
+        credentials: A certificate directory, or loaded credentials.
+        identity: The certificate to use if the directory holds several, as NAME or ROLE-NAME.
+        timeout_s: The default time limit of each call in seconds, including retries.
+
+    Raises:
+        ConfigError: The configuration or the certificate is missing or invalid.
+    """
     addresses, credentials = _resolve(addresses, config, credentials, identity)
     return AsyncClusterClient(addresses, timeout_s=timeout_s, credentials=credentials)
 

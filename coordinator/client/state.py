@@ -61,11 +61,21 @@ class AsyncStateClient(Namespace):
     # Reading
 
     async def get(self, user: str, key: str, *, stale: bool = False, timeout_s: float | None = None) -> Entry | None:
-        """Return a key's entry, or None if it does not exist. Raises InvalidRequest if it holds a log.
+        """Return a key's entry, or None if it does not exist.
 
-        >>> entry = await state.get("ann", "name")
-        >>> entry.value, entry.version
-        (b'Ann', 1)
+        Args:
+            user: The user's id.
+            key: The key.
+            stale: Let any replica answer, possibly with older data.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+
+        Raises:
+            InvalidRequest: The key holds a log.
+
+        Examples:
+            >>> entry = await state.get("ann", "name")
+            >>> entry.value, entry.version
+            (b'Ann', 1)
         """
         entries = (await self.read(user, [key], stale=stale, timeout_s=timeout_s)).entries
         return entries[0] if entries else None
@@ -75,9 +85,19 @@ class AsyncStateClient(Namespace):
     ) -> dict[str, Entry]:
         """Read several keys atomically. Missing keys are omitted.
 
-        >>> found = await state.get_many("ann", ["name", "nickname"])
-        >>> sorted(found)
-        ['name']
+        Args:
+            user: The user's id.
+            keys: Up to 1,000 keys.
+            stale: Let any replica answer, possibly with older data.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+
+        Raises:
+            InvalidRequest: A key holds a log.
+
+        Examples:
+            >>> found = await state.get_many("ann", ["name", "nickname"])
+            >>> sorted(found)
+            ['name']
         """
         entries = (await self.read(user, list(keys), stale=stale, timeout_s=timeout_s)).entries
         return {entry.key: entry for entry in entries}
@@ -85,10 +105,20 @@ class AsyncStateClient(Namespace):
     async def read(
         self, user: str, keys: Sequence[str], *, stale: bool = False, timeout_s: float | None = None
     ) -> Entries:
-        """Read up to 1,000 keys atomically. With `stale`, any replica may respond and reports its staleness.
+        """Read keys atomically, and report how stale the answer may be.
 
-        >>> (await state.read("ann", ["name"], stale=True)).age_s
-        0.0
+        Args:
+            user: The user's id.
+            keys: Up to 1,000 keys.
+            stale: Let any replica answer, possibly with older data.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+
+        Raises:
+            InvalidRequest: A key holds a log.
+
+        Examples:
+            >>> (await state.read("ann", ["name"], stale=True)).age_s
+            0.0
         """
         request = read_message(user, keys, stale=stale)
         response = await self._calls.call(request, self._timeout_s(timeout_s), any_replica=stale)
@@ -108,8 +138,17 @@ class AsyncStateClient(Namespace):
 
         Each page is a consistent snapshot, but the scan as a whole is not. A log has `is_log` and no `value`.
 
-        >>> [entry.key async for entry in state.scan("ann", prefix="na")]
-        ['name']
+        Args:
+            user: The user's id.
+            prefix: Only keys that begin with this.
+            from_key: Start at this key.
+            page_size: Entries per request, up to 1,000; 0 means 100.
+            stale: Let any replica answer, possibly with older data.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+
+        Examples:
+            >>> [entry.key async for entry in state.scan("ann", prefix="na")]
+            ['name']
         """
         while True:
             request = Scan(user, from_key, prefix, page_size, stale)
@@ -121,16 +160,26 @@ class AsyncStateClient(Namespace):
                 return
 
     async def scan_page(self, scan: Scan, *, timeout_s: float | None = None) -> Page:
-        """Return one page of entries and the key that starts the next page."""
+        """Return one page of entries and the key that starts the next page.
+
+        Args:
+            scan: The user and the range of keys.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+        """
         response = await self._calls.call(scan_message(scan), self._timeout_s(timeout_s), any_replica=scan.stale)
         return await load_values(self._calls, scan.user, page_of(response))
 
     async def describe_user(self, user: str, *, timeout_s: float | None = None) -> UserDescription:
         """Return a user's storage usage, limits and shard.
 
-        >>> about = await state.describe_user("ann")
-        >>> about.keys, about.bytes, about.keys_max
-        (1, 7, 10000)
+        Args:
+            user: The user's id.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+
+        Examples:
+            >>> about = await state.describe_user("ann")
+            >>> about.keys, about.bytes, about.keys_max
+            (1, 7, 10000)
         """
         request = describe_message(user)
         return description_of(await self._calls.call(request, self._timeout_s(timeout_s)))
@@ -147,15 +196,29 @@ class AsyncStateClient(Namespace):
         request_id: str = "",
         timeout_s: float | None = None,
     ) -> Written:
-        """Store a value. If given, `expected_version` must match the key's version (0 for a missing key).
+        """Store a value.
 
-        >>> (await state.put("ann", "name", b"Ann")).version
-        1
-        >>> try:
-        ...     await state.put("ann", "name", b"Anna", expected_version=0)
-        ... except VersionConflict as conflict:
-        ...     print(conflict.key, "has version", conflict.found_version)
-        name has version 1
+        Args:
+            user: The user's id.
+            key: The key.
+            value: The bytes. Handlers can read only JSON.
+            expected_version: The version that the key must have; 0 if it must not exist.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+
+        Raises:
+            VersionConflict: A key has another version than expected. Nothing has changed.
+            Refused: The write would exceed the user's limits.
+            IndefiniteError: It may have been applied. Retry with the same `request_id`.
+
+        Examples:
+            >>> (await state.put("ann", "name", b"Ann")).version
+            1
+            >>> try:
+            ...     await state.put("ann", "name", b"Anna", expected_version=0)
+            ... except VersionConflict as conflict:
+            ...     print(conflict.key, "has version", conflict.found_version)
+            name has version 1
         """
         mutation = Put(key, value, expected_version)
         return await self.write(user, [mutation], request_id=request_id, timeout_s=timeout_s)
@@ -171,8 +234,20 @@ class AsyncStateClient(Namespace):
     ) -> Written:
         """Delete a value or a log. A missing key is not an error unless `expected_version` is positive.
 
-        >>> (await state.delete("ann", "nickname")).version
-        2
+        Args:
+            user: The user's id.
+            key: The key.
+            expected_version: The version that the key must have; 0 if it must not exist.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+
+        Raises:
+            VersionConflict: A key has another version than expected. Nothing has changed.
+            IndefiniteError: It may have been applied. Retry with the same `request_id`.
+
+        Examples:
+            >>> (await state.delete("ann", "nickname")).version
+            2
         """
         mutation = Delete(key, expected_version)
         return await self.write(user, [mutation], request_id=request_id, timeout_s=timeout_s)
@@ -182,8 +257,20 @@ class AsyncStateClient(Namespace):
     ) -> Written:
         """Apply several mutations to one user atomically. All of them get the same version.
 
-        >>> (await state.write("bob", [Put("name", b"Bob"), Put("city", b"Bern"), Delete("draft")])).version
-        3
+        Args:
+            user: The user's id.
+            mutations: Any of `Put`, `Delete`, `Append` and `Trim`.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+
+        Raises:
+            VersionConflict: A key has another version than expected. Nothing has changed.
+            Refused: The write would exceed the user's limits.
+            IndefiniteError: It may have been applied. Retry with the same `request_id`.
+
+        Examples:
+            >>> (await state.write("bob", [Put("name", b"Bob"), Put("city", b"Bern"), Delete("draft")])).version
+            3
         """
         request = write_message(Write(user, mutations), request_id or new_request_id())
         await store_values(self._calls, request)
@@ -194,7 +281,20 @@ class AsyncStateClient(Namespace):
     async def append(
         self, user: str, key: str, *values: bytes, request_id: str = "", timeout_s: float | None = None
     ) -> Written:
-        """Add up to 10,000 entries to the end of a log, atomically. Handlers can only read entries that are JSON."""
+        """Add entries to the end of a log, atomically.
+
+        Args:
+            user: The user's id.
+            key: The key.
+            *values: Up to 10,000 entries. Handlers can read only JSON.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+
+        Raises:
+            InvalidRequest: The key holds a value instead of a log.
+            Refused: The write would exceed the user's limits.
+            IndefiniteError: It may have been applied. Retry with the same `request_id`.
+        """
         return await self.write(user, [Append(key, values)], request_id=request_id, timeout_s=timeout_s)
 
     async def trim(
@@ -207,36 +307,99 @@ class AsyncStateClient(Namespace):
         request_id: str = "",
         timeout_s: float | None = None,
     ) -> Written:
-        """Remove the oldest entries of a log: all but the last `keep`, or those before the position `before`."""
+        """Remove the oldest entries of a log.
+
+        Args:
+            user: The user's id.
+            key: The key.
+            keep: Remove all but this many of the newest entries.
+            before: Or remove the entries before this position.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+
+        Raises:
+            InvalidRequest: The key holds a value instead of a log.
+            IndefiniteError: It may have been applied. Retry with the same `request_id`.
+        """
         return await self.write(user, [Trim(key, keep, before)], request_id=request_id, timeout_s=timeout_s)
 
     async def tail(self, user: str, key: str, n: int, *, timeout_s: float | None = None) -> list[bytes]:
-        """Return the last `n` entries of a log, oldest first."""
+        """Return the last `n` entries of a log, oldest first.
+
+        Args:
+            user: The user's id.
+            key: The key.
+            n: The most entries to return.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+
+        Raises:
+            InvalidRequest: The key holds a value instead of a log.
+        """
         n = check_count("n", n)
         return (await self._read_range(user, key, state_pb2.LogRange(last=n, limit=n), timeout_s)).values
 
     async def page(
         self, user: str, key: str, start: int = 0, limit: int = 100, *, timeout_s: float | None = None
     ) -> LogPage[bytes]:
-        """Return up to `limit` entries of a log from position `start` on, or from the oldest if that was trimmed."""
+        """Return consecutive entries of a log. A missing key is an empty log.
+
+        Args:
+            user: The user's id.
+            key: The key.
+            start: The first position. If it was trimmed, reading starts at the oldest entry.
+            limit: The most entries in a page.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+
+        Raises:
+            InvalidRequest: The key holds a value instead of a log.
+        """
         wanted = state_pb2.LogRange(start=check_count("start", start), limit=check_count("limit", limit, 1))
         return await self._read_range(user, key, wanted, timeout_s)
 
     async def pages(
         self, user: str, key: str, start: int = 0, limit: int = 100, *, timeout_s: float | None = None
     ) -> AsyncGenerator[LogPage[bytes], None]:
-        """Yield a log in pages of `limit` entries, from position `start` until it has no more."""
+        """Yield a log in pages until it has no more.
+
+        Args:
+            user: The user's id.
+            key: The key.
+            start: The first position. If it was trimmed, reading starts at the oldest entry.
+            limit: The most entries in a page.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+
+        Raises:
+            InvalidRequest: The key holds a value instead of a log.
+        """
         while (page := await self.page(user, key, start, limit, timeout_s=timeout_s)).values:
             start = page.end
             yield page
 
     async def positions(self, user: str, key: str, *, timeout_s: float | None = None) -> range:
-        """Return the positions of a log's entries."""
+        """Return the positions of a log's entries.
+
+        Args:
+            user: The user's id.
+            key: The key.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+
+        Raises:
+            InvalidRequest: The key holds a value instead of a log.
+        """
         page = await self._read_log(user, key, state_pb2.LogRange(), timeout_s)
         return range(page.first, page.end)
 
     async def length(self, user: str, key: str, *, timeout_s: float | None = None) -> int:
-        """Return the number of entries in a log."""
+        """Return the number of entries in a log.
+
+        Args:
+            user: The user's id.
+            key: The key.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+
+        Raises:
+            InvalidRequest: The key holds a value instead of a log.
+        """
         return len(await self.positions(user, key, timeout_s=timeout_s))
 
     async def _read_range(
@@ -270,6 +433,10 @@ class AsyncStateClient(Namespace):
         """Yield every user that has a key, in hash order. `timeout_s` applies to each page.
 
         A user that exists throughout the listing appears exactly once, even if shards move, split or merge.
+
+        Args:
+            page_size: Users per request; 0 lets the worker choose.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
         """
         request = state_pb2.ListUsersRequest(limit=page_size)
 
@@ -291,9 +458,14 @@ class AsyncStateClient(Namespace):
 
         Returns a result or an exception for each operation, in input order.
 
-        >>> wrote, read = await state.execute([Write("cid", [Put("name", b"Cid")]), Read("bob", ["city"])])
-        >>> wrote.version, read.entries[0].value
-        (4, b'Bern')
+        Args:
+            operations: Any of `Read`, `Write` and `Scan`.
+            timeout_s: The time limit in seconds, including retries. Default: the client's.
+
+        Examples:
+            >>> wrote, read = await state.execute([Write("cid", [Put("name", b"Cid")]), Read("bob", ["city"])])
+            >>> wrote.version, read.entries[0].value
+            (4, b'Bern')
         """
         encoded = [await self._stored(_encode(operation)) for operation in operations]
         messages = [one for one in encoded if isinstance(one, state_pb2.Operation)]

@@ -68,7 +68,31 @@ class App:
     @overload
     def task(self, /, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
     def task(self, function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
-        """Register an async or plain function as a task, with `@app.task` or `@app.task(...)`."""
+        """Register a function as a task, with `@app.task` or `@app.task(...)`.
+
+        The task's arguments are validated against the function's type hints. A parameter named `ctx` gets a `Context`,
+        or a `BlockingContext` in a plain function, which runs in a thread. After an exception, a crash or a long wait,
+        the function runs again from the top, so put its effects in `ctx.step`. Raise `PermanentError` to fail at once.
+
+        Args:
+            function: An async or plain function with named parameters.
+            **options: See `TaskOptions`.
+
+        Returns:
+            The function itself. Pass it to `cluster.tasks.submit` or `ctx.call` to get a result of its return type.
+
+        Raises:
+            TypeError: An option is unknown, the function is a generator, or a parameter has no JSON form.
+            ValueError: The name is taken, or an option is out of range.
+
+        Examples:
+            ```python
+            @app.task(serial=True, timeout_s=60)
+            async def chat(ctx: Context, message: str) -> str:
+                await ctx.state.append("history", message)
+                return f"That was message {await ctx.state.length('history')}."
+            ```
+        """
         return (lambda function: self._add(function, options)) if function is None else self._add(function, options)
 
     def batch(self, *, size: int, wait_s: float = 0.05, **options: Unpack[TaskOptions]) -> BatchDecorator:
@@ -77,6 +101,22 @@ class App:
         Each parameter is a list with one item per task. Return a list of the same length; an exception in it fails
         only that task. If the function raises, it is called again with fewer items, until the exception belongs to one
         task. A function that takes `ctx` runs those tasks again one by one, as it does every retry.
+
+        Args:
+            size: The most tasks per call, up to 10,000.
+            wait_s: How long a task may wait for others, in seconds.
+            **options: See `TaskOptions`.
+
+        Raises:
+            TypeError: A parameter or the result is not annotated as a list.
+            ValueError: The name is taken, or an option is out of range.
+
+        Examples:
+            ```python
+            @app.batch(size=32)
+            def length(text: list[str]) -> list[int]:
+                return [len(each) for each in text]
+            ```
         """
         _check_range("size", size, 1, 10_000)
         _check_range("wait_s", wait_s, 0.0, DAY_S)
@@ -94,6 +134,22 @@ class App:
 
         A stage receives the previous result as its argument. If it has several required arguments, that result must be
         an object that holds them. A stage pauses while `buffer` items wait for the next one.
+
+        Args:
+            name: The name that callers submit.
+            *stages: The tasks in order, as functions or names.
+            buffer: The most items that may wait for a stage.
+            priority: The class of all stages, "P0" to "P6".
+            description: Shown in the catalog.
+
+        Raises:
+            ValueError: The name is taken, or a stage is not a task of this app.
+            TypeError: A later stage has no parameter for its input.
+
+        Examples:
+            ```python
+            app.pipeline("voice", transcribe, answer, speak)
+            ```
         """
         self._check_new(name)
         _check_range("the number of stages", len(stages), 1, 100)
@@ -120,11 +176,6 @@ class App:
     ) -> Callable[[F], F]:
         """Register an async or plain function that turns a signed POST request into a task.
 
-            @app.webhook("/orders", verify=StandardWebhooks(os.environ["ORDERS_SECRET"]))
-            def order(request: WebhookRequest) -> Submit:
-                event = request.json()
-                return Submit(thank, {"item": event["item"]}, user=event["customer"])
-
         The function returns a `Submit`, or else a `Reply` or None to start no task. It runs again for a redelivery, and
         must then name the same task and user, so leave all effects to the task.
 
@@ -132,10 +183,18 @@ class App:
             path: Where every gateway of this app serves it, such as "/sms".
             verify: Checks the signature, and identifies the event. Other requests get status 403.
             reply: Builds the response once the task is durable. Default: status 204.
-            wait_s: How long after the request's arrival `reply` may wait for the task's result.
+            wait_s: How many seconds after the request's arrival `reply` may wait for the task's result.
 
         Raises:
             ValueError: The path is invalid or taken, or the sender would not wait for `wait_s`.
+
+        Examples:
+            ```python
+            @app.webhook("/orders", verify=StandardWebhooks(os.environ["ORDERS_SECRET"]))
+            def order(request: WebhookRequest) -> Submit:
+                event = request.json()
+                return Submit(thank, {"item": event["item"]}, user=event["customer"])
+            ```
         """
 
         def add(function: F) -> F:
@@ -154,8 +213,12 @@ class App:
         """Change a pool's capacity on each instance. Pools work without this call.
 
         Args:
+            name: The pool's name, as in `@app.task(pool=...)`.
             slots: Concurrent tasks. Default: 10, or enough for two batches per process.
             processes: Handler processes for this pool alone. By default, all pools share one process.
+
+        Raises:
+            ValueError: The name or a number is invalid.
         """
         _check_name("pool", name)
         _check_range("slots", slots, 0, 100_000)
@@ -163,17 +226,29 @@ class App:
         self._pools[name] = Pool(slots, processes)
 
     def on_startup(self, function: F) -> F:
-        """Run a function in each handler process before it takes tasks."""
+        """Run a function in each handler process before it takes tasks.
+
+        Args:
+            function: An async or plain function without arguments.
+        """
         self.startup_hooks.append(function)
         return function
 
     def on_shutdown(self, function: F) -> F:
-        """Run a function in each handler process when it stops gracefully. Hooks run in reverse order."""
+        """Run a function in each handler process when it stops gracefully. Hooks run in reverse order.
+
+        Args:
+            function: An async or plain function without arguments.
+        """
         self.shutdown_hooks.append(function)
         return function
 
     def health_check(self, function: F) -> F:
-        """Register a dependency check under the function's name. It fails by raising or by returning False."""
+        """Register a dependency check under the function's name. It fails by raising or by returning False.
+
+        Args:
+            function: An async or plain function without arguments.
+        """
         self.health_checks[function.__name__] = function
         return function
 

@@ -32,7 +32,11 @@ class Blobs:
         self._puts = Counter[str]()
 
     async def put(self, name: str, source: transfer.Source) -> BlobInfo:
-        """Store bytes, a binary file, or a plain or async iterable of bytes. Others see it once the task commits.
+        """Store a blob. Others see it once the task commits.
+
+        Args:
+            name: The blob's name, such as "photos/cat.jpg".
+            source: Bytes, a binary file, or a plain or async iterable of bytes.
 
         Raises:
             PayloadTooLarge: The user's blobs would exceed `blobs.user_bytes_max`.
@@ -50,11 +54,22 @@ class Blobs:
         return BlobInfo(name, reference.size_bytes)
 
     async def delete(self, name: str) -> None:
-        """Delete a blob. A missing name is not an error."""
+        """Delete a blob. A missing name is not an error.
+
+        Args:
+            name: The blob's name, such as "photos/cat.jpg".
+        """
         add_write(self._replay.changes, self._writable_key(name), None)
 
     async def stream(self, name: str) -> AsyncGenerator[bytes, None]:
-        """Yield a blob's content in pieces. Raises FileNotFoundError."""
+        """Yield a blob's content in pieces.
+
+        Args:
+            name: The blob's name, such as "photos/cat.jpg".
+
+        Raises:
+            FileNotFoundError: The blob does not exist.
+        """
         if not (reference := await self._find(name)):
             raise FileNotFoundError(f"the user has no blob {name!r}")
         async with aclosing(transfer.download(self._store, reference)) as parts:
@@ -62,16 +77,31 @@ class Blobs:
                 yield part
 
     async def get(self, name: str) -> bytes:
-        """Return a blob's whole content. Raises FileNotFoundError."""
+        """Return a blob's whole content.
+
+        Args:
+            name: The blob's name, such as "photos/cat.jpg".
+
+        Raises:
+            FileNotFoundError: The blob does not exist.
+        """
         return b"".join([part async for part in self.stream(name)])
 
     async def size(self, name: str) -> int | None:
-        """Return a blob's size in bytes, or None if it does not exist."""
+        """Return a blob's size in bytes, or None if it does not exist.
+
+        Args:
+            name: The blob's name, such as "photos/cat.jpg".
+        """
         reference = await self._find(name)
         return reference.size_bytes if reference else None
 
     async def list(self, prefix: str = "") -> builtins.list[BlobInfo]:
-        """Return the blobs whose names begin with `prefix`, in order, including this task's own changes."""
+        """Return the blobs in order, including this task's own changes.
+
+        Args:
+            prefix: Only names that begin with this.
+        """
 
         async def fetch() -> str:
             sizes, from_name = await self._runtime.call(ListBlobs(None, prefix, ""))
@@ -106,7 +136,7 @@ class BlockingBlobs(BlockingView[Blobs]):
     """The blocking form of `Blobs`."""
 
     def stream(self, name: str) -> Iterator[bytes]:
-        """Yield a blob's content in pieces. Raises FileNotFoundError."""
+        """See `Blobs.stream`."""
 
         async def next_part() -> bytes:
             return await anext(parts, b"")

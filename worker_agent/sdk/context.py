@@ -136,9 +136,6 @@ class Context(_TaskInfo):
     def workspace(self) -> AbstractAsyncContextManager[Path]:
         """Open the user's directory, which lasts from task to task.
 
-            async with ctx.workspace() as path:
-                (path / "notes.md").write_text("...")
-
         The block's changes commit with `ctx.state`, unless it raises. A replay restores what its steps have changed.
         A wait inside it stays in memory and commits nothing. Programs that start in it are confined to the directory,
         and are killed when it ends. See tools/docs/agents/workspaces.md.
@@ -147,6 +144,12 @@ class Context(_TaskInfo):
             WorkspaceTooLarge: It exceeds `workspace.bytes_max` or `workspace.files_max`. The last version is kept.
             InvalidRequest: The task has no user, a step opens it, or it has a hard link to a file outside.
             StaleRead: A finished step and a concurrent task have changed the same file.
+
+        Examples:
+            ```python
+            async with ctx.workspace() as path:
+                (path / "notes.md").write_text("...")
+            ```
         """
         return self._workspace.open()
 
@@ -168,9 +171,20 @@ class Context(_TaskInfo):
 
         The result comes back as the function's annotated return type, or else as plain JSON, in every attempt.
 
+        Args:
+            name: Identifies the step in a replay, together with the function and its arguments.
+            function: What to call. It runs again after a crash before its result is stored.
+            *args: Its positional arguments.
+            **kwargs: Its keyword arguments.
+
         Raises:
             InvalidRequest: The result cannot be stored, the arguments changed, or concurrent calls look the same.
             NonDeterministic: An earlier attempt made this call with other arguments.
+
+        Examples:
+            ```python
+            receipt = await ctx.step("charge", charge_card, order, ctx.idempotency_key)
+            ```
         """
         _check_name(name)
         if not callable(function):
@@ -195,6 +209,9 @@ class Context(_TaskInfo):
         A retry gets the same ones here. They return to the queue if the turn ends without committing them.
         Concurrent branches must pass distinct names.
 
+        Args:
+            name: Tells the calls of concurrent branches apart.
+
         Raises:
             InvalidRequest: The task is not serial, or the call is inside a step.
         """
@@ -203,11 +220,19 @@ class Context(_TaskInfo):
         return await self._inbox.take(name)
 
     async def now(self, name: str = "ctx.now") -> datetime:
-        """Return the time in UTC, and the same time in a replay. Concurrent branches must pass distinct names."""
+        """Return the time in UTC, and the same time in a replay.
+
+        Args:
+            name: Tells the calls of concurrent branches apart.
+        """
         return await self._draw(name, datetime, lambda: datetime.fromtimestamp(self._replay.now_ms / 1000, UTC))
 
     async def uuid(self, name: str = "ctx.uuid") -> UUID:
-        """Return a random UUID, and the same one in a replay. Concurrent branches must pass distinct names."""
+        """Return a random UUID, and the same one in a replay.
+
+        Args:
+            name: Tells the calls of concurrent branches apart.
+        """
         return await self._draw(name, UUID, uuid4)
 
     async def _draw(self, name: str, kind: type, function: Callable[[], T]) -> T:
@@ -223,6 +248,10 @@ class Context(_TaskInfo):
         """Wait for a duration or until a time, up to a year from now, without occupying a slot.
 
         Once every branch of the handler waits, its changes commit, and the user's next serial task may run.
+
+        Args:
+            seconds: How long to wait.
+            until: Or when to continue, with a time zone.
 
         Raises:
             InvalidRequest: The time is negative, not finite, too far away, or has no time zone.
@@ -248,8 +277,19 @@ class Context(_TaskInfo):
 
         The signal may have been sent before this call. Otherwise it waits like `sleep`.
 
+        Args:
+            name: The signal's name.
+            timeout_s: How long to wait, in seconds; at most and by default 366 days.
+            default: What to return after the timeout.
+
         Raises:
             InvalidRequest: The name or the timeout is invalid.
+
+        Examples:
+            ```python
+            if await ctx.wait_for("approval", timeout_s=86_400) is True:
+                await ctx.step("send", send_email, draft)
+            ```
         """
         check_signal_name(name)
         end = await self._wait(f"ctx.wait_for {name}", name, check_duration(timeout_s, "timeout_s"))
@@ -261,6 +301,11 @@ class Context(_TaskInfo):
 
     async def signal(self, task_id: str, name: str, value: Any = True) -> None:
         """Send a signal to another task, at once. Like a step, it is not repeated by a retry.
+
+        Args:
+            task_id: The task's id.
+            name: The name that the other task waits for.
+            value: What its `wait_for` returns; up to 64 KiB as JSON.
 
         Raises:
             TaskNotFound: The task is unknown, or belongs to another user and this task lacks `cross_user=True`.
@@ -280,7 +325,14 @@ class Context(_TaskInfo):
         await self._replay.step(identity, send, ResultType())
 
     async def emit(self, value: Any) -> None:
-        """Stream a value to the caller. A replay does not repeat it."""
+        """Stream a value to the caller. A replay does not repeat it.
+
+        Args:
+            value: Anything with a JSON form.
+
+        Raises:
+            InvalidRequest: The value has no JSON form, or is too large.
+        """
         bytes_max = min(self._payload_bytes_max, PAYLOAD_INLINE_BYTES_MAX)
         await self._replay.emit(await self._codec.run(encode, value, "the emitted value", bytes_max))
 
@@ -296,15 +348,33 @@ class Context(_TaskInfo):
         timeout_s: float = 0,
         detached: bool = False,
     ) -> str:
-        """Submit a child task or pipeline, by default for the same user, and return its id.
+        """Submit a child task or pipeline, and return its id.
 
-        A later attempt that submits the same name, user and arguments gets the same child. Like a step's, its
-        arguments must not change between attempts unless the state has, or this raises NonDeterministic. Another
-        `user` raises Forbidden, unless this task is declared with `cross_user=True`. Cancelling this task also cancels
-        the child, unless it is `detached`.
+        A later attempt that submits the same name, user and arguments gets the same child.
 
         A child with `delay_s` commits with this task's state changes, and its delay counts from then. If this task
         fails first, the child never exists. Waiting for its result submits it at once instead.
+
+        Args:
+            name: The task's function, or the name of a task or pipeline.
+            arguments: The handler's arguments by name: JSON values, bytes, dataclasses or pydantic models.
+            user: The child's user. By default, this task's.
+            priority: Overrides its class: "P0" to "P6".
+            delay_s: Do not start it for this many seconds.
+            deadline_s: Expire it unless it has finished this many seconds after submission.
+            timeout_s: Overrides the time limit of one attempt, in seconds.
+            detached: Let it continue if this task is cancelled.
+
+        Raises:
+            InvalidRequest: UnknownTask, InvalidArguments or PayloadTooLarge.
+            Forbidden: It is for another user, and this task lacks `cross_user=True`.
+            NonDeterministic: An earlier attempt passed other arguments, although the state has not changed.
+
+        Examples:
+            ```python
+            child_id = await ctx.submit(research, {"topic": "tides"})
+            report = await ctx.result(child_id, research)
+            ```
         """
         name = task_name(name)
         if delay_s and not _is_awaited.get():
@@ -359,29 +429,47 @@ class Context(_TaskInfo):
     ) -> None:
         """Run a task for this user at given times. The change commits with this task's state changes.
 
-            await ctx.schedule("heartbeat", check_in, every_s=1800)
-            await ctx.schedule("briefing", "brief", {"topic": "news"}, cron="0 9 * * *", timezone="Europe/Oslo")
-
         The same name replaces a schedule, and repeating a call changes nothing. See `ScheduleOptions` for the times.
+
+        Args:
+            name: The schedule's name, which is unique for the user.
+            task: The task's function, or the name of a task or pipeline.
+            arguments: The handler's arguments by name: JSON values, bytes, dataclasses or pydantic models.
+            **options: One of `cron`, `every_s` and `at`, and optionally `timezone` and `priority`.
 
         Raises:
             InvalidRequest: InvalidSchedule, TooManySchedules, UnknownTask, InvalidArguments or PayloadTooLarge.
             Forbidden: The priority is above this task's limit.
+
+        Examples:
+            ```python
+            await ctx.schedule("heartbeat", check_in, every_s=1800)
+            await ctx.schedule("briefing", "brief", {"topic": "news"}, cron="0 9 * * *", timezone="Europe/Oslo")
+            ```
         """
         await self._outbox.schedule(name, await self._codec.run(define, task_name(task), arguments, **options))
 
     async def unschedule(self, name: str) -> None:
-        """Delete one of this user's schedules when this task commits. A missing one is not an error."""
+        """Delete one of this user's schedules when this task commits. A missing one is not an error.
+
+        Args:
+            name: The schedule's name.
+        """
         await self._codec.catch_up()
         self._outbox.unschedule(name)
 
     async def result(self, task_id: str, task: TaskFunction[Returned] | str = "") -> Returned:
         """Wait for a task's result without occupying a slot.
 
+        Args:
+            task_id: The task's id.
+            task: The task's function, to get the result as its return type instead of plain JSON.
+
         Raises:
             TaskError: It finished without a result.
             TaskNotFound: It is unknown, or belongs to another user and this task lacks `cross_user=True`.
             WaitCycle: It waits for this task.
+            InvalidRequest: Its result does not fit the function's return type.
         """
         check_key(task_id, "task id")
         decode = result_decoder(task)
@@ -408,10 +496,27 @@ class Context(_TaskInfo):
     async def call(
         self, /, name: TaskFunction[Returned] | str, arguments: Mapping[str, Any] | None = None, **options: Any
     ) -> Returned:
-        """Submit a child task and wait for its result. Takes the options of `submit`.
+        """Submit a child task and wait for its result, without occupying a slot.
 
-        Unless it is `detached`, the child expires at this task's deadline at the latest. If the work ahead of it would
-        take longer than its deadline allows, this raises WouldMissDeadline.
+        Unless it is `detached`, the child expires at this task's deadline at the latest.
+
+        Args:
+            name: The task's function, or the name of a task or pipeline.
+            arguments: The handler's arguments by name: JSON values, bytes, dataclasses or pydantic models.
+            **options: Those of `submit`.
+
+        Returns:
+            The result as the function's return type, also in a replay, or as plain JSON for a name.
+
+        Raises:
+            TaskError: The child finished without a result.
+            WouldMissDeadline: The work ahead of it would take longer than its deadline allows.
+            InvalidRequest: As for `submit` and `result`.
+
+        Examples:
+            ```python
+            report = await ctx.call(research, {"topic": "tides"})
+            ```
         """
         result_decoder(name)  # Refuse an unusable return type before the child exists.
         token = _is_awaited.set(True)

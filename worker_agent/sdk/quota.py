@@ -66,7 +66,15 @@ class Reservation:
         self._is_settled = False
 
     async def settle(self, tokens: float, *, cost_usd: float | None = None) -> None:
-        """Charge what the call used, and release the estimate. Raises InvalidRequest the second time."""
+        """Charge what the call used, and release the estimate.
+
+        Args:
+            tokens: The tokens that were used.
+            cost_usd: The cost in US dollars, if it is known.
+
+        Raises:
+            InvalidRequest: It is already settled.
+        """
         usage = usage_of_total(tokens, cost_usd)
         if self._is_settled:
             raise InvalidRequest("the reservation is already settled; reserve again for another call")
@@ -83,9 +91,14 @@ class Quota:
         self._replay = replay
 
     async def reserve(self, tokens: float, *, cost_usd: float | None = None, model: str = "") -> Reservation:
-        """Reserve an estimate of tokens and money, one request and one concurrent call. `model` labels the history.
+        """Reserve an estimate of tokens and money, one request and one concurrent call.
 
         It is for calls that are not metered. Until it is settled, a metered call raises InvalidRequest.
+
+        Args:
+            tokens: The estimated tokens.
+            cost_usd: The cost in US dollars, if it is known.
+            model: Labels the call in the usage history.
 
         Raises:
             Throttled: A limit is reached. The task runs again later.

@@ -57,7 +57,15 @@ class State:
         """An operation on a log can take several requests. These keep concurrent calls in order."""
 
     async def get(self, key: str, default: Any = None) -> Any:
-        """Return a copy of a value, including this task's own changes, or `default` if the key does not exist."""
+        """Return a copy of a value as plain JSON, including this task's own changes.
+
+        Args:
+            key: The key.
+            default: What to return if the key does not exist.
+
+        Raises:
+            InvalidRequest: The task has no user, or the key holds a log or something other than JSON.
+        """
         self._check(key)
         await self._codec.catch_up()
         if key in self._replay.changes.logs:
@@ -73,17 +81,41 @@ class State:
             raise InvalidRequest(f"state key {key!r} does not hold JSON ({error}); overwrite or delete it") from None
 
     async def put(self, key: str, value: Any) -> None:
-        """Set a value. If this task read the key and another writer changes it first, the task runs again."""
+        """Set a value. If this task read the key and another writer changes it first, the task runs again.
+
+        Args:
+            key: The key.
+            value: Anything with a JSON form.
+
+        Raises:
+            InvalidRequest: The call is inside a step, or the value is too large or has no JSON form.
+
+        Examples:
+            ```python
+            await ctx.state.put("visits", await ctx.state.get("visits", 0) + 1)
+            ```
+        """
         text = await self._codec.run(encode, value, f"the value of state key {key!r}", self._value_bytes_max)
         await self._write_in_order(key, text)
 
     async def delete(self, key: str) -> None:
-        """Delete a value or a whole log. A missing key is not an error."""
+        """Delete a value or a whole log. A missing key is not an error.
+
+        Args:
+            key: The key.
+
+        Raises:
+            InvalidRequest: The task has no user, or the call is inside a step.
+        """
         await self._codec.catch_up()
         await self._write_in_order(key, None)
 
     async def keys(self, prefix: str = "") -> list[str]:
-        """Return the keys of the values and logs that start with `prefix`, in order."""
+        """Return the keys of the values and logs, in order.
+
+        Args:
+            prefix: Only keys that begin with this.
+        """
         self._check("-" if prefix == "" else prefix)
         keys = set(await self._codec.run(loads, await self._ask(ReadKeys(prefix))))
         changes = self._replay.changes
@@ -95,8 +127,18 @@ class State:
     async def append(self, key: str, *values: Any) -> None:
         """Add entries to the end of a log, which is created if necessary. Appends never conflict with other writers.
 
+        Args:
+            key: The key.
+            *values: The entries, each with a JSON form.
+
         Raises:
             PayloadTooLarge: An entry exceeds 1 MiB.
+
+        Examples:
+            ```python
+            await ctx.state.append("history", {"role": "user", "content": message})
+            recent = await ctx.state.tail("history", 50)
+            ```
         """
         self._check_change(key)
         if texts := await self._codec.run(self._encode_entries, key, list(values)):
@@ -105,15 +147,41 @@ class State:
                 self._add(key, texts)
 
     async def tail(self, key: str, n: int) -> list[Any]:
-        """Return the last `n` entries of a log, oldest first. A missing key is an empty log."""
+        """Return the last `n` entries of a log, oldest first. A missing key is an empty log.
+
+        Args:
+            key: The key.
+            n: The most entries to return.
+
+        Raises:
+            InvalidRequest: The key holds a value that is not a list.
+        """
         return (await self._read_log(key, None, check_count("n", n)))[0].values
 
     async def page(self, key: str, start: int = 0, limit: int = 100) -> LogPage[Any]:
-        """Return up to `limit` entries of a log from position `start` on, or from the oldest if that was trimmed."""
+        """Return consecutive entries of a log. A missing key is an empty log.
+
+        Args:
+            key: The key.
+            start: The first position. If it was trimmed, reading starts at the oldest entry.
+            limit: The most entries in a page.
+
+        Raises:
+            InvalidRequest: The key holds a value that is not a list.
+        """
         return (await self._read_log(key, check_count("start", start), check_count("limit", limit, 1)))[0]
 
     async def pages(self, key: str, start: int = 0, limit: int = 100) -> AsyncIterator[LogPage[Any]]:
-        """Yield a log in pages of `limit` entries, from position `start` to where it ends now."""
+        """Yield a log in pages, up to where it ends now.
+
+        Args:
+            key: The key.
+            start: The first position. If it was trimmed, reading starts at the oldest entry.
+            limit: The most entries in a page.
+
+        Raises:
+            InvalidRequest: The key holds a value that is not a list.
+        """
         end = (await self._read_log(key, None, 0))[0].end
         while (page := await self.page(key, start, limit)).values and page.start < end:
             yield LogPage(page.values[: end - page.start], page.start)
@@ -121,6 +189,9 @@ class State:
 
     async def entries(self, key: str) -> list[Any]:
         """Return a whole log. Unlike `tail` and `page`, this adds no copy of it to the journal of a task that waits.
+
+        Args:
+            key: The key.
 
         Raises:
             StaleRead: Another task trimmed or deleted these entries during a later wait, so a replay lacks them.
@@ -160,7 +231,14 @@ class State:
         return texts
 
     async def length(self, key: str) -> int:
-        """Return the number of entries in a log."""
+        """Return the number of entries in a log.
+
+        Args:
+            key: The key.
+
+        Raises:
+            InvalidRequest: The key holds a value that is not a list.
+        """
         return (await self._read_log(key, None, 0))[1]
 
     async def trim(self, key: str, *, keep: int | None = None, before: int | None = None) -> None:
@@ -168,6 +246,14 @@ class State:
 
         `keep` also counts what other writers append until the commit. To remove only what you have read, pass a page's
         `end` as `before`. It cannot reach this task's own appends, whose positions are not final.
+
+        Args:
+            key: The key.
+            keep: Remove all but this many of the newest entries.
+            before: Or remove the entries before this position.
+
+        Raises:
+            InvalidRequest: The call is inside a step, or `before` is past the committed entries.
         """
         self._check_change(key)
         keep, before = check_trim(keep, before)

@@ -217,9 +217,26 @@ class AppTester:
         user: str = "",
         task_id: str = "",
     ) -> Returned:
-        """Run one attempt of a task or pipeline. Return its result, or raise the handler's exception.
+        """Run one attempt of a task or pipeline. An exception of the handler is raised as it is.
 
-        Repeat a `task_id` to test a retry, which reuses completed steps and children.
+        Args:
+            name: The task's function, or the name of a task or pipeline.
+            arguments: The handler's arguments by name: JSON values, bytes, dataclasses or pydantic models.
+            user: The user's id.
+            task_id: Repeat an id to test a retry, which reuses completed steps and children.
+
+        Returns:
+            The result as the function's return type, or as plain JSON for a name.
+
+        Raises:
+            InvalidRequest: The task is unknown, or the arguments or the result do not fit their types.
+            NonDeterministic: A replay of the handler makes other calls.
+
+        Examples:
+            ```python
+            async with AppTester(app) as tester:
+                assert await tester.run(chat, {"message": "hi"}, user="ann")
+            ```
         """
         task_id = task_id or secrets.token_hex(12)
         decode = result_decoder(name)
@@ -235,7 +252,17 @@ class AppTester:
     async def start(
         self, name: TaskFunction | str, arguments: Mapping[str, Any] | None = None, *, user: str = "", task_id: str = ""
     ) -> str:
-        """Run a task until it waits or ends, and return its id, for `signal` and `result`."""
+        """Run a task until it waits or ends, and return its id, for `signal` and `result`.
+
+        Args:
+            name: The task's function, or the name of a task or pipeline.
+            arguments: The handler's arguments by name: JSON values, bytes, dataclasses or pydantic models.
+            user: The user's id.
+            task_id: The id to give it. By default, a random one.
+
+        Raises:
+            UnknownTask: The app has no such task.
+        """
         task_id = task_id or secrets.token_hex(12)
         name = task_name(name)
         if name not in self._app.pipelines:
@@ -247,7 +274,16 @@ class AppTester:
     async def webhook(self, url: str, body: bytes = b"", headers: Mapping[str, str] | None = None) -> Reply:
         """Deliver a request to a webhook, run its task until that waits or ends, and return the reply.
 
-        `url` is the path with any query. Raises Forbidden for a wrong signature, or the error of the webhook's code.
+        An exception of the webhook's code is raised as it is.
+
+        Args:
+            url: The path with any query.
+            body: The request's body.
+            headers: Its headers, including the signature.
+
+        Raises:
+            Forbidden: The signature is wrong.
+            InvalidRequest: The app has no such webhook, or the body is too large.
         """
         path, _, query = url.partition("?")
         if (webhook := self._app.webhooks.get(path)) is None:
@@ -275,7 +311,14 @@ class AppTester:
         return datetime.fromtimestamp(self._clock.now_ms / 1000, UTC)
 
     async def advance(self, seconds: float) -> None:
-        """Move the clock on, and run what becomes due in order. Return when all tasks wait or have ended."""
+        """Move the clock on, and run what becomes due in order. Return when all tasks wait or have ended.
+
+        Args:
+            seconds: How far to move it.
+
+        Raises:
+            InvalidRequest: The number is negative.
+        """
         if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds < 1e10:
             raise InvalidRequest(f"cannot advance by {seconds!r}; pass a number of seconds that is not negative")
         for task_id in [each for each in self.children if each not in self._due_ms]:
@@ -287,7 +330,18 @@ class AppTester:
             self._is_advancing = False
 
     async def signal(self, task_id: str, name: str, value: Any = True, *, idempotency_key: str = "") -> None:
-        """Send a signal like `TaskHandle.signal`. Return when all tasks wait or have ended."""
+        """Send a signal like `TaskHandle.signal`. Return when all tasks wait or have ended.
+
+        Args:
+            task_id: The task's id.
+            name: The name that the handler waits for.
+            value: What its `wait_for` returns.
+            idempotency_key: The task takes only one signal with the same name and key.
+
+        Raises:
+            TaskNotFound: The id is unknown.
+            TaskFinished: The task has finished.
+        """
         self._signal(task_id, new_signal(name, value, idempotency_key), Scope())
         if task_id in self.children:
             self._start_child(task_id)
@@ -299,6 +353,15 @@ class AppTester:
         """Queue a message for a serial task, and return its id.
 
         A running or later turn can take it, and `on_busy` applies as in a cluster. `result` runs it if no turn does.
+
+        Args:
+            name: The task's function or name.
+            arguments: The handler's arguments by name: JSON values, bytes, dataclasses or pydantic models.
+            user: The user's id.
+            on_busy: "queue" or "interrupt". By default, as the task is declared.
+
+        Raises:
+            InvalidRequest: The task is unknown or not serial.
         """
         name = task_name(name)
         self._check(name, user)
@@ -315,7 +378,11 @@ class AppTester:
         return task_id
 
     def cancel(self, task_id: str) -> None:
-        """Cancel a task and its descendants, except for detached ones. `run` and `result` then raise TaskCancelled."""
+        """Cancel a task and its descendants, except for detached ones. `run` and `result` then raise TaskCancelled.
+
+        Args:
+            task_id: The task's id.
+        """
         pending = [] if self._has_finished(task_id) else [task_id]
         while pending:
             if not self._has_finished(item_id := pending.pop()):
@@ -338,11 +405,19 @@ class AppTester:
         return next((each for each in self._line.turns if task_id in self._tasks[each].offered), "")
 
     def schedules(self, user: str) -> dict[str, Schedule]:
-        """Return a user's schedules by name. They run as the clock moves on."""
+        """Return a user's schedules by name. They run as the clock moves on.
+
+        Args:
+            user: The user's id.
+        """
         return self._schedules.describe(user)
 
     def waits_for(self, task_id: str) -> list[str]:
-        """Return the names of the signals that a task is waiting for."""
+        """Return the names of the signals that a task is waiting for.
+
+        Args:
+            task_id: The task's id.
+        """
         return list(wait.signals) if (wait := self._clock.waits.get(task_id)) else []
 
     def _signal(self, task_id: str, signal: TaskSignal, scope: Scope) -> None:
@@ -485,7 +560,16 @@ class AppTester:
         self._app.handlers[name].decode(self._blobs.load(child.arguments))
 
     async def result(self, task_id: str, task: TaskFunction[Returned] | str = "") -> Returned:
-        """Return the result of a started task, or of a child, which runs unless it has. Raises TaskFailed."""
+        """Return the result of a started task, or of a child, which runs unless it has.
+
+        Args:
+            task_id: The task's id.
+            task: The task's function, to get the result as its return type instead of plain JSON.
+
+        Raises:
+            TaskError: It failed or was cancelled.
+            TaskNotFound: The id is unknown.
+        """
         decode, value = result_decoder(task), await self._outcome(task_id)
         return cast(Returned, decode(to_json(value)) if decode else value)
 
@@ -516,7 +600,11 @@ class AppTester:
             raise TaskFailed(f"task {task_id} ({self._items[task_id].name}) failed: {describe_error(error)}") from error
 
     async def check_dependencies(self, timeout_s: float = 30) -> dict[str, str]:
-        """Run the health checks. Return each one's error, or "" if it passed."""
+        """Run the health checks. Return each one's error, or "" if it passed.
+
+        Args:
+            timeout_s: The time limit, in seconds.
+        """
         return await self._runner.check_dependencies(timeout_s)
 
 

@@ -29,7 +29,14 @@ class AsyncMastersClient(Namespace):
         return from_proto(records.ListMastersResponse, response)
 
     async def get(self, address: str) -> records.Master:
-        """Fetch the stats of the master at `address` directly, without retries."""
+        """Fetch the stats of the master at `address` directly, without retries.
+
+        Args:
+            address: Its gRPC address, as host:port.
+
+        Raises:
+            Unreachable: The master cannot be reached.
+        """
         link = await self._masters.connect(address, self._masters.timeout_s)
         with translate_rpc_errors(address):
             response = await link.cluster.GetMaster(cluster_pb2.GetMasterRequest(), timeout=self._masters.timeout_s)
@@ -54,6 +61,10 @@ class AsyncMastersClient(Namespace):
         """Admit a master with a new, empty disk, optionally at a new peer address.
 
         Waits up to the client's timeout for the master to catch up. Safe to retry.
+
+        Args:
+            master_id: The master's id.
+            peer_address: Its new Raft address, as host:port. By default, the old one.
         """
         request = cluster_pb2.ReplaceMasterRequest(master_id=master_id, peer_address=peer_address)
         response = await self._masters.call(lambda link: link.cluster.ReplaceMaster, request)
@@ -75,13 +86,30 @@ class AsyncNodesClient(Namespace):
     """`cluster.nodes`: the workers."""
 
     async def list(self, *, node_id: str = "", stale: bool = False) -> records.ListNodesResponse:
-        """List all workers, or only `node_id`."""
+        """List the workers with their state and load.
+
+        Args:
+            node_id: Only this worker.
+            stale: Let a master answer from its own state, which works without a leader but may be out of date.
+
+        Raises:
+            Refused: The worker does not exist.
+        """
         request = cluster_pb2.ListNodesRequest(consistency=consistency(stale), node_id=node_id)
         response = await self._masters.call(lambda link: link.cluster.ListNodes, request)
         return from_proto(records.ListNodesResponse, response)
 
     async def drain(self, node_id: str, *, dry_run: bool = False, request_id: str = "") -> records.DrainNodeResponse:
-        """Start draining a worker. Raise Refused if that is unsafe; `dry_run` only checks."""
+        """Start moving a worker's shards and work to the others, without waiting for it.
+
+        Args:
+            node_id: The worker's id.
+            dry_run: Report what would happen, and change nothing.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            Refused: The worker does not exist, or draining it is unsafe.
+        """
         request = cluster_pb2.DrainNodeRequest(
             node_id=node_id, dry_run=dry_run, request_id=request_id or new_request_id()
         )
@@ -89,17 +117,42 @@ class AsyncNodesClient(Namespace):
         return from_proto(records.DrainNodeResponse, response)
 
     async def undrain(self, node_id: str, *, request_id: str = "") -> None:
-        """Cancel a drain."""
+        """Cancel a drain.
+
+        Args:
+            node_id: The worker's id.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            Refused: The worker does not exist.
+        """
         request = cluster_pb2.UndrainNodeRequest(node_id=node_id, request_id=request_id or new_request_id())
         await self._masters.call(lambda link: link.cluster.UndrainNode, request)
 
     async def remove(self, node_id: str, *, request_id: str = "") -> None:
-        """Remove a worker that is down or has left."""
+        """Remove a worker that is down or has left.
+
+        Args:
+            node_id: The worker's id.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            Refused: The worker does not exist, or is still in use.
+        """
         request = cluster_pb2.RemoveNodeRequest(node_id=node_id, request_id=request_id or new_request_id())
         await self._masters.call(lambda link: link.cluster.RemoveNode, request)
 
     async def set_weight(self, node_id: str, weight: float, *, request_id: str = "") -> None:
-        """Set a worker's relative share of the load. The weight must be positive."""
+        """Set a worker's relative share of the load.
+
+        Args:
+            node_id: The worker's id.
+            weight: A positive number.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            Refused: The worker does not exist.
+        """
         request = cluster_pb2.SetNodeWeightRequest(
             node_id=node_id, weight=weight, request_id=request_id or new_request_id()
         )
@@ -129,7 +182,14 @@ class AsyncShardsClient(Namespace):
         with_stats: bool = False,
         stale: bool = False,
     ) -> records.ListShardsResponse:
-        """List shards, optionally filtered by ID or by a worker that holds or is receiving them."""
+        """List shards with their key ranges and replicas.
+
+        Args:
+            shard_ids: Only these shards.
+            node_id: Only those that this worker holds or is receiving.
+            with_stats: Include their sizes and load.
+            stale: Let a master answer from its own state, which works without a leader but may be out of date.
+        """
         request = cluster_pb2.ListShardsRequest(
             consistency=consistency(stale), shard_ids=shard_ids, node_id=node_id, with_stats=with_stats
         )
@@ -137,19 +197,40 @@ class AsyncShardsClient(Namespace):
         return from_proto(records.ListShardsResponse, response)
 
     async def locate(self, keys: Iterable[str], *, stale: bool = False) -> records.LocateKeysResponse:
-        """Return the shard and replicas of each key, in input order. Accepts up to 10,000 keys."""
+        """Return the shard and replicas of each key, in input order.
+
+        Args:
+            keys: Up to 10,000 user ids.
+            stale: Let a master answer from its own state, which works without a leader but may be out of date.
+        """
         request = cluster_pb2.LocateKeysRequest(keys=keys, consistency=consistency(stale))
         response = await self._masters.call(lambda link: link.cluster.LocateKeys, request)
         return from_proto(records.LocateKeysResponse, response)
 
     async def split(self, shard_id: int, *, at: int = 0, request_id: str = "") -> records.SplitShardResponse:
-        """Split a shard at key hash `at`. The default is the median user, or the midpoint of an empty shard."""
+        """Start splitting a shard in two.
+
+        Args:
+            shard_id: The shard's id.
+            at: The key hash to split at. By default, the median user, or the midpoint of an empty shard.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            Refused: The shard does not exist, or cannot be split now.
+        """
         request = cluster_pb2.SplitShardRequest(shard_id=shard_id, at=at, request_id=request_id or new_request_id())
         response = await self._masters.call(lambda link: link.cluster.SplitShard, request)
         return from_proto(records.SplitShardResponse, response)
 
     async def finish_restore(self, shard: records.Shard) -> None:
-        """Open a loaded shard to clients. Pass `shard` as it was listed before the first import."""
+        """Open a shard to clients after a backup has been loaded into it.
+
+        Args:
+            shard: The shard as it was listed before the first import.
+
+        Raises:
+            Refused: The shard has changed meanwhile.
+        """
         request = cluster_pb2.FinishRestoreRequest(
             shard_id=shard.id, backup_id=shard.restoring_from, start_epoch=shard.epoch
         )
@@ -158,7 +239,16 @@ class AsyncShardsClient(Namespace):
     async def merge(
         self, lower_shard_id: int, upper_shard_id: int, *, request_id: str = ""
     ) -> records.MergeShardsResponse:
-        """Merge two adjacent shards that have the same replicas."""
+        """Merge two adjacent shards that have the same replicas.
+
+        Args:
+            lower_shard_id: The shard with the lower key hashes.
+            upper_shard_id: The shard that follows it.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            Refused: The shards cannot be merged now.
+        """
         request = cluster_pb2.MergeShardsRequest(
             lower_shard_id=lower_shard_id, upper_shard_id=upper_shard_id, request_id=request_id or new_request_id()
         )
@@ -166,7 +256,15 @@ class AsyncShardsClient(Namespace):
         return from_proto(records.MergeShardsResponse, response)
 
     async def release(self, shard_id: int, *, request_id: str = "") -> None:
-        """Release a shard from quarantine."""
+        """Release a shard from quarantine.
+
+        Args:
+            shard_id: The shard's id.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            Refused: The shard does not exist.
+        """
         request = cluster_pb2.ReleaseShardRequest(shard_id=shard_id, request_id=request_id or new_request_id())
         await self._masters.call(lambda link: link.cluster.ReleaseShard, request)
 
@@ -180,10 +278,18 @@ class AsyncShardsClient(Namespace):
         dry_run: bool = False,
         accept_data_loss: bool = False,
     ) -> records.RecoverShardResponse:
-        """Restart a shard from the newest copy on worker `node_id`, or `empty`, and wait until its store is ready.
+        """Restart a shard that has lost its in-sync replicas, and wait until its store is ready.
 
-        With `backup_id`, the empty shard stays closed to clients until that backup is loaded into it.
-        Raises Refused if acknowledged writes could be lost and `accept_data_loss` is not set.
+        Args:
+            shard_id: The shard's id.
+            node_id: Use the newest copy on this worker.
+            empty: Or start without data.
+            backup_id: Keep the empty shard closed to clients until this backup is loaded into it.
+            dry_run: Report what would happen, and change nothing.
+            accept_data_loss: Confirm that acknowledged writes may be lost.
+
+        Raises:
+            Refused: Acknowledged writes could be lost, and `accept_data_loss` is not set.
         """
         request = cluster_pb2.RecoverShardRequest(
             shard_id=shard_id,
@@ -206,7 +312,16 @@ class AsyncShardsClient(Namespace):
         return from_proto(records.RecoverShardResponse, response)
 
     async def discard(self, shard_id: int, node_id: str, *, accept_data_loss: bool) -> records.DiscardCopiesResponse:
-        """Delete a worker's set-aside copies of a shard. Raises Refused unless `accept_data_loss` is set."""
+        """Delete a worker's set-aside copies of a shard.
+
+        Args:
+            shard_id: The shard's id.
+            node_id: The worker's id.
+            accept_data_loss: Confirm that acknowledged writes may be lost.
+
+        Raises:
+            Refused: `accept_data_loss` is not set.
+        """
         request = cluster_pb2.DiscardCopiesRequest(
             shard_id=shard_id, node_id=node_id, accept_data_loss=accept_data_loss
         )
@@ -214,7 +329,11 @@ class AsyncShardsClient(Namespace):
         return from_proto(records.DiscardCopiesResponse, response)
 
     async def plan_rebalance(self, *, stale: bool = False) -> records.PlanRebalanceResponse:
-        """Return the moves the planner would start now and their effect on the balance."""
+        """Return the moves the planner would start now and their effect on the balance.
+
+        Args:
+            stale: Let a master answer from its own state, which works without a leader but may be out of date.
+        """
         request = cluster_pb2.PlanRebalanceRequest(consistency=consistency(stale))
         response = await self._masters.call(lambda link: link.cluster.PlanRebalance, request)
         return from_proto(records.PlanRebalanceResponse, response)
@@ -247,7 +366,14 @@ class AsyncMovesClient(Namespace):
         with_progress: bool = False,
         stale: bool = False,
     ) -> records.ListMovesResponse:
-        """List active moves, or only `move_id`. `include_ended` adds recently finished moves."""
+        """List the active moves.
+
+        Args:
+            include_ended: Also list recently finished ones.
+            move_id: Only this move.
+            with_progress: Include how much each has copied.
+            stale: Let a master answer from its own state, which works without a leader but may be out of date.
+        """
         request = cluster_pb2.ListMovesRequest(
             consistency=consistency(stale), include_ended=include_ended, move_id=move_id, with_progress=with_progress
         )
@@ -255,7 +381,16 @@ class AsyncMovesClient(Namespace):
         return from_proto(records.ListMovesResponse, response)
 
     async def abort(self, move_id: int, reason: str = "", *, request_id: str = "") -> None:
-        """Roll back a move. Raise Refused after its cutover."""
+        """Roll back a move.
+
+        Args:
+            move_id: The move's id.
+            reason: Recorded with the move.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            Refused: The move does not exist, or has passed its cutover.
+        """
         request = cluster_pb2.AbortMoveRequest(
             move_id=move_id, reason=reason, request_id=request_id or new_request_id()
         )
@@ -282,7 +417,11 @@ class AsyncAdminClient(Namespace):
         self.moves = connection.shared(AsyncMovesClient)
 
     async def status(self, *, stale: bool = False) -> records.GetStatusResponse:
-        """Return the leader, resource counts and current problems."""
+        """Return the leader, resource counts and current problems.
+
+        Args:
+            stale: Let a master answer from its own state, which works without a leader but may be out of date.
+        """
         request = cluster_pb2.GetStatusRequest(consistency=consistency(stale))
         response = await self._masters.call(lambda link: link.cluster.GetStatus, request)
         return from_proto(records.GetStatusResponse, response)
@@ -298,7 +437,17 @@ class AsyncAdminClient(Namespace):
         launches_kept_s: float | None = None,
         request_id: str = "",
     ) -> records.ChangeSettingsResponse:
-        """Change the given cluster settings and return all of them."""
+        """Change the given cluster settings and return all of them.
+
+        Args:
+            rebalance_paused: Pause or resume rebalancing.
+            cron_paused: Pause or resume all cron jobs.
+            replicas: The number of replicas per shard.
+            copy_bytes_per_s: Each worker's rate limit for sending shard copies; 0 for none.
+            launches_kept: How many launches to keep per cron job.
+            launches_kept_s: How long to keep them, in seconds.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+        """
         request = cluster_pb2.ChangeSettingsRequest(
             rebalance_paused=rebalance_paused,
             cron_paused=cron_paused,
@@ -321,10 +470,15 @@ class AsyncAdminClient(Namespace):
         since_ms: int = 0,
         until_ms: int = 0,
     ) -> AsyncGenerator[records.Event, None]:
-        """Yield the `latest` events (0 means 100), or all events starting at `from_sequence`.
+        """Yield events from the cluster's event log, oldest first.
 
-        `since_ms` and `until_ms` limit them to a period, in Unix ms. With `since_ms`, a `latest` of 0 means all.
-        With `follow`, wait for new events indefinitely and resume on another master after a failure.
+        Args:
+            from_sequence: Yield all events from this sequence number on.
+            latest: Or yield this many of the newest. 0 means 100, or all with `since_ms`.
+            follow: Wait for new events indefinitely, and resume on another master after a failure.
+            kind: Only events of this kind, such as "node" or "move".
+            since_ms: The start of the period, in Unix milliseconds; 0 for no limit.
+            until_ms: Its end, in Unix milliseconds; 0 for no limit.
 
         Raises:
             Overloaded: Unread events have already been dropped from the event log.

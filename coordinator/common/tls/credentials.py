@@ -230,9 +230,15 @@ def daemon_credentials(config: ClusterConfig, role: Role, daemon_id: str) -> Cre
 
 
 def load_credentials(directory: str | os.PathLike[str], name: str = "", cluster: str = "") -> Credentials:
-    """Load client credentials from a directory, preferring operator, then reader, then service.
+    """Load client credentials, preferring operator, then reader, then service.
 
-    `name` (`ID` or `ROLE-ID`) selects one of several certificates. Raises ConfigError unless exactly one matches.
+    Args:
+        directory: The directory with the CA certificate, and your certificate and key.
+        name: Selects one of several certificates, as ID or ROLE-ID.
+        cluster: The name of the cluster that it must belong to, if that is known.
+
+    Raises:
+        ConfigError: No certificate matches, or several do.
     """
     directory = Path(os.path.expanduser(directory))
     found = [path for role in CLIENT_ROLES for path in sorted(directory.glob(f"{role.value}-*.crt"))]

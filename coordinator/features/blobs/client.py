@@ -29,7 +29,12 @@ class AsyncBlobsClient(Namespace):
     """`cluster.blobs`: each user's named blobs, which handlers see as `ctx.blobs`."""
 
     async def put(self, user: str, name: str, source: transfer.Source) -> BlobInfo:
-        """Store bytes, a binary file or an iterable of bytes. The name changes only once all of it has arrived.
+        """Store a blob. The name changes only once all of it has arrived.
+
+        Args:
+            user: The user's id.
+            name: The blob's name, such as "photos/cat.jpg".
+            source: Bytes, a binary file or an iterable of bytes.
 
         Raises:
             PayloadTooLarge: The user's blobs would exceed `blobs.user_bytes_max`.
@@ -40,31 +45,65 @@ class AsyncBlobsClient(Namespace):
         return BlobInfo(name, reference.size_bytes)
 
     async def stream(self, user: str, name: str) -> AsyncGenerator[bytes, None]:
-        """Yield a blob's content in pieces. Raises Refused if it does not exist."""
+        """Yield a blob's content in pieces.
+
+        Args:
+            user: The user's id.
+            name: The blob's name, such as "photos/cat.jpg".
+
+        Raises:
+            Refused: The blob does not exist.
+        """
         store = self._of(user)
         async with aclosing(transfer.download(store, await store.find(name))) as parts:
             async for part in parts:
                 yield part
 
     async def get(self, user: str, name: str) -> bytes:
-        """Return a blob's whole content. Raises Refused if it does not exist."""
+        """Return a blob's whole content.
+
+        Args:
+            user: The user's id.
+            name: The blob's name, such as "photos/cat.jpg".
+
+        Raises:
+            Refused: The blob does not exist.
+        """
         return b"".join([part async for part in self.stream(user, name)])
 
     async def delete(self, user: str, name: str) -> None:
-        """Delete a blob. A missing name is not an error."""
+        """Delete a blob. A missing name is not an error.
+
+        Args:
+            user: The user's id.
+            name: The blob's name, such as "photos/cat.jpg".
+        """
         await self._of(user).set_name(name, None)
 
     async def list(self, user: str, *, prefix: str = "") -> builtins.list[BlobInfo]:
-        """Return a user's named blobs, in byte order of their names."""
+        """Return a user's named blobs, in byte order of their names.
+
+        Args:
+            user: The user's id.
+            prefix: Only names that begin with this.
+        """
         return [BlobInfo(name, reference.size_bytes) for name, reference in (await self._names(user, prefix)).items()]
 
     async def usage(self, user: str) -> BlobUsage:
-        """Return the space that a user's blobs and large values take, and its limit."""
+        """Return the space that a user's blobs and large values take, and its limit.
+
+        Args:
+            user: The user's id.
+        """
         page = await self._of(user).call("ListStoredBlobs", blob_pb2.ListStoredBlobsRequest())
         return BlobUsage(page.used_bytes, page.bytes_max)
 
     async def stored(self, user: str) -> AsyncGenerator[Reference, None]:
-        """Yield all complete blobs of a user: named ones, large values, and those that await collection."""
+        """Yield all complete blobs of a user: named ones, large values, and those that await collection.
+
+        Args:
+            user: The user's id.
+        """
         request = blob_pb2.ListStoredBlobsRequest()
         while True:
             page = await self._of(user).call("ListStoredBlobs", request)

@@ -21,7 +21,13 @@ class AsyncCronClient(Namespace):
     """`cluster.cron`: jobs and their launches."""
 
     async def list(self, *, job_id: str = "", next: int = 0, stale: bool = False) -> records.ListJobsResponse:
-        """List all jobs, or only `job_id`, each with its `next` scheduled times (0 means 1)."""
+        """List the jobs.
+
+        Args:
+            job_id: Only this job.
+            next: How many of each job's coming times to include; 0 means 1.
+            stale: Let a master answer from its own state, which works without a leader but may be out of date.
+        """
         request = cron_pb2.ListJobsRequest(consistency=consistency(stale), job_id=job_id, next=next)
         response = await self._masters.call(lambda link: link.stub(CronServiceStub).ListJobs, request)
         return from_proto(records.ListJobsResponse, response)
@@ -34,9 +40,21 @@ class AsyncCronClient(Namespace):
         prune: bool = False,
         request_id: str = "",
     ) -> records.ApplyJobsResponse:
-        """Create or replace jobs. `dry_run` only reports the changes.
+        """Create or replace jobs, and return the changes.
 
-        `prune` deletes all other jobs created through the API. Jobs from the configuration file are kept.
+        Args:
+            jobs: The definitions.
+            dry_run: Report what would happen, and change nothing.
+            prune: Delete all other jobs created through the API. Jobs from the configuration file are kept.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            DefiniteError: A definition is invalid. Nothing has changed.
+
+        Examples:
+            ```python
+            await cluster.cron.apply([records.CronJobSpec(id="report", schedule="0 3 * * *", command=["./report"])])
+            ```
         """
         request = cron_pb2.ApplyJobsRequest(
             jobs=[*map(encode_record, jobs)], dry_run=dry_run, prune=prune, request_id=request_id or new_request_id()
@@ -45,21 +63,45 @@ class AsyncCronClient(Namespace):
         return from_proto(records.ApplyJobsResponse, response)
 
     async def delete(self, job_id: str, *, request_id: str = "") -> None:
-        """Delete a job and its history."""
+        """Delete a job and its history.
+
+        Args:
+            job_id: The job's id.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            Refused: The job does not exist.
+        """
         request = cron_pb2.DeleteJobRequest(job_id=job_id, request_id=request_id or new_request_id())
         await self._masters.call(lambda link: link.stub(CronServiceStub).DeleteJob, request)
 
     async def set_paused(self, job_id: str, paused: bool, *, request_id: str = "") -> None:
-        """Pause or resume a job."""
+        """Pause or resume a job.
+
+        Args:
+            job_id: The job's id.
+            paused: False resumes it.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            Refused: The job does not exist.
+        """
         request = cron_pb2.SetJobPausedRequest(job_id=job_id, paused=paused, request_id=request_id or new_request_id())
         await self._masters.call(lambda link: link.stub(CronServiceStub).SetJobPaused, request)
 
     async def trigger(
         self, job_id: str, *, force: bool = False, scheduled_at_unix_ms: int = 0, request_id: str = ""
     ) -> records.TriggerJobResponse:
-        """Launch a job now, optionally for a past scheduled time.
+        """Launch a job now.
 
-        Raises Refused if its overlap policy skips the launch, unless `force` is set.
+        Args:
+            job_id: The job's id.
+            force: Ignore its overlap policy.
+            scheduled_at_unix_ms: Run it for this past scheduled time, in Unix milliseconds.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            Refused: The job does not exist, or its overlap policy skips the launch.
         """
         request = cron_pb2.TriggerJobRequest(
             job_id=job_id,
@@ -73,7 +115,17 @@ class AsyncCronClient(Namespace):
     async def cancel(
         self, job_id: str, *, scheduled_at_unix_ms: int = 0, reason: str = "", request_id: str = ""
     ) -> records.CancelLaunchesResponse:
-        """Stop a job's running launches and drop its waiting ones, optionally for one scheduled time only."""
+        """Stop a job's running launches and drop its waiting ones.
+
+        Args:
+            job_id: The job's id.
+            scheduled_at_unix_ms: Only the launch for this time, in Unix milliseconds.
+            reason: Shown in the history.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            Refused: The job does not exist.
+        """
         request = cron_pb2.CancelLaunchesRequest(
             job_id=job_id,
             scheduled_at_unix_ms=scheduled_at_unix_ms,
@@ -94,7 +146,17 @@ class AsyncCronClient(Namespace):
         omit_output: bool = False,
         stale: bool = False,
     ) -> records.ListLaunchesResponse:
-        """List the `latest` launches (0 means 100), newest first. `missed` selects those that did not run."""
+        """List launches, newest first.
+
+        Args:
+            job_id: Only those of this job.
+            latest: The most launches to return; 0 means 100.
+            missed: Only those that did not run.
+            since_unix_ms: The earliest scheduled time, in Unix milliseconds.
+            until_unix_ms: The latest one; 0 for no limit.
+            omit_output: Leave out their output.
+            stale: Let a master answer from its own state, which works without a leader but may be out of date.
+        """
         request = cron_pb2.ListLaunchesRequest(
             consistency=consistency(stale),
             job_id=job_id,
@@ -110,9 +172,17 @@ class AsyncCronClient(Namespace):
     async def logs(
         self, job_id: str, scheduled_at_unix_ms: int, *, attempt: int = 0, follow: bool = False
     ) -> AsyncGenerator[records.ReadOutputResponse, None]:
-        """Yield the output of a launch attempt (0 means the latest) from the worker that ran it.
+        """Yield a launch's output from the worker that ran it. A gap in `offset_bytes` marks discarded output.
 
-        A gap in `offset_bytes` marks discarded output. With `follow`, continue until the run ends.
+        Args:
+            job_id: The job's id.
+            scheduled_at_unix_ms: The launch's scheduled time, in Unix milliseconds.
+            attempt: The attempt's number; 0 for the latest.
+            follow: Continue until the run ends.
+
+        Raises:
+            Refused: The launch does not exist, or did not run.
+            WorkerUnreachable: The worker with the output cannot be reached.
         """
 
         async def find_launch() -> records.Launch:

@@ -16,7 +16,11 @@ class AsyncMetricsClient(Namespace):
     """`cluster.metrics`. A scope is "cluster", "pool", "node", "class" or "stage". The cluster's name is empty."""
 
     async def current(self, scope: str = "cluster") -> dict[str, dict[str, float]]:
-        """Return the current values by subject name and metric. A metric without data is absent."""
+        """Return the current values by subject name and metric. A metric without data is absent.
+
+        Args:
+            scope: "cluster", "pool", "node", "class" or "stage".
+        """
         request = metrics_pb2.GetMetricsRequest(scope=scope)
         response = await self._masters.call(lambda link: link.stub(MetricsServiceStub).GetMetrics, request)
         return {name: dict(sorted(response.subjects[name].values.items())) for name in sorted(response.subjects)}
@@ -31,7 +35,19 @@ class AsyncMetricsClient(Namespace):
         end_ms: int = 0,
         step_s: float = 0,
     ) -> dict[str, list[tuple[int, float]]]:
-        """Return (Unix ms, value) points by subject name: by default, the last hour of every subject in the scope."""
+        """Return a metric's history as (Unix milliseconds, value) points, by subject name.
+
+        Args:
+            metric: A name from `clusterctl metrics list`.
+            scope: "cluster", "pool", "node", "class" or "stage".
+            name: Only this subject. By default, all in the scope.
+            start_ms: The start, in Unix milliseconds. By default, an hour before the end.
+            end_ms: The end, in Unix milliseconds. By default, now.
+            step_s: The seconds between points. By default, there are at most about 360 points.
+
+        Raises:
+            InvalidRequest: The metric or the scope is unknown.
+        """
         request = metrics_pb2.QueryMetricsRequest(
             metric=metric, scope=scope, name=name, start_unix_ms=start_ms, end_unix_ms=end_ms, step_s=step_s
         )
@@ -50,7 +66,13 @@ class AsyncMetricsClient(Namespace):
     ) -> list[records.LatencyRow]:
         """Return percentiles and SLA attainment: by default, one row for all tasks of the last hour.
 
-        `by` may contain "pool" and "class". With `step_s`, each group has a row for each step with events.
+        Args:
+            by: Group by "pool", "class" or both.
+            pool: Only this pool. By default, all.
+            task_class: Only this class, such as "P2".
+            start_ms: The start, in Unix milliseconds. By default, an hour before the end.
+            end_ms: The end, in Unix milliseconds. By default, now.
+            step_s: Give each group a row for each period of this many seconds that has events.
         """
         request = metrics_pb2.GetLatencyRequest(
             by=[by] if isinstance(by, str) else by,
@@ -64,19 +86,33 @@ class AsyncMetricsClient(Namespace):
         return [from_proto(records.LatencyRow, each) for each in response.rows]
 
     async def availability(self, *, start_ms: int = 0, end_ms: int = 0) -> records.GetAvailabilityResponse:
-        """Return the share of a period in which the cluster served: by default, of the last 30 days."""
+        """Return the share of a period in which the cluster served.
+
+        Args:
+            start_ms: The start, in Unix milliseconds. By default, 30 days before the end.
+            end_ms: The end, in Unix milliseconds. By default, now.
+        """
         request = metrics_pb2.GetAvailabilityRequest(start_unix_ms=start_ms, end_unix_ms=end_ms)
         response = await self._masters.call(lambda link: link.stub(MetricsServiceStub).GetAvailability, request)
         return from_proto(records.GetAvailabilityResponse, response)
 
     async def capacity(self, pool: str = "") -> records.GetCapacityResponse:
-        """Return the capacity indicators and levels of a pool, or of the cluster."""
+        """Return the capacity indicators and levels of a pool, or of the cluster.
+
+        Args:
+            pool: The pool. By default, the whole cluster.
+        """
         request = metrics_pb2.GetCapacityRequest(pool=pool)
         response = await self._masters.call(lambda link: link.stub(MetricsServiceStub).GetCapacity, request)
         return from_proto(records.GetCapacityResponse, response)
 
     async def plan(self, users: int, peak_factor: float | None = None) -> records.PlanCapacityResponse:
-        """Return the resources for concurrent users, by the model and by measured use, and the growth projection."""
+        """Return the resources for concurrent users, by the model and by measured use, and the growth projection.
+
+        Args:
+            users: The number of concurrent users.
+            peak_factor: The ratio of peak to average load. By default, that of `clusterctl capacity plan`.
+        """
         request = metrics_pb2.PlanCapacityRequest(users=users, peak_factor=peak_factor)
         response = await self._masters.call(lambda link: link.stub(MetricsServiceStub).PlanCapacity, request)
         return from_proto(records.PlanCapacityResponse, response)

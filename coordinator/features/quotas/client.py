@@ -56,9 +56,24 @@ class AsyncQuotasClient(Namespace):
         reset: bool = False,
         request_id: str = "",
     ) -> None:
-        """Change the rule of a scope, or of one user or instance. A limit of None means unlimited.
+        """Change the rule of a scope, or of one user or instance.
 
-        Settings that are not given stay as they are, unless `reset` is true.
+        Args:
+            scope: "user", "instance", "reserve", "cluster" or "task".
+            name: One user or instance. By default, each of them.
+            limits: Values by limit name, such as "tokens_per_day". None means unlimited.
+            tier: For users: "free", "basic", "premium" or "enterprise".
+            profile: For the cluster: "default", "reference" or "unlimited".
+            reset: Remove the settings that are not given. Otherwise they stay as they are.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            DefiniteError: A name or a value is invalid.
+
+        Examples:
+            ```python
+            await cluster.quotas.set("user", "ann", limits={"tokens_per_day": 2_000_000})
+            ```
         """
         rule = QuotaRule(scope=scope, name=name, tier=tier, profile=profile)
         for limit, value in (limits or {}).items():
@@ -79,13 +94,25 @@ class AsyncQuotasClient(Namespace):
         return from_proto(records.GetQuotaPolicyResponse, await self._get_policy(request, self._masters.timeout_s))
 
     async def usage(self, user: str = "", instance: str = "") -> records.GetQuotaUsageResponse:
-        """Return the limits and usage of a user, the cluster and an instance. An empty name gives the defaults."""
+        """Return the limits and usage of a user, the cluster and an instance. A usage of zero is omitted.
+
+        Args:
+            user: The user's id; empty for the defaults.
+            instance: The instance's id; empty for the defaults.
+        """
         return from_proto(
             records.GetQuotaUsageResponse, await self._get_usage(GetQuotaUsageRequest(user=user, instance=instance))
         )
 
     async def top(self, limit: int = 20) -> records.GetQuotaUsageResponse:
-        """Return the accounts of the users who have settled the most tokens today (UTC)."""
+        """Return the accounts of the users who have settled the most tokens today (UTC).
+
+        Args:
+            limit: The most users to return.
+
+        Raises:
+            InvalidRequest: The limit is not from 1 to 100.
+        """
         if not 1 <= limit <= TOP_USERS_MAX:
             raise InvalidRequest(f"limit is {limit}; use 1 to {TOP_USERS_MAX}")
         return from_proto(records.GetQuotaUsageResponse, await self._get_usage(GetQuotaUsageRequest(top=limit)))
@@ -115,7 +142,11 @@ class AsyncQuotasClient(Namespace):
             request.page_token = page.next_page_token
 
     async def erase_history(self, user: str) -> None:
-        """Count a user's past calls under "(erased)". `users.erase` calls this."""
+        """Count a user's past calls under "(erased)". `users.erase` calls this.
+
+        Args:
+            user: The user's id.
+        """
         request = quota_pb2.EraseUsageHistoryRequest(user=user)
         while not (await self.router.call("EraseUsageHistory", request)).is_done:
             pass
@@ -130,9 +161,18 @@ class AsyncQuotasClient(Namespace):
         instance: str = "",
         ttl_s: float = DEFAULT_TTL_S,
     ) -> records.QuotaDecision:
-        """Reserve an estimate of tokens and money, one request and one concurrent call. `model` labels the history.
+        """Reserve an estimate of tokens and money, one request and one concurrent call.
 
-        If the decision is `allowed`, settle or renew its `reservation_id` within `ttl_s`, or the estimate is charged.
+        Args:
+            user: The user's id.
+            tokens: The estimated tokens.
+            cost_usd: The cost in US dollars, if it is known.
+            model: Labels the call in the usage history.
+            instance: The id of an instance whose limits also apply.
+            ttl_s: The estimate is charged unless it is settled or renewed within this many seconds.
+
+        Returns:
+            A decision. If it is `allowed`, pass its `reservation_id` to `settle`.
 
         Raises:
             QuotaTooSmall: The estimate exceeds what a limit can ever allow, or a limit in money needs `cost_usd`.
@@ -142,12 +182,28 @@ class AsyncQuotasClient(Namespace):
         return from_proto(records.QuotaDecision, await self.router.reserve_call(request, tokens, cost_usd))
 
     async def settle(self, reservation_id: str, tokens: float, *, cost_usd: float | None = None) -> None:
-        """Close a reservation and charge what was used. Raises Refused if it is settled or has expired."""
+        """Close a reservation and charge what was used.
+
+        Args:
+            reservation_id: From the decision that `reserve` returned.
+            tokens: The tokens that were used.
+            cost_usd: The cost in US dollars, if it is known.
+
+        Raises:
+            Refused: The reservation is settled or has expired.
+        """
         settle = quota_pb2.SettleQuota(usage=usage_of_total(tokens, cost_usd).to_proto())
         await self.router.apply(QuotaOperation(reservation_id=reservation_id, settle=settle))
 
     async def renew(self, reservation_id: str) -> None:
-        """Restart a reservation's time to live. Raises Refused if it is settled or has expired."""
+        """Restart a reservation's time to live.
+
+        Args:
+            reservation_id: From the decision that `reserve` returned.
+
+        Raises:
+            Refused: The reservation is settled or has expired.
+        """
         await self.router.apply(QuotaOperation(reservation_id=reservation_id, renew=quota_pb2.RenewQuota()))
 
     async def check(
@@ -156,6 +212,12 @@ class AsyncQuotasClient(Namespace):
         """Charge a known amount of tokens, usd, requests or submissions if the limits allow it.
 
         Frequent checks are answered from a leased slice, without I/O.
+
+        Args:
+            user: The user's id.
+            resource: "tokens", "usd", "requests" or "submissions".
+            amount: How much of it to charge.
+            instance: The id of an instance whose limits also apply.
 
         Raises:
             QuotaTooSmall: The amount exceeds what a limit can ever allow.

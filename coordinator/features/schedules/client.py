@@ -34,7 +34,11 @@ class AsyncSchedulesClient(Namespace):
     _token = ""
 
     def on_behalf_of(self, token: str) -> Self:
-        """Return a view whose calls have only a bearer token's authority."""
+        """Return a view whose calls have only a bearer token's authority.
+
+        Args:
+            token: The token's secret.
+        """
         view = copy(self)
         view._token = token
         return view
@@ -51,15 +55,36 @@ class AsyncSchedulesClient(Namespace):
     ) -> Schedule:
         """Create a schedule, or replace the user's schedule of that name. One that is paused stays paused.
 
-            cluster.schedules.create("briefing", "brief", user="ann", cron="0 9 * * *", timezone="Europe/Oslo")
+        Args:
+            name: The schedule's name, which is unique for the user.
+            task: The task's function, or the name of a task or pipeline.
+            arguments: The handler's arguments by name: JSON values, bytes, dataclasses or pydantic models.
+            user: The user's id.
+            paused: Start no runs until `resume`.
+            **options: When it runs; see `ScheduleOptions`.
 
         Raises:
             InvalidRequest: InvalidSchedule, TooManySchedules, UnknownTask, InvalidArguments or PayloadTooLarge.
+
+        Examples:
+            ```python
+            await cluster.schedules.create("briefing", brief, user="ann", cron="0 9 * * *", timezone="Europe/Oslo")
+            ```
         """
         return await self._put(user, name, model.define(task_name(task), arguments, **options), paused)
 
     async def put(self, user: str, name: str, definition: records.ScheduleDefinition, paused: bool) -> Schedule:
-        """Like `create`, with a definition that only the cluster checks."""
+        """Like `create`, with a definition that only the cluster checks.
+
+        Args:
+            user: The user's id.
+            name: The schedule's name, which is unique for the user.
+            definition: The task, its arguments as JSON text, and its times.
+            paused: Start no runs until `resume`.
+
+        Raises:
+            InvalidRequest: As for `create`.
+        """
         return await self._put(user, name, encode_record(definition), paused)
 
     async def _put(self, user: str, name: str, definition: schedule_pb2.ScheduleDefinition, paused: bool) -> Schedule:
@@ -70,27 +95,63 @@ class AsyncSchedulesClient(Namespace):
         return Schedule.from_proto(user, (await self._call("PutSchedule", user, request)).schedule)
 
     async def list(self, *, user: str) -> builtins.list[Schedule]:
-        """Return all schedules of a user, sorted by name."""
+        """Return all schedules of a user, sorted by name.
+
+        Args:
+            user: The user's id.
+        """
         response = await self._call("ListSchedules", user, schedule_pb2.ListSchedulesRequest())
         return [Schedule.from_proto(user, each) for each in response.schedules]
 
     async def get(self, name: str, *, user: str) -> Schedule:
-        """Return a schedule with its next run, last run and last error. Raises Refused if it does not exist."""
+        """Return a schedule with its next run, last run and last error.
+
+        Args:
+            name: The schedule's name, which is unique for the user.
+            user: The user's id.
+
+        Raises:
+            Refused: The schedule does not exist.
+        """
         model.check_name(name)
         for each in (await self._call("ListSchedules", user, schedule_pb2.ListSchedulesRequest(name=name))).schedules:
             return Schedule.from_proto(user, each)
         raise not_found(user, name)
 
     async def delete(self, name: str = "", *, user: str, all: bool = False) -> int:
-        """Delete a schedule, or `all` of the user's, and return how many existed. A queued run continues."""
+        """Delete a schedule, or `all` of the user's, and return how many existed. A queued run continues.
+
+        Args:
+            name: The schedule's name, which is unique for the user.
+            user: The user's id.
+            all: Select all of the user's schedules instead of one name.
+        """
         return await self._change(schedule_pb2.SCHEDULE_ACTION_DELETE, user, name, all)
 
     async def pause(self, name: str = "", *, user: str, all: bool = False) -> int:
-        """Start no more runs of a schedule, or of `all`, and return how many. Raises Refused for an unknown name."""
+        """Start no more runs of a schedule, or of `all`, and return how many.
+
+        Args:
+            name: The schedule's name, which is unique for the user.
+            user: The user's id.
+            all: Select all of the user's schedules instead of one name.
+
+        Raises:
+            Refused: The schedule does not exist.
+        """
         return await self._change(schedule_pb2.SCHEDULE_ACTION_PAUSE, user, name, all)
 
     async def resume(self, name: str = "", *, user: str, all: bool = False) -> int:
-        """Undo `pause`. A repeating schedule skips the times that have passed. Raises Refused for an unknown name."""
+        """Undo `pause`. A repeating schedule skips the times that have passed.
+
+        Args:
+            name: The schedule's name, which is unique for the user.
+            user: The user's id.
+            all: Select all of the user's schedules instead of one name.
+
+        Raises:
+            Refused: The schedule does not exist.
+        """
         return await self._change(schedule_pb2.SCHEDULE_ACTION_RESUME, user, name, all)
 
     async def _change(self, action: schedule_pb2.ScheduleAction.ValueType, user: str, name: str, all: bool) -> int:

@@ -103,16 +103,31 @@ class AsyncTaskHandle(Generic[Returned_co]):
     async def result(self, timeout_s: float | None = None) -> Returned_co:
         """Wait for the task and return what its handler returned.
 
+        Args:
+            timeout_s: How long to wait, in seconds. By default, without limit.
+
+        Returns:
+            The result as the function's return type, or as plain JSON if the task was given by name.
+
         Raises:
             TaskError: It finished without a result: TaskFailed, TaskCancelled or TaskExpired.
             TimedOut: It did not finish within `timeout_s`. The task is not cancelled.
+            InvalidRequest: It has succeeded, but its result does not fit the function's return type.
         """
         task = await self._wait(timeout_s)
         text = await load_value(self._router.blobs(task.user), router.task_result(task))
         return cast(Returned_co, self._decode(text))
 
     async def wait(self, timeout_s: float | None = None, *, load: bool = True) -> records.Task:
-        """Wait for the task and return its final record, whatever the outcome. Raises TimedOut. See `get`."""
+        """Wait for the task and return its final record, whatever the outcome.
+
+        Args:
+            timeout_s: How long to wait, in seconds. By default, without limit.
+            load: Download large arguments and results. Otherwise they appear as `<blob ID, SIZE bytes>`.
+
+        Raises:
+            TimedOut: It did not finish within `timeout_s`. The task is not cancelled.
+        """
         task = await self._wait(timeout_s)
         return from_proto(records.Task, await self._loaded(task) if load else task)
 
@@ -122,9 +137,18 @@ class AsyncTaskHandle(Generic[Returned_co]):
         A retry does not repeat output. If it makes values void that were already yielded, such as half of an
         interrupted model reply, a `Retraction` with those values is yielded.
 
+        Args:
+            timeout_s: How long to wait for the whole stream, in seconds. By default, without limit.
+
         Raises:
             TaskError: The task finished without a result.
             TimedOut: It did not finish within `timeout_s`. The task is not cancelled.
+
+        Examples:
+            ```python
+            async for value in handle.stream():
+                print(value)
+            ```
         """
         started_s = asyncio.get_running_loop().time()
         decoder = OutputDecoder()
@@ -150,7 +174,11 @@ class AsyncTaskHandle(Generic[Returned_co]):
                     yield Step.from_entry(stage, entry)
 
     async def logs(self, follow: bool = False) -> AsyncGenerator[LogLine, None]:
-        """Yield the log of all attempts and pipeline stages. With `follow`, continue until the task has finished."""
+        """Yield the log of all attempts and pipeline stages.
+
+        Args:
+            follow: Continue until the task has finished.
+        """
         async with aclosing(self._router.journal(self.id, "lines", follow=follow)) as pages:
             async for stage, entries in pages:
                 for entry in entries:
@@ -163,7 +191,8 @@ class AsyncTaskHandle(Generic[Returned_co]):
     async def get(self, *, load: bool = True) -> records.Task:
         """Return the task's record: its state, attempts, and why it is waiting.
 
-        With `load=False`, large arguments and results are not downloaded, and appear as "<blob ID, SIZE bytes>".
+        Args:
+            load: Download large arguments and results. Otherwise they appear as `<blob ID, SIZE bytes>`.
         """
         task = await self._router.get(self.id)
         return from_proto(records.Task, await self._loaded(task) if load else task)
@@ -178,7 +207,10 @@ class AsyncTaskHandle(Generic[Returned_co]):
     async def signal(self, name: str, value: Any = True, *, idempotency_key: str = "") -> None:
         """Send a value to the task's `ctx.wait_for(name)`, and return once it is durable. It may precede the wait.
 
-        The task takes only one signal with the same name and `idempotency_key`.
+        Args:
+            name: The name that the handler waits for.
+            value: What its `wait_for` returns.
+            idempotency_key: The task takes only one signal with the same name and key.
 
         Raises:
             InvalidRequest: The name is invalid, or the value has no JSON form or exceeds 64 KiB.
@@ -249,11 +281,25 @@ class AsyncTasksClient(Namespace):
         arguments: Mapping[str, Any] | None = None,
         **options: Unpack[TaskOptions],
     ) -> AsyncTaskHandle[Returned]:
-        """Submit a task or pipeline and return once it is durable. Arguments may hold JSON values, bytes and models.
+        """Submit a task or pipeline, and return once it is durable.
+
+        Args:
+            name: The task's function, or the name of a task or pipeline.
+            arguments: The handler's arguments by name: JSON values, bytes, dataclasses or pydantic models.
+            **options: See `TaskOptions`.
+
+        Returns:
+            A handle. Its result has the function's return type, or is plain JSON for a name.
 
         Raises:
             DefiniteError: It was refused: UnknownTask, InvalidArguments, QueueFull, WouldMissDeadline and others.
             IndefiniteError: It may have been accepted. Submitting again is safe with an idempotency key.
+
+        Examples:
+            ```python
+            handle = await cluster.tasks.submit(chat, {"message": "hi"}, user="ann")
+            print(await handle.result(timeout_s=30))
+            ```
         """
         decode, submission = result_decoder(name), _submission(name, arguments, **options)
         return self._accepted(await self._router.submit(await self._stored(submission)), decode)
@@ -263,8 +309,16 @@ class AsyncTasksClient(Namespace):
     ) -> builtins.list[AsyncTaskHandle[Returned] | CoordinatorError]:
         """Submit independent tasks in order, and return a handle or an error for each.
 
+        Args:
+            requests: The arguments of `submit` for each task.
+
         Raises:
             InvalidRequest: A request cannot be encoded. Nothing was submitted.
+
+        Examples:
+            ```python
+            outcomes = await cluster.tasks.submit_many(TaskRequest(name=brief, user=user) for user in users)
+            ```
         """
         prepared: builtins.list[task_pb2.TaskSubmission | CoordinatorError] = []
         encoded = [(_submission(**request), result_decoder(request["name"])) for request in requests]
@@ -281,7 +335,15 @@ class AsyncTasksClient(Namespace):
         ]
 
     def handle(self, task_id: str, task: TaskFunction[Returned] | str = "") -> AsyncTaskHandle[Returned]:
-        """Return a handle for a task that any client submitted, without contacting the cluster."""
+        """Return a handle for a task that any client submitted, without contacting the cluster.
+
+        Args:
+            task_id: The task's id.
+            task: The task's function, to get the result as its return type instead of plain JSON.
+
+        Raises:
+            UnknownTask: The function is not a task.
+        """
         return AsyncTaskHandle(self._router, task_id, decode=result_decoder(task))
 
     async def list(
@@ -296,9 +358,20 @@ class AsyncTasksClient(Namespace):
         until_ms: int = 0,
         limit: int = model.LIST_TASKS_DEFAULT,
     ) -> records.ListTasksResponse:
-        """List the newest matching tasks, without payloads and errors. A state is a name such as "waiting".
+        """List the newest matching tasks, without payloads and errors. The period applies to their submission.
 
-        `since_ms` and `until_ms` limit the time of submission, in Unix milliseconds.
+        Args:
+            pool: Only this pool. By default, all.
+            queue: Only this queue: "critical", "high", "normal" or "background".
+            name: Only this task, given by its function or name.
+            user: Only this user's tasks.
+            states: Only tasks in these states, such as "waiting".
+            since_ms: The start of the period, in Unix milliseconds; 0 for no limit.
+            until_ms: Its end, in Unix milliseconds; 0 for no limit.
+            limit: The most tasks to return, up to 10,000.
+
+        Raises:
+            InvalidRequest: A state, the period or the limit is invalid.
         """
         check_period(since_ms, until_ms)
         if not 1 <= limit <= model.LIST_TASKS_MAX:
@@ -314,6 +387,9 @@ class AsyncTasksClient(Namespace):
 
     async def undefine(self, *names: TaskFunction | str) -> None:
         """Delete task and pipeline definitions, so that new submissions fail. Queued tasks are kept.
+
+        Args:
+            *names: Their functions or names.
 
         Raises:
             Refused: A name is unknown, or a remaining pipeline uses it. Nothing is deleted.
@@ -370,7 +446,12 @@ class AsyncQueuesClient(Namespace):
         self._router = connection.shared(open_router)
 
     async def list(self, *, pool: str = "", check_brokers: bool = False) -> builtins.list[QueueSummary]:
-        """Return the depth and backend of each queue. With `check_brokers`, also warn of unsafe broker settings."""
+        """Return the depth and backend of each queue.
+
+        Args:
+            pool: Only this pool. By default, all.
+            check_brokers: Also warn of broker settings that can lose tasks.
+        """
         return summarize_queues(await self._router.stats(pool, check_brokers))
 
     async def dead(
@@ -382,7 +463,18 @@ class AsyncQueuesClient(Namespace):
         until_ms: int = 0,
         limit: int = model.LIST_TASKS_DEFAULT,
     ) -> records.ListTasksResponse:
-        """List the newest dead letters. They have their errors, unless the caller's role may not read tasks."""
+        """List the newest dead letters. They have their errors, unless the caller's role may not read tasks.
+
+        Args:
+            pool: Only this pool. By default, all.
+            queue: Only this queue: "critical", "high", "normal" or "background".
+            since_ms: The start of the period, in Unix milliseconds; 0 for no limit.
+            until_ms: Its end, in Unix milliseconds; 0 for no limit.
+            limit: The most tasks to return, up to 10,000.
+
+        Raises:
+            InvalidRequest: The period or the limit is invalid.
+        """
         page = await AsyncTasksClient(self._connection).list(
             pool=pool, queue=queue, states=["failed"], since_ms=since_ms, until_ms=until_ms, limit=limit
         )
@@ -398,7 +490,12 @@ class AsyncQueuesClient(Namespace):
     ) -> int:
         """Queue dead letters or expired tasks again, and return how many. Finished steps are kept.
 
-        `all` selects the dead letters that match or, with `expired`, the expired tasks.
+        Args:
+            ids: The ids of the tasks.
+            all: Or select all that match `pool` and `queue`.
+            pool: Only this pool. By default, all.
+            queue: Only this queue: "critical", "high", "normal" or "background".
+            expired: Make `all` select expired tasks instead of dead letters.
 
         Raises:
             Refused: A task is a run of a schedule that has an unfinished run. The other tasks were replayed.
@@ -409,7 +506,14 @@ class AsyncQueuesClient(Namespace):
         return await self._router.resolve_dead_letters(request)
 
     async def drop(self, ids: Sequence[str] = (), *, all: bool = False, pool: str = "", queue: str = "") -> int:
-        """Delete the given dead letters, or `all` that match, and return how many."""
+        """Delete dead letters, and return how many.
+
+        Args:
+            ids: The ids of the tasks.
+            all: Or select all that match `pool` and `queue`.
+            pool: Only this pool. By default, all.
+            queue: Only this queue: "critical", "high", "normal" or "background".
+        """
         request = task_pb2.ResolveDeadLettersRequest(ids=_as_list(ids), all=all, pool=pool, queue=queue, drop=True)
         return await self._router.resolve_dead_letters(request)
 
@@ -433,7 +537,11 @@ class AsyncPoolsClient(Namespace):
         self._router = connection.shared(open_router)
 
     async def list(self, *, pool: str = "") -> builtins.list[PoolSummary]:
-        """Return the instances, load and problems of each pool."""
+        """Return the instances, load and problems of each pool.
+
+        Args:
+            pool: Only this pool. By default, all.
+        """
         return summarize_pools(await self._router.stats(pool))
 
 

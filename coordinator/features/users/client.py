@@ -31,7 +31,14 @@ class AsyncUsersClient(Namespace):
     """`cluster.users`: everything that the cluster holds for one user. It needs the role operator or service."""
 
     async def show(self, user: str) -> UserSummary:
-        """Return how much state, how many blobs, schedules and tasks, and what model usage a user has."""
+        """Return how much state, how many blobs, schedules and tasks, and what model usage a user has.
+
+        Args:
+            user: The user's id.
+
+        Raises:
+            InvalidRequest: The id is invalid or reserved.
+        """
         _check_user(user)
         connection = self._connection
         generation = await read_generation(connection, user)
@@ -60,6 +67,10 @@ class AsyncUsersClient(Namespace):
     async def export(self, user: str, path: StrPath) -> Contents:
         """Write a snapshot of a user's values, logs, schedules, blobs and usage. A failure leaves `path` as it was.
 
+        Args:
+            user: The user's id.
+            path: The file to write.
+
         Raises:
             Refused: The user has none of these, or has been imported only in part.
         """
@@ -72,6 +83,8 @@ class AsyncUsersClient(Namespace):
         """Create a user from an export, with no tasks and with paused schedules. Repeat it if it fails.
 
         Args:
+            user: The user's id.
+            path: A file that `export` wrote.
             replace: Erase the user first, if the user exists. What an unfinished import has left is always erased.
 
         Raises:
@@ -97,6 +110,9 @@ class AsyncUsersClient(Namespace):
         """Delete everything that the cluster holds for a user. It cannot be undone, and is safe to repeat.
 
         Tasks and schedules from before cannot write afterwards. New ones with the same user id start empty.
+
+        Args:
+            user: The user's id.
 
         Raises:
             ErasureIncomplete: A shard, dispatcher, worker, cache or bucket was not reached. Erase the user again.

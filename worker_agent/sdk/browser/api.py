@@ -34,7 +34,22 @@ class Browser:
         self._owner = user_owner(user) if user else f"task/{task_id}"
 
     def page(self, *, block: Collection[ResourceType] | None = None) -> AbstractAsyncContextManager[Page]:
-        """Borrow a blank Playwright page for an `async with` block. `block` replaces `browser.blocked_types`."""
+        """Borrow a blank Playwright page for an `async with` block.
+
+        Args:
+            block: The resource types not to load, such as "image". Default: `browser.blocked_types`.
+
+        Raises:
+            InvalidRequest: A resource type is unknown.
+            ConfigError: The browser extra or Chromium is not installed.
+
+        Examples:
+            ```python
+            async with ctx.browser.page() as page:
+                await page.goto("https://example.com")
+                title = await page.title()
+            ```
+        """
         block = self._pool.settings.blocked_types if block is None else block
         if not set(block) <= set(known := get_args(ResourceType)):
             raise InvalidRequest(f"cannot block {block!r}; pass a list with any of {', '.join(known)}")
@@ -51,7 +66,12 @@ class BlockingBrowser(BlockingView[Browser]):
     """`Browser` for plain handlers. Playwright objects belong to the event loop, so a thread cannot hold a page."""
 
     def run(self, function: Callable[[Page], Awaitable[T]], *, block: Collection[ResourceType] | None = None) -> T:
-        """Call an async function with a page, and return its result."""
+        """Call an async function with a page, and return its result.
+
+        Args:
+            function: Takes a blank Playwright page.
+            block: The resource types not to load, such as "image". Default: `browser.blocked_types`.
+        """
 
         async def visit() -> T:
             async with self._target.page(block=block) as page:

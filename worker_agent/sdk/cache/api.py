@@ -55,7 +55,12 @@ class Cache:
         return replace(self, _scope=self._user, _tiers=self._tiers.encrypted(self._user_key))
 
     async def get(self, key: str, default: Any = None) -> Any:
-        """Return a copy of a value, or `default` on a miss."""
+        """Return a copy of a value.
+
+        Args:
+            key: The key.
+            default: What to return on a miss.
+        """
         await self._codec.catch_up()
         text = await self._tiers.get(self._versions, self._digest(key))
         return default if text is None else await self._codec.run(loads, text)
@@ -64,6 +69,19 @@ class Cache:
         """Return a value. On a miss, call an async or plain `loader` and cache its result.
 
         Concurrent callers share one load. An exception reaches only the caller whose loader raised it.
+
+        Args:
+            key: The key.
+            loader: A function without arguments.
+            ttl_s: The value's lifetime in seconds. Default: `cache.persistent_ttl_s`.
+
+        Raises:
+            InvalidRequest: The result has no JSON form, or the loader asks for its own key.
+
+        Examples:
+            ```python
+            weather = await ctx.cache.get_or_load(f"weather/{city}", lambda: fetch_weather(city), ttl_s=600)
+            ```
         """
         digest = self._digest(key)
         if digest in _enclosing_loads.get():
@@ -84,13 +102,22 @@ class Cache:
     async def set(self, key: str, value: Any, ttl_s: float | None = None) -> None:
         """Replace a value. Other processes stop serving the old one within a second.
 
+        Args:
+            key: The key.
+            value: Anything with a JSON form.
+            ttl_s: The value's lifetime in seconds. Default: `cache.persistent_ttl_s`.
+
         Raises:
             CoordinatorError: The cluster did not confirm the invalidation, so the old value may still be served.
         """
         await self._tiers.set(self._versions, self._digest(key), await self._encode(key, value), self._ttl_s(ttl_s))
 
     async def delete(self, key: str) -> None:
-        """Invalidate a value, including one that is being loaded. See `set` for the delay and errors."""
+        """Invalidate a value, including one that is being loaded. See `set` for the delay and errors.
+
+        Args:
+            key: The key.
+        """
         await self._codec.catch_up()
         await self._tiers.delete(self._versions, self._digest(key))
 

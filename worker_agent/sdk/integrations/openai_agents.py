@@ -90,10 +90,14 @@ async def run(
     """Run an agent like `Runner.run`, with each model call and function tool as a step, and each approval as a wait.
 
     Args:
+        ctx: The handler's context.
+        agent: The agent that starts the turn.
+        input: The user's message, or a list of input items.
         session: The conversation. The turn is added when it ends, so other turns never see half of it.
         stream: Also emit the model's text to the task's caller as it arrives.
         approve: Decides on each tool call that needs an approval.
-        options: Other arguments of `Runner.run`, such as `context`, `hooks` and `max_turns`.
+        run_config: As for `Runner.run`.
+        **options: Other arguments of `Runner.run`, such as `context`, `hooks` and `max_turns`.
 
     Raises:
         PermanentError: The agent uses something that a replay would repeat or skip.
@@ -128,6 +132,9 @@ def repeatable(tool: Tool) -> Tool:
 
     Such a tool may change the run's context and `ctx.state`, and may wait. It must be deterministic, like a handler,
     and put its other effects in `ctx.step`. The tools of an agent that has one run one at a time.
+
+    Args:
+        tool: The function tool.
     """
     setattr(tool, _REPEATABLE, True)
     return tool

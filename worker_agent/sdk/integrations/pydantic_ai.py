@@ -130,7 +130,12 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
 
 
 async def emit_text(_run: RunContext[Any], events: AsyncIterable[parts.AgentStreamEvent]) -> None:
-    """Stream the model's text to the task's caller. Pass this as the `event_stream_handler` of `Durability`."""
+    """Stream the model's text to the task's caller. Pass this as the `event_stream_handler` of `Durability`.
+
+    Args:
+        _run: Passed by Pydantic AI, and not used.
+        events: The events of one model call.
+    """
     async for event in events:
         match event:
             case (
@@ -151,7 +156,11 @@ class History:
         return parts.ModelMessagesTypeAdapter.validate_python(await self._log.read())
 
     async def append(self, messages: Sequence[parts.ModelMessage]) -> None:
-        """Add messages, usually a result's `new_messages()`."""
+        """Add messages, usually a result's `new_messages()`.
+
+        Args:
+            messages: The messages, oldest first.
+        """
         await self._log.add(parts.ModelMessagesTypeAdapter.dump_python(list(messages), mode="json"))
 
     async def clear(self) -> None:

@@ -76,16 +76,25 @@ class Llm:
         """Return the model's reply to one user message or to a conversation.
 
         Args:
+            messages: A string, or dictionaries with `role` and `content`.
             stream: Also emit the text to the task's caller as it arrives.
-            cache_ttl_s: Reuse the reply for this long when the same user makes the same request.
+            cache_ttl_s: Reuse the reply for this many seconds when the same user makes the same request.
             prompt_tokens_max: Drop the oldest turns to fit this budget; see `trim_history`.
-            parameters: Fields of the Chat Completions API, such as `model`, `max_tokens` and `tools`.
-                A pydantic class as `response_format` gives the reply an instance of it as `parsed`.
+            **parameters: Fields of the Chat Completions API, such as `model`, `max_tokens` and `tools`. A pydantic
+                class as `response_format` gives the reply an instance of it as `parsed`.
 
         Raises:
             Throttled: The quota or the provider requires a wait.
-            InvalidRequest, PermanentError: The request can never succeed.
-            ModelError, RetryAfter: The endpoint failed, or the reply does not fit `response_format`.
+            InvalidRequest: The request can never succeed.
+            PermanentError: The endpoint has rejected it for good.
+            ModelError: The endpoint failed, or the reply does not fit `response_format`.
+            RetryAfter: The endpoint failed, and has said when to try again.
+
+        Examples:
+            ```python
+            reply = await ctx.llm.chat("Name a fjord.", stream=True)
+            print(reply.text)
+            ```
         """
         messages = _conversation(messages)
         if prompt_tokens_max is not None:
@@ -100,10 +109,14 @@ class Llm:
     async def respond(
         self, /, input: str | Sequence[Message], *, stream: bool = False, cache_ttl_s: float = 0, **parameters: Any
     ) -> Reply:
-        """Call the Responses API with a user message or a list of items. Otherwise like `chat`.
+        """Call the Responses API. It raises the same errors as `chat`.
 
-        `parameters` are fields of that API, such as `instructions`, `reasoning` and `max_output_tokens`, and
-        optionally a pydantic class as `response_format`. To continue, append the reply's `output` to the input.
+        Args:
+            input: A user message or a list of items. To continue, append the reply's `output` to it.
+            stream: Also emit the text to the task's caller as it arrives.
+            cache_ttl_s: Reuse the reply for this many seconds when the same user makes the same request.
+            **parameters: Fields of that API, such as `instructions`, `reasoning` and `max_output_tokens`, and
+                optionally a pydantic class as `response_format`.
         """
         if not isinstance(input, str) and not (
             isinstance(input, list | tuple) and all(isinstance(each, Mapping) for each in input)
@@ -138,7 +151,13 @@ class Llm:
         return Proxy(self._meter, self._endpoint, self._replay.codec, models, extra_fields)
 
     async def complete(self, /, prompt: str, *, cache_ttl_s: float = 0, **parameters: Any) -> Reply:
-        """Continue a text through the Completions API. Concurrent calls share requests; otherwise like `chat`."""
+        """Continue a text through the Completions API. Concurrent calls share requests; otherwise like `chat`.
+
+        Args:
+            prompt: The text to continue.
+            cache_ttl_s: Reuse the reply for this many seconds when the same user makes the same request.
+            **parameters: Fields of that API, such as `model` and `max_tokens`.
+        """
         if not isinstance(prompt, str):
             raise InvalidRequest(
                 f"prompt is a {type(prompt).__name__}; pass one string, and gather calls to batch them"

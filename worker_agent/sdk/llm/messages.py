@@ -55,7 +55,12 @@ class Reply:
 
 
 def estimate_tokens(value: object, token_bytes: int = TOKEN_BYTES_CAUTIOUS) -> int:
-    """Estimate the tokens of a text, messages or tool definitions. The default errs on the high side for prose."""
+    """Estimate the tokens of a text, messages or tool definitions. The default errs on the high side for prose.
+
+    Args:
+        value: A string or a JSON value.
+        token_bytes: The assumed bytes per token.
+    """
     match value:
         case None:
             return 0
@@ -72,6 +77,10 @@ def trim_history(messages: Sequence[Message], tokens_max: int) -> list[Message]:
     """Drop the oldest turns until a conversation fits an estimated `tokens_max`, keeping all system messages.
 
     A turn is a user message and everything up to the next one, so a tool call stays with its result.
+
+    Args:
+        messages: The conversation, oldest first.
+        tokens_max: The budget, as `estimate_tokens` counts it.
 
     Raises:
         InvalidRequest: The system messages and the last turn alone do not fit.

@@ -54,7 +54,16 @@ class GooglePubSub(Verifier):
         self._fetch: asyncio.Task[None] | None = None
 
     async def verify(self, request: WebhookRequest) -> str:
-        """Return the subscription and message id. Raises Forbidden, InvalidRequest, or Unreachable without keys."""
+        """Return the subscription and message id.
+
+        Args:
+            request: The request as it arrived.
+
+        Raises:
+            Forbidden: The request is not genuine.
+            InvalidRequest: The body is not a Pub/Sub message.
+            Unreachable: Google's keys cannot be fetched.
+        """
         refusal = Forbidden("the token is missing, expired or not for this audience and service account")
         token = request.headers.get("authorization", "").partition(" ")[2]
         try:
@@ -80,7 +89,11 @@ class GooglePubSub(Verifier):
 
     @staticmethod
     def data(request: WebhookRequest) -> bytes:
-        """Return the data of a verified request's message. Gmail's is JSON with `emailAddress` and `historyId`."""
+        """Return the data of a verified request's message. Gmail's is JSON with `emailAddress` and `historyId`.
+
+        Args:
+            request: The verified request.
+        """
         return base64.urlsafe_b64decode(request.json()["message"].get("data", "") + "==")
 
     async def _find_certificate(self, key_id: str) -> str:

@@ -75,6 +75,9 @@ class Verifier(ABC):
 
         It runs for every request, also during a flood, so it must be quick and must not block.
 
+        Args:
+            request: The request as it arrived.
+
         Raises:
             Forbidden: The request is not genuine. The message goes to the caller and to the audit log.
         """

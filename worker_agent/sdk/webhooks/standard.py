@@ -21,7 +21,14 @@ class StandardWebhooks(Verifier):
         self._refusal = WebhookVerificationError
 
     async def verify(self, request: WebhookRequest) -> str:
-        """Return the `webhook-id`. Raises Forbidden."""
+        """Return the `webhook-id`.
+
+        Args:
+            request: The request as it arrived.
+
+        Raises:
+            Forbidden: The request is not genuine.
+        """
         try:
             self._webhook.verify(request.body, dict(request.headers), json_parse=False)
         except (self._refusal, ValueError):

@@ -61,7 +61,15 @@ class Twilio(Verifier):
         self._url = url.rstrip("/")
 
     async def verify(self, request: WebhookRequest) -> str:
-        """Return a digest of the signature, or the id in a `resume_url`. Raises Forbidden or InvalidRequest."""
+        """Return a digest of the signature, or the id in a `resume_url`.
+
+        Args:
+            request: The request as it arrived.
+
+        Raises:
+            Forbidden: The request is not genuine.
+            InvalidRequest: The body or the query is malformed.
+        """
         url = self._url + request.path + (f"?{request.query_string}" if request.query_string else "")
         signature = request.headers.get("x-twilio-signature", "")
         try:
@@ -85,13 +93,21 @@ class Twilio(Verifier):
         return hashlib.sha256(signature.encode()).hexdigest()[:32]
 
     def next_turn_url(self, request: WebhookRequest, path: str = "") -> str:
-        """Return the `action` for a `<Gather>` that answers `request`. It leads to `path`, by default the same one."""
+        """Return the `action` for a `<Gather>` that answers a request.
+
+        Args:
+            request: The verified request.
+            path: The webhook that takes the next turn. By default, the same one.
+        """
         return self._link(request, path or request.path, "turn")
 
     def resume_url(self, request: WebhookRequest) -> str:
         """Return the URL for a `<Redirect>` that goes on waiting for the task of `request`.
 
         The webhook's function runs again, and must name the same task and user. Its arguments are then not used.
+
+        Args:
+            request: The verified request.
         """
         return self._link(request, request.path, "resume")
 

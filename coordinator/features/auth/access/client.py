@@ -31,7 +31,13 @@ class AsyncAccessClient(Namespace):
         )
 
     async def revoke(self, role: str, identifier: str, *, request_id: str = "") -> None:
-        """Revoke every certificate issued to an identity so far."""
+        """Revoke every certificate issued to an identity so far.
+
+        Args:
+            role: Its role, such as "worker" or "service".
+            identifier: Its id.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+        """
         request = api.RevokeCertificatesRequest(role=role, id=identifier, request_id=request_id or new_request_id())
         await self._masters.call(lambda link: link.stub(AccessServiceStub).RevokeCertificates, request)
 
@@ -40,13 +46,25 @@ class AsyncAccessClient(Namespace):
         return from_proto(records.RenewCertificateResponse, await renew_certificate(self._masters))
 
     async def set_trust_bundle(self, pem: bytes, expected_pem: bytes) -> None:
-        """Replace the trusted CAs, unless they have changed in the meantime."""
+        """Replace the trusted CAs.
+
+        Args:
+            pem: The new CA certificates.
+            expected_pem: The current ones, from `policy`.
+
+        Raises:
+            Refused: They have changed in the meantime.
+        """
         change = SetTrustBundle(pem=pem, expected_pem=expected_pem)
         request = api.SetTrustBundleRequest(change=change, request_id=new_request_id())
         await self._masters.call(lambda link: link.stub(AccessServiceStub).SetTrustBundle, request)
 
     async def install_ca_key(self, key: bytes) -> dict[str, records.InstallCaKeyResponse | CoordinatorError]:
-        """Send the next CA's key to the masters that sign certificates."""
+        """Send the next CA's key to the masters that sign certificates.
+
+        Args:
+            key: The private key, in PEM format.
+        """
         statuses, masters = await self.statuses(), await self._list_masters()
         signers = {
             name: address
@@ -63,7 +81,12 @@ class AsyncAccessClient(Namespace):
     async def audit(
         self, limit: int = 100, kind: str = ""
     ) -> dict[str, records.ListAuditRecordsResponse | CoordinatorError]:
-        """Return each daemon's newest audit records. `kind` is "changes", "refusals", or empty for both."""
+        """Return each daemon's newest audit records.
+
+        Args:
+            limit: The most records per daemon.
+            kind: "changes", "refusals", or empty for both.
+        """
         request = api.ListAuditRecordsRequest(limit=limit, kind=kind)
         return await self._ask(await self._list_daemons(), DaemonAccessServiceStub, "ListAuditRecords", request)
 

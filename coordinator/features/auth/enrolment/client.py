@@ -35,11 +35,27 @@ class AsyncJoinTokensClient(Namespace):
         dedicated: bool = False,
         gateway: bool = False,
     ) -> tuple[JoinToken, str]:
-        """Create a token, and return it with the comma-separated addresses to join. Its secret is never sent.
+        """Create a token that admits workers. Its secret is never sent.
 
-        The token fixes the worker's role, and its settings from `pools` to `dedicated`. Those that are not given come
-        from the masters' configuration. An "instance" is stateless; a "worker" holds shards and can read all state.
-        An instance serves an HTTP gateway only with `gateway`, because it then sees the tokens of all callers.
+        The token fixes the settings from `pools` to `dedicated`, by default to those in the masters' configuration.
+
+        Args:
+            role: An "instance" is stateless; a "worker" holds shards and can read all state.
+            node_id: Admit only a worker with this id.
+            uses: How many workers it admits.
+            ttl_s: Its lifetime in seconds, up to 7 days.
+            pools: The pools that the worker may serve.
+            labels: The worker's labels.
+            weight: Its relative share of the load.
+            zone: Its failure domain.
+            dedicated: It runs only P0 tasks.
+            gateway: Let an instance serve an HTTP gateway, where it sees the tokens of all callers.
+
+        Returns:
+            The token, and the comma-separated addresses to join.
+
+        Raises:
+            InvalidRequest: The role is invalid.
         """
         if role not in ("instance", "worker"):
             raise InvalidRequest(f'invalid role {role!r}; use "instance" or "worker"')
@@ -65,7 +81,14 @@ class AsyncJoinTokensClient(Namespace):
         return from_proto(records.ListJoinTokensResponse, response)
 
     async def revoke(self, token: str) -> None:
-        """Delete a token, given its id or its full text."""
+        """Delete a token.
+
+        Args:
+            token: Its id or its full text.
+
+        Raises:
+            Refused: The token does not exist.
+        """
         token_id = JoinToken.decode(token).id if PREFIX in token else token
         request = enrolment_pb2.RevokeJoinTokenRequest(id=token_id, request_id=new_request_id())
         await self._masters.call(lambda link: link.stub(EnrolmentServiceStub).RevokeJoinToken, request)

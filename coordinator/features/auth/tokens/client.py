@@ -34,10 +34,16 @@ class AsyncTokensClient(Namespace):
         """Create a token and return its secret. Only the hash is sent, so the secret cannot be retrieved later.
 
         Args:
+            name: The token's unique name.
+            role: "service", "reader" or "operator".
+            ttl_s: Its lifetime in seconds.
             user: Limit it to this user's tasks.
             tasks: Limit it to these tasks and pipelines.
             priority_max: Its most urgent class, such as "P2".
             allow_no_user: Let it submit tasks without a user, to which no per-user quota applies.
+
+        Raises:
+            Refused: The name is taken.
         """
         secret, scope = new_secret(), replace(Scope.parse(user, tasks, priority_max), needs_user=not allow_no_user)
         token = token_types_pb2.CreateToken(
@@ -59,7 +65,15 @@ class AsyncTokensClient(Namespace):
         return from_proto(records.ListTokensResponse, response)
 
     async def revoke(self, name: str, *, request_id: str = "") -> None:
-        """Delete a token."""
+        """Delete a token.
+
+        Args:
+            name: The token's unique name.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            Refused: The token does not exist.
+        """
         request = token_pb2.RevokeTokenRequest(name=name, request_id=request_id or new_request_id())
         await self._masters.call(lambda link: link.stub(TokenServiceStub).RevokeToken, request)
 

@@ -61,9 +61,10 @@ def mint_user_token(
 
     Args:
         secret: A token with the role "service" or "operator".
+        user: The user's id.
         tasks: The tasks and pipelines that it may submit and see. Default: those of the service token.
         priority_max: Its most urgent class, such as "P2". Default: that of the service token.
-        ttl_s: Its lifetime, at most one day.
+        ttl_s: Its lifetime in seconds, at most one day.
 
     Raises:
         InvalidRequest: An argument is invalid.

@@ -33,24 +33,48 @@ class AsyncAlertsClient(Namespace):
         return [from_proto(records.AlertRule, each) for each in response.rules]
 
     async def apply(self, rules: Sequence[records.AlertRule] = (), *, delete: Sequence[str] = ()) -> None:
-        """Add, replace and delete rules by name. Raises InvalidRequest or Refused, and then changes nothing."""
+        """Add, replace and delete rules by name.
+
+        Args:
+            rules: The rules to add or replace.
+            delete: The names of the rules to delete.
+
+        Raises:
+            DefiniteError: A rule or a name is invalid. Nothing has changed.
+        """
         change = ChangeAlertRules(rules=[*map(encode_record, rules)], deleted=delete)
         request = alert_pb2.ChangeAlertRulesRequest(change=change, request_id=new_request_id())
         await self._masters.call(lambda link: link.stub(AlertServiceStub).ChangeAlertRules, request)
 
     async def silence(self, rule: str, *, duration_s: float, subject: str = "*", comment: str = "") -> str:
-        """Mute the alerts that match the glob patterns `rule` and `subject`. Return the silence's id."""
+        """Mute matching alerts, and return the silence's id.
+
+        Args:
+            rule: A glob pattern for the rule's name.
+            duration_s: How long to mute them, in seconds.
+            subject: A glob pattern for the subject, such as "node/w1".
+            comment: Why, for other operators.
+        """
         create = CreateSilence(silence=Silence(rule=rule, subject=subject, comment=comment), duration_s=duration_s)
         request = alert_pb2.CreateSilenceRequest(create=create, request_id=new_request_id())
         return (await self._masters.call(lambda link: link.stub(AlertServiceStub).CreateSilence, request)).id
 
     async def unsilence(self, silence_id: str) -> None:
-        """End a silence early."""
+        """End a silence early.
+
+        Args:
+            silence_id: The id that `silence` returned.
+        """
         request = alert_pb2.DeleteSilenceRequest(id=silence_id, request_id=new_request_id())
         await self._masters.call(lambda link: link.stub(AlertServiceStub).DeleteSilence, request)
 
     async def test(self, channels: Sequence[str] = (), *, timeout_s: float = 45.0) -> dict[str, str]:
-        """Send a test alert to some or all channels. Return each channel's error, which is empty on success."""
+        """Send a test alert to some or all channels. Return each channel's error, which is empty on success.
+
+        Args:
+            channels: Their names. By default, all.
+            timeout_s: How long to wait for the deliveries, in seconds.
+        """
         request = alert_pb2.TestAlertChannelsRequest(channels=channels, request_id=new_request_id())
         queued = await self._masters.call(lambda link: link.stub(AlertServiceStub).TestAlertChannels, request)
         loop = asyncio.get_running_loop()

@@ -15,19 +15,36 @@ class AsyncScalingClient(Namespace):
     """`cluster.scaling`: the sizes of autoscaled pools. Naming any other pool raises Refused."""
 
     async def status(self, pool: str = "") -> records.GetScalingStatusResponse:
-        """Return the size and the latest evaluation of one pool, or of all."""
+        """Return the size and the latest evaluation of one pool, or of all.
+
+        Args:
+            pool: Only this pool. By default, all.
+        """
         request = scaling_pb2.GetScalingStatusRequest(pool=pool)
         response = await self._masters.call(lambda link: link.stub(ScalingServiceStub).GetScalingStatus, request)
         return from_proto(records.GetScalingStatusResponse, response)
 
     async def history(self, pool: str = "") -> records.GetScalingHistoryResponse:
-        """Return the recorded decisions of one pool, or of all, oldest first."""
+        """Return the recorded decisions of one pool, or of all, oldest first.
+
+        Args:
+            pool: Only this pool. By default, all.
+        """
         request = scaling_pb2.GetScalingHistoryRequest(pool=pool)
         response = await self._masters.call(lambda link: link.stub(ScalingServiceStub).GetScalingHistory, request)
         return from_proto(records.GetScalingHistoryResponse, response)
 
     async def set_size(self, pool: str, instances: int, *, request_id: str = "") -> records.SetPoolSizeResponse:
-        """Set the desired size. Pause the pool first to keep it. Raises InvalidRequest outside the pool's limits."""
+        """Set the desired size. Pause the pool first to keep it.
+
+        Args:
+            pool: The pool's name.
+            instances: The number of instances.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+
+        Raises:
+            InvalidRequest: The size is outside the pool's limits.
+        """
         request = scaling_pb2.SetPoolSizeRequest(
             pool=pool, instances=instances, request_id=request_id or new_request_id()
         )
@@ -35,7 +52,13 @@ class AsyncScalingClient(Namespace):
         return from_proto(records.SetPoolSizeResponse, response)
 
     async def set_paused(self, pool: str, paused: bool, *, request_id: str = "") -> None:
-        """Suspend or resume automatic decisions. Crashed instances are restarted either way."""
+        """Suspend or resume automatic decisions. Crashed instances are restarted either way.
+
+        Args:
+            pool: The pool's name.
+            paused: False resumes them.
+            request_id: Makes your own retry apply at most once. Generated if empty.
+        """
         request = scaling_pb2.SetScalingPausedRequest(
             pool=pool, paused=paused, request_id=request_id or new_request_id()
         )

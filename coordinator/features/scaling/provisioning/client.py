@@ -23,7 +23,14 @@ class AsyncInstancesClient(Namespace):
         return from_proto(records.ListManagedInstancesResponse, response)
 
     async def replace(self, instance_id: str) -> None:
-        """Request a new instance in place of this one, without waiting for it."""
+        """Request a new instance in place of this one, without waiting for it.
+
+        Args:
+            instance_id: An id from `list`.
+
+        Raises:
+            Refused: No provisioner runs this instance.
+        """
         request = provisioning_pb2.ReplaceInstanceRequest(id=instance_id, request_id=new_request_id())
         await self._masters.call(lambda link: link.stub(ProvisioningServiceStub).ReplaceInstance, request)
 

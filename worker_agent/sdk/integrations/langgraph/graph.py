@@ -44,12 +44,6 @@ _unlimited_loops = WeakSet[asyncio.AbstractEventLoop]()
 def durable(graph: Graph, *, waits: bool = True) -> Graph:
     """Return a copy of a compiled graph that runs durably in a handler.
 
-        agent = durable(builder.compile())
-
-        @app.task(serial=True)
-        async def chat(message: str) -> str:
-            return (await agent.ainvoke({"messages": [("user", message)]}))["messages"][-1].content
-
     Its threads are kept in the state of the task's user, and `thread_id` is optional. A retry of the task continues
     from the last finished node or tool call. An `InMemoryStore`, or none, is replaced with the user's `Store`.
 
@@ -60,6 +54,15 @@ def durable(graph: Graph, *, waits: bool = True) -> Graph:
 
     Raises:
         InvalidRequest: The graph is not compiled, or its `InMemoryStore` holds items.
+
+    Examples:
+        ```python
+        agent = durable(builder.compile())
+
+        @app.task(serial=True)
+        async def chat(message: str) -> str:
+            return (await agent.ainvoke({"messages": [("user", message)]}))["messages"][-1].content
+        ```
     """
     if not isinstance(graph, Pregel):
         raise InvalidRequest(f"durable() got a {type(graph).__name__}; pass a compiled graph, as from compile()")

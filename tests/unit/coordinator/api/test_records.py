@@ -1,0 +1,69 @@
+"""Converting between messages and the client's records."""
+
+from __future__ import annotations
+
+import pickle
+from dataclasses import asdict, replace
+from typing import Any
+
+import pytest
+
+from coordinator.api import records
+from coordinator.api.conversion import Record, from_proto, map_value, to_proto
+from coordinator.api.v1 import catalog_pb2, task_pb2
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.rpc.connection import encode_record
+
+
+def filled(descriptor: Any) -> dict[str, Any]:
+    """Return a value other than the default for every field of a message."""
+
+    def item(field: Any) -> Any:
+        if field.message_type:
+            return filled(field.message_type)
+        return {field.TYPE_STRING: "a", field.TYPE_BYTES: b"\xff", field.TYPE_BOOL: True}.get(field.type, 1)
+
+    return {
+        each.name: {"key": item(map_value(each))}
+        if map_value(each)
+        else [item(each)]
+        if each.is_repeated
+        else item(each)
+        for each in descriptor.fields
+    }
+
+
+def test_every_record_keeps_every_field() -> None:
+    """`clusterctl -o json` prints the message that it gets back from a record."""
+    for kind in Record.__subclasses__():
+        empty = to_proto(kind())
+        assert not empty.ListFields()
+        message = type(empty)(**filled(empty.DESCRIPTOR))
+        assert to_proto(from_proto(kind, message)) == message
+
+
+def test_absent_differs_from_empty() -> None:
+    """That holds for nested records and optional numbers, also in a copy."""
+    message = task_pb2.Task(wait=task_pb2.WakeCondition(), generation=0)
+    task = pickle.loads(pickle.dumps(replace(from_proto(records.Task, message))))
+    assert (bool(task.wait), bool(task.pipeline), task.generation, records.Task().generation) == (True, False, 0, None)
+    assert to_proto(task) == message
+
+
+def test_enums_are_the_words_that_callers_pass() -> None:
+    """A value from a newer cluster survives as its number."""
+    unknown = task_pb2.TaskState.ValueType(99)
+    message = task_pb2.Task(
+        priority=catalog_pb2.TASK_PRIORITY_P0, state=task_pb2.TASK_STATE_FAILED, closing_state=unknown
+    )
+    task = from_proto(records.Task, message)
+    assert repr(task) == "Task(priority='P0', state='failed', closing_state='99')"
+    assert asdict(task)["priority_max"] == ""
+    assert to_proto(task) == message
+
+
+@pytest.mark.parametrize("fields", [{"retry": "sometimes"}, {"command": "ls -l"}, {"timeout_s": "1"}])
+def test_an_invalid_field_is_refused(fields: dict[str, Any]) -> None:
+    """In particular, a string does not become a list of its characters."""
+    with pytest.raises(InvalidRequest, match="invalid CronJobSpec"):
+        encode_record(records.CronJobSpec(**fields))

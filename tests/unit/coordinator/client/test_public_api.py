@@ -1,0 +1,88 @@
+"""The public API of the client and the SDK is documented and free of protobuf."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import re
+from collections.abc import Iterator
+from importlib import import_module
+from typing import Any, get_args, get_origin, get_type_hints
+
+import coordinator.client
+from coordinator.client import AsyncClusterClient, ClusterClient
+from coordinator.common.rpc.connection import BlockingNamespace, Namespace
+
+SDK = {
+    "": "",
+    ".sdk.blobs": "Blobs BlockingBlobs",
+    ".sdk.browser.api": "Browser BlockingBrowser",
+    ".sdk.cache.api": "Cache",
+    ".sdk.context": "BlockingCache BlockingLlm",
+    ".sdk.integrations.langgraph": "durable",
+    ".sdk.integrations.openai_agents": "run repeatable",
+    ".sdk.integrations.pydantic_ai": "emit_text History",
+    ".sdk.llm": "",
+    ".sdk.llm.client": "Llm",
+    ".sdk.quota": "Quota Reservation BlockingQuota",
+    ".sdk.state": "State BlockingState",
+    ".sdk.testing": "AppTester",
+    ".sdk.webhooks": "",
+}
+"""The public names of modules in `worker_agent`. By default, those in `__all__`."""
+
+
+def exported(module_name: str, names: str = "") -> list[Any]:
+    module = import_module(module_name)
+    return [getattr(module, name) for name in names.split() or module.__all__]
+
+
+def client_api() -> list[Any]:
+    return exported(coordinator.client.__name__) + [
+        type(value)
+        for client in (ClusterClient(["m1:1"]), AsyncClusterClient(["m1:1"]))
+        for name, value in vars(client).items()
+        if isinstance(value, Namespace | BlockingNamespace) and name != "internal"
+    ]
+
+
+def functions(api: list[Any]) -> Iterator[Any]:
+    """Yield the functions, and the public methods and properties of the classes."""
+    for each in api:
+        members = inspect.getmembers(each) if isinstance(each, type) else [("", each)]
+        for name, member in members:
+            member = member.fget if isinstance(member, property) else member
+            if inspect.isfunction(member) and not name.startswith("_"):
+                yield member
+
+
+def test_the_client_neither_takes_nor_returns_protobuf() -> None:
+    """That includes enums, type arguments and the fields of results."""
+    pending = [(each.__qualname__, hint) for each in functions(client_api()) for hint in get_type_hints(each).values()]
+    seen = set()
+    while pending:
+        where, hint = pending.pop()
+        module = getattr(hint, "__module__", "")
+        assert not module.endswith("_pb2"), f"{where} uses {hint}"
+        assert not module.startswith("google.protobuf"), f"{where} uses {hint}"
+        pending += [(where, each) for each in get_args(hint)]
+        if dataclasses.is_dataclass(kind := get_origin(hint) or hint) and kind not in seen:
+            seen.add(kind)
+            pending += [(where, each) for each in get_type_hints(kind).values()]
+    assert coordinator.client.records.TaskAttempt in seen
+    # At run time, a protobuf enum is a plain int.
+    assert not [each for each in functions(client_api()) if "_pb2" in str(each.__annotations__)]
+
+
+def test_every_function_and_argument_is_documented() -> None:
+    """A docstring lists exactly the function's arguments, unless it only refers to another one."""
+    api = client_api() + [each for module, names in SDK.items() for each in exported(f"worker_agent{module}", names)]
+    problems = {f"{each.__qualname__} has no docstring" for each in api if not each.__doc__}
+    for function in functions(api):
+        text = inspect.getdoc(function) or ""
+        section = text.partition("\nArgs:\n")[2].partition("\n\n")[0]
+        listed = re.findall(r"^    \**(\w+):", section, re.MULTILINE)
+        arguments = [name for name in inspect.signature(function).parameters if name != "self"]
+        if not text or (listed != arguments and not re.fullmatch(r"See `[\w.]+`\.", text)):
+            problems.add(f"{function.__qualname__} must document {arguments}")
+    assert not problems, "\n".join(sorted(problems))
