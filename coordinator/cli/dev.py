@@ -6,6 +6,7 @@ import contextlib
 import gzip
 import os
 import shlex
+import shutil
 import signal
 import sys
 import tempfile
@@ -14,35 +15,28 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import click
-from rich.console import Console
-from rich.live import Live
-from rich.text import Text
 
-from coordinator.cli.events import event_text
-from coordinator.cli.nodes import nodes_table
-from coordinator.cli.status import status_text
-from coordinator.client import ClusterClient
+from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.loader import CONFIG_NAME, load
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Session, pass_session
 from coordinator.common.console.table import paragraph
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.locator import quickstart_config, state_directory
+from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from coordinator.dev import check, demo, quickstart
-from coordinator.dev.app import EXAMPLE_APP, Schemas, has_loop_task, inspect_app, submit_example
+from coordinator.dev.app import EXAMPLE_APP, Schemas, example_commands, has_loop_task, inspect_app
 from coordinator.dev.consul_agent import DEFAULT_PORTS, ConsulAgent
 from coordinator.dev.daemons import program
 from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
+from coordinator.dev.terminal import Terminal
 from coordinator.features.auth.tokens.sign_in import sign_in_link
 
-REFRESH_S = 1.0
 DASHBOARD_PORT = 7100
-EVENTS_SHOWN = 8
 KEYS_MIN = 1_000
 """With fewer keys, sampling error alone could fail the balance check."""
-EXAMPLES = ("status", "shards locate alice bob", "cron list", "nodes drain w1 --dry-run", "events --follow")
 
 
 @click.command()
@@ -83,6 +77,9 @@ def dev(
     keys: Path | None,
 ) -> int:
     """Run a cluster on this machine until Ctrl-C.
+
+    Shows what the app's handlers print, log and raise. Saving one of its Python files reloads it, and keeps all state
+    and waiting tasks. After a broken edit, the old code goes on serving.
 
     The next start in the same directory resumes with the same data. Masters listen on ports 7101-7103 (gRPC),
     7151-7153 (Raft) and 7201-7203 (HTTP); workers from 7301 (gRPC), 7401 (HTTP) and 7501 (gateway). The dashboard uses
@@ -155,13 +152,19 @@ def _run_cluster(directory: Path, app: str | None, workers: int | None, use_cons
         quickstart.save_directory(directory, config)
     echo(f"{'resuming' if saved else 'starting'} {len(config.masters)} masters and {count} workers in {directory}")
     config = load(directory / CONFIG_NAME)  # With environment overrides, as the daemons see it.
-    with consul or contextlib.nullcontext(), LocalCluster(directory, existing=config) as cluster:
+    with (
+        consul or contextlib.nullcontext(),
+        LocalCluster(directory, existing=config) as cluster,
+        contextlib.closing(Terminal(cluster)) as terminal,
+    ):
         for worker_id in worker_ids:  # Not saved, because the next start may be from another directory.
             cluster.process(worker_id).arguments = ("--app", app)
         os.environ["CLUSTER__WORKER__APP"] = app  # The masters need it for a pool that none of these workers serves.
+        if not is_demo:
+            os.environ[TERMINAL_VARIABLE] = terminal.endpoint
         try:
             cluster.start([*cluster.master_ids, *worker_ids])
-            client = cluster.client(timeout_s=2.0)  # Short, so that the view reports an outage instead of freezing.
+            client = cluster.client(timeout_s=2.0)  # Short, so that the demo reports an outage instead of freezing.
             quickstart.wait_serving(cluster, client, worker_ids)
             with running_dashboard(cluster, DASHBOARD_PORT) as address:
                 link = sign_in_link(cluster.client().tokens, address)
@@ -170,7 +173,7 @@ def _run_cluster(directory: Path, app: str | None, workers: int | None, use_cons
                     for line in demo.run(client):
                         echo(line)
                 else:
-                    (_show_live if sys.stdout.isatty() else _show_events)(cluster, client)
+                    terminal.run()
         except KeyboardInterrupt:
             echo(join_lines("", "stopping"))
         finally:
@@ -183,74 +186,34 @@ def _summary(
 ) -> str:
     instance = cluster.client().tasks.catalog().instances[worker_ids[0]]
     gateway = f"{'https' if instance.gateway_tls else 'http'}://{instance.gateway_address}/v1/tasks"
-    row = "  {0} {1.id:<4} gRPC {1.grpc_address}   health and metrics http://{1.http_address}/health, /metrics"
-    scaling = ("scale status", "scale history") if cluster.config.scaling.pools else ()
-    command = shlex.join([str(program("clusterctl")), "--config", str(cluster.config_path)])
-    if sys.platform == "win32":  # PowerShell needs this operator before a quoted program.
-        command = f"& {command}"
+    examples = [*example_commands(tasks), "scale status" if cluster.config.scaling.pools else "status"]
+    command = _clusterctl(cluster)
     return join_lines(
+        f"The cluster is running {app} (tasks: {', '.join(tasks)}).",
+        f"  dashboard  {link} (signs you in once, within 15 minutes)",
+        *([f"  gateway    {gateway}"] if instance.gateway_address else []),
+        *([f"  Consul     {consul.ui_url}"] if consul else []),
         "",
-        f"The cluster is running; {cluster.wait_leader()} is the leader.",
-        *(row.format("master", master) for master in cluster.config.masters),
-        *(row.format("worker", worker) for worker in cluster.config.workers if worker.id in worker_ids),
-        f"  app         {app} (tasks: {', '.join(tasks)})",
-        *(
-            [f"  gateway     {gateway} (needs a token: clusterctl tokens create NAME)"]
-            if instance.gateway_address
-            else []
-        ),
-        *([f"  Consul      {consul.ui_url}"] if consul else []),
-        f"  files       {cluster.directory} (cluster.toml, certificates, data, logs)",
+        "Try, in another terminal:",
+        *(f"  {command} {example}" for example in examples),
         "",
-        "Open the dashboard (this link signs you in as an operator, once and within 15 minutes):",
-        f"  {link}",
-        "",
-        "Try next, in another terminal:",
-        *(f"  {command} {example}" for example in (submit_example(tasks), *scaling, *EXAMPLES)),
-        "",
-        "Ctrl-C stops everything.",
-        "",
+        f"{'Saving a file reloads the app. ' * (TERMINAL_VARIABLE in os.environ)}Ctrl-C stops everything.",
     )
 
 
-def _show_live(cluster: LocalCluster, client: ClusterClient) -> None:
-    """Redraw the status, workers and latest events until interrupted."""
-    with Live(console=Console(width=100), auto_refresh=False) as live:
-        while True:
-            lines = [f"warning: {line}" for line in cluster.exited()]
-            for stale in (False, True):
-                try:
-                    lines += [
-                        status_text(client.status(stale=stale)),
-                        "",
-                        nodes_table(client.nodes.list(stale=stale).nodes),
-                        "",
-                        *map(event_text, client.events(latest=EVENTS_SHOWN)),
-                    ]
-                    break
-                except CoordinatorError as error:
-                    lines.append(f"error: {error}" if stale else f"warning: {error}; data may be stale")
-            live.update(Text(join_lines(*lines)), refresh=True)
-            time.sleep(REFRESH_S)
-
-
-def _show_events(cluster: LocalCluster, client: ClusterClient) -> None:
-    """Print new events and daemon exits until interrupted."""
-    reported: set[str] = set()
-    last = 0
-    while True:
-        for line in sorted(set(cluster.exited()) - reported):
-            reported.add(line)
-            echo(f"warning: {line}")
-        try:
-            events = client.events(from_sequence=last + 1) if last else client.events(latest=EVENTS_SHOWN)
-            for event in events:
-                if event.sequence > last:
-                    last = event.sequence
-                    echo(event_text(event))
-        except CoordinatorError as error:
-            echo(f"warning: {error}")
-        time.sleep(REFRESH_S)
+def _clusterctl(cluster: LocalCluster) -> str:
+    """Return the shortest command that reaches the cluster from a new terminal, which has no active environment."""
+    path = str(program("clusterctl"))
+    is_global = (
+        sys.prefix == sys.base_prefix and "CONDA_PREFIX" not in os.environ and shutil.which("clusterctl") == path
+    )
+    is_found = cluster.config_path == quickstart_config() and not (
+        os.path.exists(CONFIG_NAME) or {CONFIG_VARIABLE, "XDG_STATE_HOME"} & os.environ.keys()
+    )
+    command = shlex.join(
+        ["clusterctl" if is_global else path, *(() if is_found else ("--config", str(cluster.config_path)))]
+    )
+    return f"& {command}" if sys.platform == "win32" else command  # PowerShell needs it before a quoted program.
 
 
 def _read_keys(path: Path | None) -> list[str]:

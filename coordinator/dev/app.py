@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import jsonschema_rs
+
 from coordinator.dev.errors import LocalError
 
 EXAMPLE_APP = "worker_agent.examples.agent:app"
@@ -56,13 +58,24 @@ def has_loop_task(tasks: Schemas) -> bool:
     return name is not None and name.get("type", "string") == "string" and set(schema.get("required", ())) <= {"name"}
 
 
-def submit_example(tasks: Schemas) -> str:
-    """Return clusterctl arguments that submit the first task, with placeholder values."""
-    name, schema = next(iter(tasks.items()))
-    arguments = example_arguments(schema)
-    return shlex.join(["tasks", "submit", name, "--user", "ann", "--args", json.dumps(arguments), "--wait"])
+def example_commands(tasks: Schemas) -> list[str]:
+    """Return clusterctl arguments that call the app: its first task that accepts placeholders, and a conversation."""
+    commands = ["tasks catalog"]
+    for name, schema in tasks.items():
+        if jsonschema_rs.is_valid(dict(schema), arguments := example_arguments(schema), validate_formats=True):
+            commands = [
+                shlex.join(["tasks", "submit", name, "--user", "ann", "--args", json.dumps(arguments), "--wait"])
+            ]
+            break
+    chats = (
+        name
+        for name, schema in tasks.items()
+        if schema.get("required") == ["message"] and example_arguments(schema) == {"message": "hi"}
+    )
+    return commands + [f"chat {name} --user ann" for name in chats][:1]
 
 
 def example_arguments(schema: Mapping[str, Any]) -> dict[str, object]:
     """Return placeholder values for the required arguments of a task."""
-    return {key: _SAMPLES.get(str(schema["properties"][key].get("type")), {}) for key in schema.get("required", ())}
+    required = {key: schema["properties"][key] for key in schema.get("required", ())}
+    return {key: (part.get("enum") or [_SAMPLES.get(str(part.get("type")), {})])[0] for key, part in required.items()}

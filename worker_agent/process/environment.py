@@ -9,10 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from coordinator.common.config.environment import PREFIX
+from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from worker_agent.process.watchdog_main import RUN_ID_VARIABLE
 
 SECRET_VARIABLES = (
     "WORKER_AGENT_TOKEN",
+    TERMINAL_VARIABLE,
     "CONSUL_HTTP_TOKEN",
     "CONSUL_HTTP_TOKEN_FILE",
     "CONSUL_HTTP_AUTH",

@@ -7,6 +7,7 @@ import os
 import sys
 import sysconfig
 import traceback
+from collections.abc import Callable
 from operator import attrgetter
 from pathlib import Path
 
@@ -40,6 +41,17 @@ def add_app_directory(target: str) -> None:
         sys.path.insert(0, os.getcwd())
     elif not origin.startswith(os.getcwd() + os.sep) and any(map(os.path.exists, (f"{top}.py", f"{top}/__init__.py"))):
         sys.stderr.write(f"importing {origin}, and not {top} from the working directory\n")
+
+
+def skip_breakpoints(advice: Callable[[], str]) -> None:
+    """Make `breakpoint()` print advice and continue, unless PYTHONBREAKPOINT chooses a debugger."""
+
+    def skip(*_: object, **__: object) -> None:
+        caller = sys._getframe(1)
+        sys.stderr.write(f"{caller.f_code.co_filename}:{caller.f_lineno}: breakpoint() skipped: {advice()}\n")
+
+    if not os.environ.get("PYTHONBREAKPOINT"):
+        sys.breakpointhook = skip
 
 
 def load_app(target: str) -> App:

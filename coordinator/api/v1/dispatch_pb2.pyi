@@ -392,6 +392,7 @@ class InstanceStatus(_message.Message):
     IS_DEDICATED_FIELD_NUMBER: _builtins.int
     IS_STATELESS_FIELD_NUMBER: _builtins.int
     EXTRA_SLOTS_FIELD_NUMBER: _builtins.int
+    APP_VERSION_FIELD_NUMBER: _builtins.int
     slots: _builtins.int
     """Concurrent attempts allowed from this partition. May change at any time."""
     is_draining: _builtins.bool
@@ -414,6 +415,8 @@ class InstanceStatus(_message.Message):
     """Set by the dispatcher: its certificate is that of a stateless instance."""
     extra_slots: _builtins.int
     """How many of `slots` only make up for attempts that are waiting."""
+    app_version: _builtins.str
+    """A hash of the app's source files."""
     def __init__(
         self,
         *,
@@ -428,10 +431,11 @@ class InstanceStatus(_message.Message):
         is_dedicated: _builtins.bool = ...,
         is_stateless: _builtins.bool = ...,
         extra_slots: _builtins.int = ...,
+        app_version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_percent", b"cpu_percent", "extra_slots", b"extra_slots", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "is_stateless", b"is_stateless", "memory_percent", b"memory_percent", "slots", b"slots", "thinking_ms", b"thinking_ms", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "cpu_percent", b"cpu_percent", "extra_slots", b"extra_slots", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "is_stateless", b"is_stateless", "memory_percent", b"memory_percent", "slots", b"slots", "thinking_ms", b"thinking_ms", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -601,6 +605,7 @@ class AttemptTiming(_message.Message):
     IDLE_MS_FIELD_NUMBER: _builtins.int
     IDLE_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     PROGRESSED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    APP_VERSION_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
@@ -613,6 +618,8 @@ class AttemptTiming(_message.Message):
     """When the current wait began; 0 if it has none."""
     progressed_unix_ms: _builtins.int
     """When the handler last used its context, logged or ended a wait. Up to a few seconds behind; 0 at first."""
+    app_version: _builtins.str
+    """The code that runs it, once it has a process. A reload can come between the claim and the start."""
     def __init__(
         self,
         *,
@@ -622,10 +629,11 @@ class AttemptTiming(_message.Message):
         idle_ms: _builtins.int = ...,
         idle_since_unix_ms: _builtins.int = ...,
         progressed_unix_ms: _builtins.int = ...,
+        app_version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "idle_ms", b"idle_ms", "idle_since_unix_ms", b"idle_since_unix_ms", "progressed_unix_ms", b"progressed_unix_ms", "started_unix_ms", b"started_unix_ms", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "attempt", b"attempt", "idle_ms", b"idle_ms", "idle_since_unix_ms", b"idle_since_unix_ms", "progressed_unix_ms", b"progressed_unix_ms", "started_unix_ms", b"started_unix_ms", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -379,6 +379,7 @@ class TaskAttempt(_message.Message):
     UNPRICED_CALLS_FIELD_NUMBER: _builtins.int
     OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
     IS_IDLE_FIELD_NUMBER: _builtins.int
+    APP_VERSION_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Starts at 1, and continues after a replay."""
     instance_id: _builtins.str
@@ -407,6 +408,8 @@ class TaskAttempt(_message.Message):
     """The part of `tokens` that models generated."""
     is_idle: _builtins.bool
     """While it runs: all of its branches wait. Afterwards: a crash ended it in that state, and did not count as a failure."""
+    app_version: _builtins.str
+    """The version of the app's code that ran it."""
     def __init__(
         self,
         *,
@@ -424,10 +427,11 @@ class TaskAttempt(_message.Message):
         unpriced_calls: _builtins.int = ...,
         output_tokens: _builtins.float = ...,
         is_idle: _builtins.bool = ...,
+        app_version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cost_usd", b"cost_usd", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "is_idle", b"is_idle", "is_over_quota", b"is_over_quota", "is_rate_limited", b"is_rate_limited", "number", b"number", "outcome", b"outcome", "output_tokens", b"output_tokens", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "cost_usd", b"cost_usd", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "is_idle", b"is_idle", "is_over_quota", b"is_over_quota", "is_rate_limited", b"is_rate_limited", "number", b"number", "outcome", b"outcome", "output_tokens", b"output_tokens", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1901,6 +1905,7 @@ class InstanceStats(_message.Message):
     RUNNING_FIELD_NUMBER: _builtins.int
     EXCLUDED_REASON_FIELD_NUMBER: _builtins.int
     IS_DEDICATED_FIELD_NUMBER: _builtins.int
+    APP_VERSION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The worker id."""
     slots: _builtins.int
@@ -1911,6 +1916,8 @@ class InstanceStats(_message.Message):
     """Why it gets no tasks; empty if it does."""
     is_dedicated: _builtins.bool
     """Whether it takes only P0 tasks."""
+    app_version: _builtins.str
+    """The version of the app's code: a hash of its source files."""
     def __init__(
         self,
         *,
@@ -1919,10 +1926,11 @@ class InstanceStats(_message.Message):
         running: _builtins.int = ...,
         excluded_reason: _builtins.str = ...,
         is_dedicated: _builtins.bool = ...,
+        app_version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["excluded_reason", b"excluded_reason", "id", b"id", "is_dedicated", b"is_dedicated", "running", b"running", "slots", b"slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "excluded_reason", b"excluded_reason", "id", b"id", "is_dedicated", b"is_dedicated", "running", b"running", "slots", b"slots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -45,6 +45,8 @@ class InstanceSummary:
     excluded_reason: str
     """Why it gets no tasks; empty if it does."""
     is_dedicated: bool = False
+    app_version: str = ""
+    """The version of the app's code: a hash of its source files."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +124,7 @@ def _pool(partitions: Sequence[PartitionStats]) -> PoolSummary:
                 running=sum(offer.running for offer in group),
                 excluded_reason=_first(offer.excluded_reason for offer in group),
                 is_dedicated=any(offer.is_dedicated for offer in group),
+                app_version=_first(offer.app_version for offer in group),
             )
             for group in _group(offers, lambda offer: offer.id)
         ],

@@ -499,7 +499,9 @@ class World(logging.Handler):
                 await pause()
 
         async def pick(pool: str) -> object:
-            return SimpleNamespace(is_disconnected=False, run=partial(_run_handler, runner), call=interrupt)
+            return SimpleNamespace(
+                is_disconnected=False, app_version="", run=partial(_run_handler, runner), call=interrupt
+            )
 
         def interrupt(command: AnnounceMessage) -> asyncio.Future[None]:
             runner.interrupt(**vars(command))

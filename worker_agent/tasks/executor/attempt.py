@@ -76,6 +76,7 @@ from worker_agent.tasks.executor.full_users import FullUsers
 from worker_agent.tasks.executor.pause import Pause, TimeLimit, resident_s
 from worker_agent.tasks.executor.process import HandlerProcess
 from worker_agent.tasks.executor.supervisor import Supervisor
+from worker_agent.tasks.executor.terminal import Terminal
 from worker_agent.tasks.executor.user_state import add_logs, read_keys, read_log
 from worker_agent.tasks.journal.layout import OUTPUTS, STEPS, Address
 from worker_agent.tasks.journal.lines import LineLimiter
@@ -124,6 +125,7 @@ class Services(NamedTuple):
     pause_pool: Callable[[Stream, float], None]
     """Passes a pool's throttle from one partition to the others."""
     full_users: FullUsers
+    terminal: Terminal | None = None
 
 
 class Attempt:
@@ -222,6 +224,8 @@ class Attempt:
     def write_log(self, unix_ms: int, text: str) -> None:
         """Add a line to the task's log."""
         self._lines.write(unix_ms, text)
+        if terminal := self._services.terminal:
+            terminal.show(self._assignment, text)
         self._note_progress()
 
     def _note_progress(self) -> None:
@@ -255,6 +259,11 @@ class Attempt:
         result.output_tokens = self.quotas.output_tokens
         result.cost_usd, result.unpriced_calls = self.quotas.cost_usd, self.quotas.unpriced_calls
         self._result = result
+        if (terminal := self._services.terminal) and result.error:
+            outcome = task_pb2.AttemptOutcome.Name(result.outcome).removeprefix("ATTEMPT_OUTCOME_").lower()
+            terminal.show(
+                self._assignment, f"task {result.task_id}, attempt {result.attempt} {outcome}: {result.error}"
+            )
         self._stream.send(self, self._timing)
         self._stream.send(self, result)
 
@@ -292,7 +301,7 @@ class Attempt:
             outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
             return AttemptResult(outcome=outcome, error=str(error), retry_after_s=RELEASE_DELAY_S)
         self._limit.start()
-        self._process = process
+        self._process, self._timing.app_version = process, process.app_version
         if self._interruption:  # After the handler has been started.
             asyncio.get_running_loop().call_soon(self.interrupt, self._interruption)
         try:

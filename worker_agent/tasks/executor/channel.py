@@ -28,7 +28,8 @@ from coordinator.features.tasks.model import BATCH_BYTES, ERROR_CHARS_MAX
 from worker_agent.sdk.runtime import R, Request, Response
 
 ENDPOINT_VARIABLE = "TASK_EXECUTOR_ENDPOINT"
-"""Holds "PORT:TOKEN". The handler process connects on loopback, which works on every platform, and sends the token."""
+"""Holds "PORT:TOKEN". The handler process connects on loopback, which works on every platform, and sends the token.
+The first frame that it receives is not JSON but a `Snapshot.content`, and tells it to import the app."""
 FRAME_BYTES_MAX = 64 << 20
 
 Q = TypeVar("Q")
@@ -181,10 +182,14 @@ class Channel:
         if self._unsent_bytes >= BATCH_BYTES:
             self._flush()
 
-    def _flush(self) -> None:
-        if self._unsent and not self._writer.is_closing():
-            frame = f"[{','.join(self._unsent)}]".encode()
+    def send_frame(self, frame: bytes) -> None:
+        """Send a frame at once, unless the connection has ended."""
+        if not self._writer.is_closing():
             self._writer.write(len(frame).to_bytes(4) + frame)
+
+    def _flush(self) -> None:
+        if self._unsent:
+            self.send_frame(f"[{','.join(self._unsent)}]".encode())
         self._unsent.clear()
         self._unsent_bytes = 0
 

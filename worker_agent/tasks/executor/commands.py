@@ -40,6 +40,24 @@ class Load(Request[tuple[str, dict[str, tuple[int, int]]]]):
 
 
 @dataclass(frozen=True)
+class Snapshot:
+    """One version of an app's code. See pinning.py."""
+
+    version: str
+    roots: list[str]
+    """The directories and files that it was read from."""
+    main: str
+    """The file of the app's module."""
+    content: str
+    """Opaque to the worker, which must not parse what application code has written."""
+
+
+@dataclass(frozen=True)
+class TakeSnapshot(Request[Snapshot]):
+    """Return the code that the process runs."""
+
+
+@dataclass(frozen=True)
 class Start(Request[None]):
     """Run the startup hooks."""
 
@@ -148,6 +166,7 @@ class AnswerWebhook(Request[Reply]):
 WebhookCommand: TypeAlias = VerifyWebhook | RouteWebhook | AnswerWebhook
 Command: TypeAlias = (
     Load
+    | TakeSnapshot
     | Start
     | Run
     | Cancel

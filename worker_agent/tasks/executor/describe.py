@@ -20,9 +20,10 @@ from worker_agent.process.environment import without_secrets
 
 def describe(target: str) -> dict[str, object]:
     """Return the fields of `coordinator.dev.app.AppSummary`, or {"error": message} if the import fails."""
-    from worker_agent.sdk.loader import add_app_directory, load_app  # Slow, and not needed before the restart.
+    from worker_agent.sdk.loader import add_app_directory, load_app, skip_breakpoints  # Slow, so after the restart.
 
     add_app_directory(target)
+    skip_breakpoints(lambda: f"to debug the import, use `clusterctl run {target} TASK`")
     try:
         app = load_app(target)
     except ConfigError as error:

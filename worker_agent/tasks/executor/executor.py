@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -23,6 +24,7 @@ from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.backoff import Backoff
+from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from coordinator.common.tls.terms import allows_pool
 from coordinator.features.tasks import model
 from coordinator.features.tasks.ownership import own_part
@@ -35,15 +37,18 @@ from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.commands import CheckDependencies, Ping
 from worker_agent.tasks.executor.full_users import FullUsers
-from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess
+from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess, LoadedApp
 from worker_agent.tasks.executor.stream import DispatcherStream
-from worker_agent.tasks.executor.supervisor import WEBHOOKS, Supervisor
+from worker_agent.tasks.executor.supervisor import STARTING, WEBHOOKS, Supervisor
+from worker_agent.tasks.executor.terminal import Terminal
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 CACHE_MEMORY_FACTOR = 4
 ACK_TIMEOUT_S = 1.0
 """How long shutdown waits for the dispatchers to take back interrupted tasks."""
+WARM_UP_DELAY_S = 1.0
+"""Keeps the next spare process from competing with the first call after a reload."""
 
 _log = logging.getLogger(__name__)
 
@@ -75,6 +80,8 @@ class Executor:
         self._supervisor = Supervisor(settings, sdk, self.recorded, self._send_status, confinement)
         self.cache = CacheVersions(cluster)
         self._quotas = InstanceQuotas(cluster.quotas, settings.id, clock, self._lease_s, self._send_status)
+        endpoint = os.environ.get(TERMINAL_VARIABLE)
+        self._terminal = Terminal(endpoint, settings.id) if endpoint else None
         self._services = Services(
             self._supervisor,
             Journals(cluster.internal.send_state, clock),
@@ -84,6 +91,7 @@ class Executor:
             self._quotas,
             self._pause_pool,
             FullUsers(),
+            self._terminal,
         )
         self._registration = catalog_pb2.RegisterAppRequest()
         self._registered = catalog_pb2.RegisterAppRequest()
@@ -97,10 +105,22 @@ class Executor:
         self._background: list[asyncio.Task[None]] = []
         self._health = ("healthy", "")
         self._is_stopping = False
+        self._has_attached = asyncio.Event()
+        self._serves_webhooks = False
+        self._app_version = ""
+        self._webhook_paths: list[str] = []
 
     async def load(self) -> None:
         """Import the app in a child process, and begin its startup hooks. Raises ConfigError."""
-        self._registration, pools = await self._supervisor.load()
+        if self._terminal:
+            await self._terminal.connect()
+        app = await self._supervisor.load()
+        self._serve(app, self._registration_of(app), STARTING)
+        self._report(app, 0)
+
+    def _registration_of(self, app: LoadedApp) -> catalog_pb2.RegisterAppRequest:
+        """Return what this instance would offer of an app. Raises ConfigError."""
+        pools, registration = app.pools, app.definitions
         if unknown := set(self._settings.pools) - pools.keys():
             raise ConfigError([f"app {self._settings.app} has no pool {min(unknown)!r}; use {', '.join(pools)}"])
         pools = {name: pools[name] for name in self._settings.pools or pools}
@@ -109,14 +129,77 @@ class Executor:
                 raise ConfigError(
                     [f"pool {name} has {partitions} partitions but slots={slots}; each partition needs a slot"]
                 )
-        self._registration.instance.slots.update({name: slots for name, (slots, _) in pools.items()})
-        self._supervisor.start({name: processes for name, (_, processes) in pools.items()})
+        registration.instance.CopyFrom(self._registration.instance)
+        registration.instance.slots.clear()
+        registration.instance.slots.update({name: slots for name, (slots, _) in pools.items()})
+        return registration
+
+    def _serve(self, app: LoadedApp, registration: catalog_pb2.RegisterAppRequest, problem: str) -> None:
+        self._registration, self._app_version = registration, app.code.version
+        self._webhook_paths[:] = app.webhook_paths
+        processes = {name: count for name, (_, count) in app.pools.items() if name in registration.instance.slots}
+        if self._serves_webhooks and app.webhook_paths:
+            processes[WEBHOOKS] = 1
+        self._supervisor.start(processes, problem)
+
+    def _report(self, app: LoadedApp, request: int) -> None:
+        if self._terminal:
+            code, names = app.code, [each.name for each in app.definitions.tasks]
+            names += [each.name for each in app.definitions.pipelines]
+            self._terminal.send(request=request, version=code.version, roots=code.roots, main=code.main, names=names)
+
+    async def _follow_terminal(self, terminal: Terminal) -> None:
+        wanted = asyncio.Event()
+
+        def on_request() -> None:
+            wanted.set()
+            self._supervisor.abandon()
+
+        self._background.append(asyncio.create_task(terminal.listen(on_request)))
+        await self._has_attached.wait()
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(WARM_UP_DELAY_S):
+                    await wanted.wait()
+            self._supervisor.warm_up()
+            await wanted.wait()
+            wanted.clear()
+            request = terminal.request
+            try:
+                self._report(await self._reload(), request)
+            except CoordinatorError as error:
+                terminal.send(request=request, error=str(error))
+
+    async def _reload(self) -> LoadedApp:
+        """Serve the code on the disk. Raises CoordinatorError, and then keeps the old code."""
+        process, app = await self._supervisor.prepare()
+        try:
+            if (registration := self._registration_of(app)) != self._registration:
+                offered = own_part(registration, self._terms, self._catalog.current.tasks)
+                await self._cluster.pools.register(offered)
+                # This worker's dispatchers check arguments against its catalog.
+                catalog = await self._catalog.get(lambda _: False)
+                if not all(pool in catalog.partitions for pool in registration.instance.slots):
+                    raise CoordinatorError("cannot fetch the catalog from the masters")
+                self._registered = offered
+        except BaseException:
+            process.retire()
+            raise
+        self._supervisor.switch(process, app.code)
+        self._serve(app, registration, "")
+        self._attach()
+        return app
 
     def start_webhooks(self) -> list[str]:
-        """Start a process for the app's webhooks if it has any, and return their paths. Call it once, after `load`."""
-        if paths := self._supervisor.webhook_paths:
+        """Start a process for the app's webhooks if it has any. Call it once, after `load`.
+
+        Returns:
+            Their paths, in a list that a reload updates.
+        """
+        self._serves_webhooks = True
+        if self._webhook_paths:
             self._supervisor.start({WEBHOOKS: 1})
-        return paths
+        return self._webhook_paths
 
     async def pick_webhook_process(self) -> HandlerProcess:
         """Return the process that serves webhooks. Raises ConfigError."""
@@ -135,6 +218,8 @@ class Executor:
             asyncio.create_task(self._follow_limits()),
             asyncio.create_task(self._quotas.keep_renewing()),
         ]
+        if self._terminal:
+            self._background.append(asyncio.create_task(self._follow_terminal(self._terminal)))
 
     async def forget(self, user: str) -> None:
         """See `Supervisor.forget`."""
@@ -216,6 +301,7 @@ class Executor:
     async def _follow_catalog(self) -> None:
         await self._register()
         self._attach()
+        self._has_attached.set()
         while True:
             catalog = self._catalog.current
             instance = catalog.instances.get(self._settings.id)
@@ -276,6 +362,9 @@ class Executor:
                     dropped.setdefault(pool, []).append(task)
         for pool, moved in dropped.items():
             self._attach_to(pool, moved[0].pool, 1, moved)
+        for stream in self._streams:
+            if model.split_partition(stream.partition)[0] not in (*instance.slots, *dropped):  # After a reload.
+                stream.offer([], partial(self._status, stream.pool, 0))
 
     def _may_run(self, task: catalog_pb2.TaskDefinition, pool: str) -> bool:
         is_trusted = self._terms is None or self._terms.holds_shards or self._pool_settings(pool).cross_user_instances
@@ -292,7 +381,11 @@ class Executor:
                 task_names=[task.name for task in tasks],
             )
             status = partial(self._status, process_pool, max(1, (slots + index) // count))
-            self._streams.append(stream := DispatcherStream(hello, status, self._services, self._clock, self._lease_s))
+            if stream := next((each for each in self._streams if each.partition == partition), None):
+                stream.offer(list(hello.task_names), status)
+            else:
+                stream = DispatcherStream(hello, status, self._services, self._clock, self._lease_s)
+                self._streams.append(stream)
             stream.pool = process_pool
 
     def _status(self, pool: str, slots: int) -> dispatch_pb2.InstanceStatus:
@@ -307,6 +400,7 @@ class Executor:
             memory_percent=metrics.memory_percent,
             thinking_ms=self.recorded.thinking_ms,
             is_dedicated=self._settings.dedicated,
+            app_version=self._app_version,
         )
 
     def _send_status(self) -> None:

@@ -11,9 +11,12 @@ import contextlib
 import faulthandler
 import gc
 import os
+import shlex
+import socket
 import sys
 import time
 import traceback
+from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple, assert_never
@@ -27,7 +30,7 @@ from worker_agent.sdk.app import App
 from worker_agent.sdk.errors import NeedsOwnProcess, PermanentError, RetryAfter, StateChanged, Suspended, Throttled
 from worker_agent.sdk.llm import health
 from worker_agent.sdk.llm.intercept import meter_clients
-from worker_agent.sdk.loader import add_app_directory, load_app, locate_error
+from worker_agent.sdk.loader import load_app, locate_error, skip_breakpoints
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
 from worker_agent.sdk.metering.attribution import is_handler_process
 from worker_agent.sdk.resources import SdkSettings
@@ -54,16 +57,20 @@ from worker_agent.tasks.executor.commands import (
     Run,
     RunResult,
     Start,
+    TakeSnapshot,
     VerifyWebhook,
 )
 from worker_agent.tasks.executor.log_pipe import LogWriter
+from worker_agent.tasks.executor.pinning import PinnedCode
 from worker_agent.tasks.executor.shared_loop import new_shared_loop, run_to_end
 from worker_agent.tasks.executor.webhooks import serve_webhook
 
 DELAY_S_MAX = 1e9
 """Beyond every delay that the dispatcher accepts, and small enough for any arithmetic."""
+SHOWN_ARGUMENTS_CHARS_MAX = 500
 
 _COMMANDS = RequestDecoder[Command](Command)
+_invocation: ContextVar[Invocation | None] = ContextVar("invocation", default=None)
 
 
 class _RemoteRuntime(NamedTuple):
@@ -81,10 +88,16 @@ class _Service:
     """Serves the executor's commands. See commands.py for their meaning."""
 
     def __init__(
-        self, app: App | ConfigError, logs: LogWriter, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self,
+        app: App | ConfigError,
+        code: PinnedCode,
+        logs: LogWriter,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
     ) -> None:
         self.channel = Channel(reader, writer, self._dispatch)
         self._app = app
+        self._code = code
         self._logs = logs
         self._collections = metrics.CollectionCounter()
         self._running: dict[int, tuple[asyncio.Task[Any], AttemptLog]] = {}
@@ -96,6 +109,8 @@ class _Service:
         match command:
             case Load(settings):
                 return command.respond(self._load(settings))
+            case TakeSnapshot():
+                return command.respond(self._code.snapshot())
             case Start():
                 await self._start()
                 return command.respond(None)
@@ -171,7 +186,10 @@ class _Service:
                 self._logs.write(number, None)
 
     async def _run(self, number: int, invocation: Invocation, log: AttemptLog) -> RunResult:
-        metrics.current_pool.set(self._pools.get(invocation.name, ""))
+        if invocation.name not in self._pools:
+            return HandlerResult(task_pb2.ATTEMPT_OUTCOME_RELEASED, error="a reload has removed the task"), Changes()
+        _invocation.set(invocation)
+        metrics.current_pool.set(self._pools[invocation.name])
         metrics.current_class.set(invocation.task_class)
 
         def on_start() -> None:
@@ -190,6 +208,8 @@ class _Service:
                 outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
                 throttle = dispatch_pb2.THROTTLE_SCOPE_POOL if error.pool else dispatch_pb2.THROTTLE_SCOPE_USER
             else:
+                if type(error).__name__ == "BdbQuit":  # From pdb.set_trace().
+                    error.add_note(_debugging_advice())
                 log.flush()
                 log.write(traceback.format_exc())
                 is_permanent = isinstance(error, PermanentError | InvalidRequest | Forbidden)
@@ -231,11 +251,32 @@ def _valid_unicode(text: str) -> str:
     return text.encode(errors="replace").decode()
 
 
-async def _serve(app: App | ConfigError, logs: LogWriter, endpoint: str) -> None:
+def _debugging_advice() -> str:
+    arguments = ["TASK"]
+    if task := _invocation.get():
+        shown = task.arguments if len(task.arguments) <= SHOWN_ARGUMENTS_CHARS_MAX else "@FILE"
+        arguments = [task.name, *(["--user", task.user] if task.user else []), "--args", shown]
+    return f"a worker has no terminal; debug with: {shlex.join(['clusterctl', 'run', sys.argv[1], *arguments])}"
+
+
+def _connect(endpoint: str) -> tuple[socket.socket, bytes]:
+    """Connect to the executor, and wait until it sends the code to import."""
     port, token = endpoint.split(":")
-    reader, writer = await asyncio.open_connection("127.0.0.1", int(port))
-    writer.write(token.encode())
-    await _Service(app, logs, reader, writer).channel.run()
+    connection = socket.create_connection(("127.0.0.1", int(port)))
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.sendall(token.encode())
+
+    def receive(size_bytes: int) -> bytes:
+        data = bytearray()
+        while len(data) < size_bytes:
+            data += connection.recv(size_bytes - len(data)) or sys.exit()
+        return bytes(data)
+
+    return connection, receive(int.from_bytes(receive(4)))
+
+
+async def _serve(app: App | ConfigError, code: PinnedCode, logs: LogWriter, connection: socket.socket) -> None:
+    await _Service(app, code, logs, *await asyncio.open_connection(sock=connection)).channel.run()
 
 
 def main(target: str) -> None:
@@ -247,7 +288,10 @@ def main(target: str) -> None:
     logs = LogWriter(os.dup(sys.stdout.fileno()))  # The app may close or redirect the original.
     capture_output()
     loop = new_shared_loop()
-    add_app_directory(target)
+    connection, content = _connect(endpoint)
+    code = PinnedCode(target, content)
+    del content
+    skip_breakpoints(_debugging_advice)
     if is_confined:
         from worker_agent.process.confinement.programs import Programs  # Windows cannot import it.
 
@@ -263,6 +307,7 @@ def main(target: str) -> None:
     app: App | ConfigError
     try:
         app = load_app(target)  # Before the loop starts, because the module may call asyncio.run().
+        code.seal()
     except ConfigError as error:
         app = error
     if is_confined:
@@ -270,7 +315,7 @@ def main(target: str) -> None:
         programs.protect_import_path()
         programs.guard_file_tools()
     gc.freeze()
-    run_to_end(loop, _serve(app, logs, endpoint))
+    run_to_end(loop, _serve(app, code, logs, connection))
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import psutil
 
@@ -46,7 +46,9 @@ from worker_agent.tasks.executor.commands import (
     Ping,
     Run,
     RunResult,
+    Snapshot,
     Start,
+    TakeSnapshot,
 )
 from worker_agent.tasks.executor.log_pipe import LogReader
 from worker_agent.telemetry.recorded import RecordedMetrics
@@ -79,6 +81,16 @@ def _prefer_to_kill(process_id: int) -> None:
     """Under memory pressure, Linux should kill a handler process before the worker."""
     with contextlib.suppress(OSError):
         Path(f"/proc/{process_id}/oom_score_adj").write_text("1000")
+
+
+class LoadedApp(NamedTuple):
+    """One version of an app, and what it defines."""
+
+    code: Snapshot
+    definitions: catalog_pb2.RegisterAppRequest
+    pools: dict[str, tuple[int, int]]
+    """Each pool's slots and processes."""
+    webhook_paths: list[str]
 
 
 class RunningAttempt(Protocol):
@@ -143,23 +155,29 @@ class HandlerProcess:
         self.activity = Activity()
         self.serves_webhooks = False
         self.exit_reason = ""
+        self.app_version = ""
+        """Empty until it has imported the app."""
         self.ended = asyncio.create_task(self._live())
 
-    async def load(self) -> tuple[catalog_pb2.RegisterAppRequest, dict[str, tuple[int, int]]]:
-        """Wait for the import. Return the definitions, and each pool's slots and processes. Raises ConfigError."""
+    async def load(self, code: Snapshot | None) -> LoadedApp:
+        """Import the app from a snapshot, or for None from the disk. Call it once. Raises ConfigError."""
+        reason = f"the import took over {IMPORT_TIMEOUT_S:g} s; move slow work to @app.on_startup"
+        timer = self._loop.call_later(IMPORT_TIMEOUT_S, self.kill, reason)
         try:
-            await asyncio.wait_for(self._connected.wait(), IMPORT_TIMEOUT_S)
-        except TimeoutError:
-            self.kill(f"the import took over {IMPORT_TIMEOUT_S:g} s; move slow work to @app.on_startup")
-        definitions, pools = await self._set_up(Load(self._sdk))
-        return catalog_pb2.RegisterAppRequest.FromString(bytes.fromhex(definitions)), pools
-
-    async def list_webhooks(self) -> list[str]:
-        """Return the paths of the loaded app's webhooks. Raises ConfigError."""
-        return await self._set_up(ListWebhooks())
+            await self._connected.wait()
+            if self._channel is not None:
+                self._channel.send_frame(code.content.encode() if code else b"")
+            encoded, pools = await self._set_up(Load(self._sdk))
+            code, paths = code or await self._set_up(TakeSnapshot()), await self._set_up(ListWebhooks())
+        finally:
+            timer.cancel()
+        self.app_version = code.version
+        return LoadedApp(code, catalog_pb2.RegisterAppRequest.FromString(bytes.fromhex(encoded)), pools, paths)
 
     async def start(self) -> None:
-        """Run the loaded app's startup hooks. Raises ConfigError."""
+        """Run the loaded app's startup hooks, unless that is done. Raises ConfigError."""
+        if self._is_started:
+            return
         await self._set_up(Start())
         self._is_started = True
         self.activity.note()

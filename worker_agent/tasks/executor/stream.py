@@ -75,7 +75,10 @@ class DispatcherStream:
         self._is_status_due = False
         self._pool_pause_s = 0.0
         self._wake = asyncio.Event()
+        self._outdated: asyncio.Future[None] = asyncio.Future()
+        """Done if the current connection began with an earlier hello."""
         self._revoked = BackgroundTasks()
+        self.partition = hello.partition
         self.pool = model.split_partition(hello.partition)[0]
         """The pool whose handler processes run its attempts."""
         self.held: dict[tuple[str, int], Attempt] = {}
@@ -99,6 +102,14 @@ class DispatcherStream:
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
+
+    def offer(self, task_names: list[str], status: Callable[[], dispatch_pb2.InstanceStatus]) -> None:
+        """Change what the instance offers. Other tasks need a new connection, which the attempts survive."""
+        self._status = status
+        self.send_status()
+        if set(task_names) != set(self._hello.task_names):
+            self._hello.task_names[:] = task_names
+            self._outdated.cancel()
 
     def holds(self, attempt: Attempt) -> bool:
         """Return whether an attempt is still current and under the lease."""
@@ -179,6 +190,7 @@ class DispatcherStream:
         link = await self._services.router.connect(self._hello.partition, failure)
         call = link.dispatch.Attach()
         link.streams += 1
+        self._outdated = asyncio.Future()
         self._heard_at_s = self._clock.monotonic()
         # If a write fails, the reader gets the call's status.
         writer, reader = asyncio.create_task(self._write(call)), asyncio.create_task(self._read(call, link.address))
@@ -193,7 +205,7 @@ class DispatcherStream:
         try:
             silent_s, is_waiting = 0.0, True
             while True:
-                ends: list[asyncio.Future[None]] = [reader, moved]
+                ends: list[asyncio.Future[None]] = [reader, moved, self._outdated]
                 if is_waiting:
                     wait_s = until_tick_s(self._silence_check_s)
                 else:  # The answer to the next heartbeat normally ends this wait, so the timer does not fire.
@@ -201,6 +213,8 @@ class DispatcherStream:
                     self._next_frame = asyncio.get_running_loop().create_future()
                     ends.append(self._next_frame)
                 await asyncio.wait(ends, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+                if self._outdated.done():
+                    raise CoordinatorError("the app has other tasks now")
                 if reader.done() or moved.done():
                     break
                 # Time that this process spent waiting for a CPU does not count, because frames may be waiting too.

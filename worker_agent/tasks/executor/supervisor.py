@@ -3,6 +3,9 @@
 Attempts normally share a process, so a crash ends all of them and does not show which one caused it. Each of those
 tasks runs its later attempts alone in a process. A task that always crashes thus costs another at most one attempt.
 A task whose arguments or stored values are too much for a shared process runs alone too.
+
+Every process imports the code that the first one found (pinning.py). Only `clusterctl dev` changes it: `prepare` starts
+a process with the files as they are now, and `switch` retires all others once that has worked.
 """
 
 from __future__ import annotations
@@ -13,7 +16,6 @@ import math
 from collections.abc import Callable, Mapping
 from weakref import WeakValueDictionary
 
-from coordinator.api.v1 import catalog_pb2
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, TimedOut
 from coordinator.common.runtime.backoff import Backoff
@@ -22,8 +24,8 @@ from coordinator.common.runtime.ticks import Activity, next_tick
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.sdk.resources import SdkSettings
-from worker_agent.tasks.executor.commands import ForgetUser
-from worker_agent.tasks.executor.process import HandlerProcess
+from worker_agent.tasks.executor.commands import ForgetUser, Snapshot
+from worker_agent.tasks.executor.process import HandlerProcess, LoadedApp
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 SHARED = ""
@@ -31,6 +33,7 @@ SHARED = ""
 WEBHOOKS = "/webhooks"
 """The process group that serves webhooks and runs no tasks. No pool can have this name."""
 STARTING = "the app is starting"
+REMOVED = "a reload has removed the pool"
 ISOLATED_MAX = 4
 """Processes that run one attempt each. Those whose attempt waits do not count, which prevents a deadlock."""
 ISOLATED_POLL_S = 0.05
@@ -64,6 +67,11 @@ class Supervisor:
         self._changed = asyncio.Event()
         self._processes: set[HandlerProcess] = set()
         self._first: HandlerProcess | None = None
+        """Has imported the current code, and belongs to no group yet."""
+        self._spare: HandlerProcess | None = None
+        self._candidate: HandlerProcess | None = None
+        self._code: Snapshot | None = None
+        self._loops: list[asyncio.Task[None]] = []
         self._groups: dict[str, list[HandlerProcess]] = {}
         self._problems: dict[str, str] = {}
         self._keepers: list[asyncio.Task[None]] = []
@@ -75,34 +83,67 @@ class Supervisor:
         self._covered_until_s = math.inf
         """After this time, the private files must be checked before a process gets work."""
         self._covering = asyncio.Lock()
-        self.webhook_paths: list[str] = []
         self._isolating = asyncio.Lock()
         self._isolating_users: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
-    async def load(self) -> tuple[catalog_pb2.RegisterAppRequest, dict[str, tuple[int, int]]]:
+    async def load(self) -> LoadedApp:
         """Import the app in the first process. See `HandlerProcess.load`."""
         self._watchdog.start()
-        self._keepers.append(asyncio.create_task(self._trim_isolated()))
+        self._loops.append(asyncio.create_task(self._trim_isolated()))
         if self._confinement.covered:
             await self._check_covers()
-            self._keepers.append(asyncio.create_task(self._keep_covered()))
+            self._loops.append(asyncio.create_task(self._keep_covered()))
         self._first = self._spawn()
-        loaded = await self._first.load()
-        self.webhook_paths = await self._first.list_webhooks()
-        return loaded
+        app = await self._first.load(None)
+        self._code = app.code
+        return app
 
-    def start(self, processes_by_pool: Mapping[str, int]) -> None:
-        """Start the processes of these pools in the background."""
+    def warm_up(self) -> HandlerProcess:
+        """Start the process for the next `prepare`. Importing the SDK is most of a small app's start."""
+        if self._spare is None or self._spare.retired.is_set():
+            self._spare = self._spawn()
+        return self._spare
+
+    async def prepare(self) -> tuple[HandlerProcess, LoadedApp]:
+        """Start a process with the code on the disk. Pass it to `switch`, or retire it. Raises ConfigError."""
+        process = self._candidate = self.warm_up()
+        self._spare = None
+        try:
+            app = await process.load(None)
+            process.confine(*self._limits)
+            await process.start()
+        except BaseException:
+            process.retire()
+            raise
+        finally:
+            self._candidate = None
+        return process, app
+
+    def abandon(self) -> None:
+        """Make a running `prepare` fail, because its import may never end."""
+        if self._candidate:
+            self._candidate.kill("the files changed again")
+
+    def switch(self, process: HandlerProcess, code: Snapshot) -> None:
+        """Run new attempts with this code. Running ones finish with the old. Call `start` next, without yielding."""
+        for keeper in self._keepers:
+            keeper.cancel()
+        self._first, self._code, self._keepers, self._groups, self._problems = process, code, [], {}, {}
+        for old in self._processes - {process}:
+            old.retire()
+
+    def start(self, processes_by_pool: Mapping[str, int], problem: str = STARTING) -> None:
+        """Start the processes of these pools in the background. Without a `problem`, work waits for them."""
         sizes = {pool if count else SHARED: count or 1 for pool, count in processes_by_pool.items()}
         for group, size in sizes.items():
-            self._groups[group], self._problems[group] = [], STARTING
+            self._groups[group], self._problems[group] = [], problem
             self._keepers += [asyncio.create_task(self._keep_running(group)) for _ in range(size)]
 
     async def close(self) -> None:
         """Stop all processes. Call this after the attempts have ended."""
-        for keeper in self._keepers:
-            keeper.cancel()
-        await asyncio.gather(*self._keepers, return_exceptions=True)
+        for task in (tasks := [*self._loops, *self._keepers]):
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
         for process in self._processes:
             process.retire()
         await asyncio.gather(*(process.ended for process in self._processes))
@@ -139,7 +180,7 @@ class Supervisor:
         """Return the pool's least busy process, waiting for a replacement. Raises ConfigError if that fails."""
         await self._prepare_for_work()
         while not (usable := self._usable(pool)):
-            problem = self._problems.get(pool if pool in self._groups else SHARED)
+            problem = self._problems.get(group) if (group := self._group_of(pool)) in self._groups else REMOVED
             # A task can go to another instance, but a webhook's sender may not try again.
             if problem and (pool, problem) != (WEBHOOKS, STARTING):
                 raise ConfigError([problem])
@@ -198,9 +239,11 @@ class Supervisor:
         for process in self._processes:
             process.confine(cpu_cores, memory_gb)
 
+    def _group_of(self, pool: str) -> str:
+        return pool if pool in self._groups else SHARED
+
     def _usable(self, pool: str) -> list[HandlerProcess]:
-        group = self._groups[pool if pool in self._groups else SHARED]
-        return [process for process in group if not process.retired.is_set()]
+        return [process for process in self._groups.get(self._group_of(pool), ()) if not process.retired.is_set()]
 
     def _spawn(self) -> HandlerProcess:
         process = HandlerProcess(
@@ -212,12 +255,15 @@ class Supervisor:
 
     async def _start_process(self) -> HandlerProcess:
         """Return a started process. Raises ConfigError for any failure, and leaves no process behind."""
-        process, self._first = self._first, None
+        process, self._first, code = self._first, None, self._code
         try:
-            process = process or self._spawn()
-            await process.load()
+            if process is None:
+                process = self._spawn()
+                await process.load(code)
             process.confine(*self._limits)
             await process.start()
+            if code is not self._code:
+                raise ConfigError(["the app was reloaded while a process was starting"])
         except BaseException as error:
             if process is not None:
                 process.retire()
@@ -257,10 +303,13 @@ class Supervisor:
             for process in self._processes:
                 process.retire(f"{min(uncovered)[0]} was replaced, and must be hidden again")
 
+    def _count_retired(self) -> int:
+        return sum(each.retired.is_set() and bool(each.attempts) for each in self._processes)
+
     async def _keep_running(self, group: str) -> None:
         backoff = Backoff(0.5, 30.0)
         while True:
-            while sum(each.retired.is_set() and bool(each.attempts) for each in self._processes) > RETIRED_MAX:
+            while not self._first and self._count_retired() > RETIRED_MAX:
                 await self._changed.wait()
             try:
                 process = await self._start_process()

@@ -19,7 +19,7 @@ async def serve_webhook(app: App, command: WebhookCommand) -> Response:
     """Run one stage. Raises CoordinatorError, without the app's own message, which could contain a secret."""
     sent = command.request
     if (webhook := app.webhooks.get(sent.path)) is None:
-        raise Unreachable(f"the app no longer has webhook {sent.path}; restart the worker")
+        raise Unreachable(f"the app no longer has webhook {sent.path}")
     request = WebhookRequest(sent.path, sent.query_string, sent.headers, base64.b64decode(sent.body_base64), sent.id)
     try:
         match command:

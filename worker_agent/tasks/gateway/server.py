@@ -64,11 +64,11 @@ class Gateway:
         application = web.Application(middlewares=[report_errors], client_max_size=PAYLOAD_INLINE_BYTES_MAX)
         application.add_routes([web.get("/health", self._handle_health), *self._routes.table()])
         application.add_routes(ChatRoutes(self._routes, clock).table())
-        if executor:
-            webhooks = WebhookRoutes(paths, executor.pick_webhook_process, cluster.task_router, self._routes)
-            application.add_routes(webhooks.table())
         application.on_response_prepare.append(self._add_headers)
         allow_origins(application, settings.gateway_origins)
+        if executor:
+            webhooks = WebhookRoutes(paths, executor.pick_webhook_process, cluster.task_router, self._routes)
+            application.middlewares.append(webhooks.route)
         stop_timeout_s = settings.stop_grace_s + STOP_TIMEOUT_S
         self._listener = HttpListener(application, PUBLIC_PORT, audit.refused, stop_timeout_s, self._tls)
 

@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 import base64
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Container
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 
 from aiohttp import web
+from aiohttp.typedefs import Handler
 from cachetools import TTLCache
 
 from coordinator.api.v1 import task_pb2
@@ -53,24 +54,32 @@ _log = logging.getLogger(__name__)
 
 
 class WebhookRoutes:
-    """One POST route per webhook. `pick_process` returns the handler process that serves them."""
+    """Serves the webhooks at `paths`, which a reload changes. `pick_process` returns their handler process."""
 
     def __init__(
         self,
-        paths: Iterable[str],
+        paths: Container[str],
         pick_process: Callable[[], Awaitable[HandlerProcess]],
         router: TaskRouter,
         tasks: TaskRoutes,
     ) -> None:
-        self._checks = {path: (asyncio.Semaphore(SMALL_CHECKS_MAX), asyncio.Semaphore(1)) for path in paths}
+        self._paths = paths
+        self._checks = defaultdict[str, tuple[asyncio.Semaphore, asyncio.Semaphore]](
+            lambda: (asyncio.Semaphore(SMALL_CHECKS_MAX), asyncio.Semaphore(1))
+        )
         self._pick_process = pick_process
         self._router = router.on_behalf_of(lambda: _CREDENTIAL)
         self._tasks = tasks
         self._logged: TTLCache[tuple[str, type], None] = TTLCache(1_000, REPEAT_LOG_S)
 
-    def table(self) -> list[web.RouteDef]:
-        """Return the routes to register."""
-        return [web.post(path, partial(self._receive, path)) for path in self._checks]
+    @web.middleware
+    async def route(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Take the requests for webhooks. It is a middleware because a running application's routes are fixed."""
+        if (path := request.rel_url.path_safe) not in self._paths:
+            return await handler(request)
+        if request.method != "POST":
+            raise web.HTTPMethodNotAllowed(request.method, ["POST"])
+        return await self._receive(path, request)
 
     async def _receive(self, path: str, request: web.Request) -> web.Response:
         started_s = asyncio.get_running_loop().time()

@@ -147,6 +147,7 @@ def _attempt_text(attempt: records.TaskAttempt, details: str) -> str:
     took = age(attempt.started_unix_ms, attempt.finished_unix_ms or now_unix_ms())
     outcome = f"{word(attempt.outcome)} after" if attempt.outcome else "running for"
     heading = f"attempt {attempt.number} on {attempt.instance_id}: {outcome} {took}"
+    heading += attempt.app_version and f" (version {attempt.app_version})"
     return join_lines(heading, multiline(details.rstrip(), "  ")) if details.strip() else heading
 
 
@@ -260,13 +261,14 @@ def pool_text(pool: PoolSummary) -> str:
     rows = [
         [
             each.id,
+            each.app_version or NOTHING,
             str(each.slots),
             str(each.running),
             each.excluded_reason or ("P0 only" if each.is_dedicated else "ready"),
         ]
         for each in pool.instances
     ]
-    columns = [Column("INSTANCE"), *_numbers("SLOTS", "RUNNING"), Column("STATUS", wrap=True)]
+    columns = [Column("INSTANCE"), Column("VERSION"), *_numbers("SLOTS", "RUNNING"), Column("STATUS", wrap=True)]
     return join_sections(pools_table([pool]), table(columns, rows) if rows else "no instance is connected")
 
 

@@ -35,7 +35,7 @@ def list_pools(session: Session) -> None:
 @click.argument("pool")
 @pass_session
 def show(session: Session, pool: str) -> None:
-    """Show a pool's instances, and why any of them gets no tasks.
+    """Show a pool's instances, their code versions, and why any of them gets no tasks.
 
     \b
     Example:

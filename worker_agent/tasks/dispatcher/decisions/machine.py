@@ -59,6 +59,7 @@ ROOM_FACTOR = 9
 SHARED_S = 600.0
 """A pool counts as shared for this long after another user's submission."""
 _ERROR_OUTCOMES = {*failures.RETRIED_OUTCOMES, task_pb2.ATTEMPT_OUTCOME_REJECTED}
+VERSION_CHARS_MAX = 16
 
 Report = dispatch_pb2.AttemptRef | dispatch_pb2.AttemptPause | dispatch_pb2.AttemptResult | dispatch_pb2.AttemptTiming
 
@@ -412,6 +413,8 @@ class DispatchMachine:
         for timing in frame.timings:
             if entry := self._check_attempt(instance, timing):
                 entry.timing = copy(timing)  # The original would keep its whole frame in memory.
+                if timing.app_version:
+                    entry.task.attempts[-1].app_version = timing.app_version[:VERSION_CHARS_MAX]
                 if timing.started_unix_ms:
                     self._note_start(entry, timing.started_unix_ms)
         for ref in frame.emitted:
@@ -761,6 +764,7 @@ class DispatchMachine:
         instance.running[entry.id] = entry
         latency.on_claim(entry)
         assignment = lifecycle.start_attempt(entry.task, instance.id, instance.incarnation, self._now_ms)
+        entry.task.attempts[-1].app_version = instance.status.app_version[:VERSION_CHARS_MAX]
         self.table.update(entry, self._now_ms)
         self.table.turn.frames[instance.id].assignments.append(assignment)
         messages.send_interruption(entry.task, self.table.turn.frames[instance.id])
@@ -899,5 +903,6 @@ class DispatchMachine:
                 running=len(each.running),
                 excluded_reason=reason,
                 is_dedicated=each.status.is_dedicated,
+                app_version=each.status.app_version[:VERSION_CHARS_MAX],
             )
         return stats
