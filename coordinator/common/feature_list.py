@@ -130,7 +130,7 @@ FEATURES: tuple[Feature, ...] = (
             CliCommand(
                 "instances",
                 "coordinator.features.scaling.provisioning.cli.commands:instances",
-                "List or replace the instances that the autoscaler started.",
+                "List, replace or roll the instances that the autoscaler started.",
             ),
         ),
         event_kinds=("instance",),
@@ -151,6 +151,8 @@ FEATURES: tuple[Feature, ...] = (
         roles="coordinator.features.tasks.roles:ROLES",
         commands=(
             CliCommand("tasks", "coordinator.features.tasks.cli.tasks:tasks", "Submit, inspect and cancel tasks."),
+            CliCommand("chat", "coordinator.features.tasks.cli.chat:chat", "Talk to an agent in the terminal."),
+            CliCommand("run", "coordinator.features.tasks.cli.run:run", "Run or replay one task in the foreground."),
             CliCommand(
                 "queues",
                 "coordinator.features.tasks.cli.queues:queues",

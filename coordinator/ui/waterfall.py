@@ -150,13 +150,14 @@ def _with_record(row: Row, child: Task | None) -> Row:
 
 
 def _attempt_row(attempt: TaskAttempt) -> Row:
+    version = attempt.app_version and f"version {attempt.app_version}"
     return Row(
         "attempt",
         f"Attempt {attempt.number}",
         attempt.started_unix_ms,
         attempt.finished_unix_ms,
         word(attempt.outcome) if attempt.outcome else "running",
-        " · ".join(filter(None, [f"{attempt.tokens:,.0f} tokens" * bool(attempt.tokens), shorten(attempt.error)])),
+        " · ".join(filter(None, [f"{attempt.tokens:,.0f} tokens" * bool(attempt.tokens), shorten(attempt.error), version])),
         link=attempt.instance_id,
     )
 

@@ -79,9 +79,15 @@ def locate_error(error: BaseException) -> str:
     """Describe an exception with its innermost file and line, preferring the app's own code to installed packages."""
     if isinstance(error, SyntaxError) and error.filename and not error.filename.startswith("<"):
         return f"{error.filename}:{error.lineno}: {type(error).__name__}: {error.msg}"
-    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith(_FRAMEWORK)]
+    frames = app_frames(traceback.extract_tb(error.__traceback__))
+    return "".join(f"{frame.filename}:{frame.lineno}: " for frame in frames[-1:]) + describe_error(error)
+
+
+def app_frames(stack: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:
+    """Return the frames of the app's own code, or else the first frame of an installed package."""
+    frames = [frame for frame in stack if not frame.filename.startswith(_FRAMEWORK)]
     installed = [frame for frame in frames if "-packages" in frame.filename]
     stdlib = sysconfig.get_path("stdlib")
-    own = [frame for frame in frames if frame not in installed and not frame.filename.startswith(stdlib)]
-    location = "".join(f"{frame.filename}:{frame.lineno}: " for frame in own[-1:] or installed[:1])
-    return location + describe_error(error)
+    return [frame for frame in frames if frame not in installed and not frame.filename.startswith(stdlib)] or installed[
+        :1
+    ]

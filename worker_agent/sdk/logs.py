@@ -15,6 +15,7 @@ from typing import Any, TextIO
 from worker_agent.sdk.temporary import PrivateFiles, current_files
 
 LINE_CHARS_MAX = 8_192
+LOG_FORMAT = "%(levelname)s %(name)s: %(message)s"
 CUT_MARK = " [line cut]"
 
 
@@ -96,7 +97,7 @@ class _RoutedBytes(io.RawIOBase):
 def capture_output() -> None:
     """Route this process's logging, standard output and standard error to `current_logs`."""
     sys.stdout, sys.stderr = _RoutedStream(sys.stdout), _RoutedStream(sys.stderr)
-    logging.basicConfig(level=logging.INFO, format="%(levelname)s %(name)s: %(message)s")
+    logging.basicConfig(level=logging.INFO, format=LOG_FORMAT)
     # Threads do not inherit context variables. A pool's threads serve many attempts, so each call carries its own.
     start, submit = threading.Thread.start, ThreadPoolExecutor.submit
 

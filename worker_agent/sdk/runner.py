@@ -51,9 +51,10 @@ def describe_error(error: BaseException) -> str:
 class Runner:
     """Runs one app on the current event loop."""
 
-    def __init__(self, app: App, settings: SdkSettings) -> None:
+    def __init__(self, app: App, settings: SdkSettings, replay_type: type[Replay] = Replay) -> None:
         meter_clients()
         self._app = app
+        self._replay_type = replay_type
         self._resources = Resources(settings)
         self._batchers = {
             name: Batcher(handler.function, handler.batch_size, handler.batch_wait_s, bool(handler.context_parameter))
@@ -99,7 +100,7 @@ class Runner:
         Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
         """
         is_serial, task = self._app.handlers[invocation.name].definition.serial, asyncio.current_task()
-        replay = Replay(runtime, invocation.may_resume, self._resources.settings.blob_bytes_max, is_serial)
+        replay = self._replay_type(runtime, invocation.may_resume, self._resources.settings.blob_bytes_max, is_serial)
         if invocation.is_shared:
             replay.codec = Codec(invocation.user, partial(replay.move, invocation.attempt), replay.waits.has_branches)
         meter = Meter(runtime, replay, self._resources)

@@ -491,7 +491,7 @@ class AppTester:
             if item_id in self._cancelled:
                 raise TaskCancelled(f"task {item_id} was cancelled")
             invocation = Invocation(task_id, task.attempt, name, user, text, task_id, {}, True, task.restarts)
-            runtime = task.runtime = _MemoryRuntime(self, invocation, task, item_id)
+            runtime = task.runtime = self._new_runtime(invocation, task, item_id)
             try:
                 result, changes, unused = await runtime.run()
                 if self._replays and (task.steps or runtime.children) and not self._app.handlers[name].batch_size:
@@ -511,6 +511,9 @@ class AppTester:
         self._apply(user, changes)
         self._line.commit(task_id, changes.taken)
         return self._blobs.load(result)
+
+    def _new_runtime(self, invocation: Invocation, task: _Task, item_id: str) -> _MemoryRuntime:
+        return _MemoryRuntime(self, invocation, task, item_id)
 
     async def _step_aside(self, task_id: str, name: str, user: str) -> None:
         """Run the queued messages in order, each until it ends or waits."""

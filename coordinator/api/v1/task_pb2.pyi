@@ -453,8 +453,8 @@ class JournalEntry(_message.Message):
     FINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
     CHILD_ID_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """In the output log: output or retraction. In the line log: line. In the step log: step, failure, wake (the end of
-    a wait), call (a model call), and others that only a replay needs.
+    """In the output log: output or retraction. In the line log: line, or inputs (what a failed attempt read). In the
+    step log: step, failure, wake (the end of a wait), call (a model call), and others that only a replay needs.
     """
     index: _builtins.int
     """Position within its log, starting at 1."""
@@ -1163,7 +1163,7 @@ class ReadJournalRequest(_message.Message):
     id: _builtins.str
     """The task id."""
     log: _builtins.str
-    """"steps" or "lines"."""
+    """"steps", "outputs" or "lines"."""
     after: _builtins.int
     """Start after this index."""
     partition: _builtins.str

@@ -60,9 +60,9 @@ def yaml_text(value: object, width: int = 100) -> Block:
     return multiline(yaml.dump(value, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=width).rstrip("\n"))
 
 
-def echo(text: str, *, err: bool = False, file: IO[Any] | None = None) -> None:
+def echo(text: str, *, err: bool = False, file: IO[Any] | None = None, newline: bool = True) -> None:
     """Print a line or a block to standard output, standard error or `file`."""
-    click.echo(safe(text), file=file, err=err)
+    click.echo(safe(text), file=file, err=err, nl=newline)
 
 
 class RawOutput:

@@ -19,10 +19,10 @@ EVERYBODY = frozenset(Role)
 OPERATORS = frozenset({Role.OPERATOR, Role.MASTER})
 SUBMITTERS = frozenset({Role.OPERATOR, Role.SERVICE, Role.MASTER})
 # Shard workers need user state because they host dispatchers and forward calls. Readers may see only its size.
-_STATE_CONTENTS = frozenset({Role.OPERATOR, Role.SERVICE, Role.WORKER})
-_STATE_SIZES = _STATE_CONTENTS | {Role.READER}
+STATE_CONTENTS = frozenset({Role.OPERATOR, Role.SERVICE, Role.WORKER})
+_STATE_SIZES = STATE_CONTENTS | {Role.READER}
 # An instance needs a grant for each operation (worker_agent/state/service.py).
-_STATE_OPERATIONS = _STATE_CONTENTS | {Role.INSTANCE}
+_STATE_OPERATIONS = STATE_CONTENTS | {Role.INSTANCE}
 
 _CLUSTER = "/coordinator.api.v1.ClusterService/"
 _STATE = "/coordinator.api.v1.StateService/"
@@ -59,7 +59,7 @@ _CORE_ROLES: dict[str, frozenset[Role]] = {
     _STATE + "DescribeUser": _STATE_SIZES,
     _STATE + "Execute": _STATE_OPERATIONS,
     _STATE + "Pipeline": _STATE_OPERATIONS,
-    _STATE + "ListUsers": _STATE_CONTENTS,
+    _STATE + "ListUsers": STATE_CONTENTS,
     _STATE + "ExportUsers": frozenset({Role.OPERATOR}),
     _STATE + "ImportUsers": frozenset({Role.OPERATOR}),
     # Each call in a batch is authorized separately.

@@ -8,10 +8,18 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, Self
 
+from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.task_pb2 import JournalEntry, TaskOutput
 from coordinator.features.blobs.reference import split_reference
 from coordinator.features.tasks.model_calls import REPLY_STEP, ModelCall
 
+FAILED_OUTCOMES = (
+    task_pb2.ATTEMPT_OUTCOME_FAILED,
+    task_pb2.ATTEMPT_OUTCOME_REJECTED,
+    task_pb2.ATTEMPT_OUTCOME_TIMED_OUT,
+    task_pb2.ATTEMPT_OUTCOME_CRASHED,
+)
+"""An attempt that ends like this records what it has read."""
 OVERVIEW_STEPS = 100
 OVERVIEW_LINES = 50
 """Per attempt."""

@@ -78,6 +78,7 @@ async def _lines(router: TaskRouter, task_id: str, run_ms: int, after: int, end:
     return [
         LogLine(0, entry.attempt, entry.started_unix_ms, shorten(entry.value.removesuffix("\n"), LINE_CHARS_MAX))
         async for entry in _entries(router, task_id, "lines", after, end)
+        if entry.kind == "line"
     ]
 
 

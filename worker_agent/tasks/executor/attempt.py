@@ -24,10 +24,12 @@ from coordinator.common.model.errors import (
     VersionConflict,
 )
 from coordinator.features.tasks import model
+from coordinator.features.tasks.history import FAILED_OUTCOMES
 from coordinator.features.tasks.router import TaskRouter, task_result
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.quotas.attempt import AttemptQuotas
 from worker_agent.quotas.instance import InstanceFull, InstanceQuotas
+from worker_agent.sdk.replay.inputs import InputRecorder
 from worker_agent.sdk.runtime import (
     Append,
     CacheInvalidate,
@@ -161,6 +163,7 @@ class Attempt:
         self._reads: dict[str, Item] = {}
         self._older_reads: dict[str, Item] = {}
         """Reads since the last commit point that are no longer answered from `_reads`."""
+        self._inputs = InputRecorder()
         self._limit = TimeLimit(assignment, self._journals.clock, self._time_out)
         self.pause = Pause(assignment, self._journals.clock, self._on_pause)
         self._calls: set[asyncio.Task[Any]] = set()
@@ -242,6 +245,8 @@ class Attempt:
             self._cancel_calls()
             if result.outcome != task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
                 self._lines.close()
+                if result.outcome in FAILED_OUTCOMES and (inputs := self._inputs.encode()):
+                    self._journal.add_call(task_pb2.JournalEntry(kind="inputs", value=inputs))
                 with suppress(CoordinatorError, TimeoutError):  # Losing these entries only repeats their work.
                     await asyncio.wait_for(self._journal.flush(), FLUSH_TIMEOUT_S)
         finally:
@@ -398,7 +403,8 @@ class Attempt:
         try:
             if self._journal.is_fence_due and self._needs_fence(request):
                 await self._journal.fence()
-            return await self._dispatch(request)
+            self._inputs.observe(request, response := await self._dispatch(request))
+            return response
         finally:
             self._calls.remove(call)
 

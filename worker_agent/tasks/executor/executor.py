@@ -176,7 +176,7 @@ class Executor:
         try:
             if (registration := self._registration_of(app)) != self._registration:
                 offered = own_part(registration, self._terms, self._catalog.current.tasks)
-                await self._cluster.pools.register(offered)
+                await self._cluster.internal.register_app(offered)
                 # This worker's dispatchers check arguments against its catalog.
                 catalog = await self._catalog.get(lambda _: False)
                 if not all(pool in catalog.partitions for pool in registration.instance.slots):

@@ -168,7 +168,10 @@ class HandlerProcess:
             if self._channel is not None:
                 self._channel.send_frame(code.content.encode() if code else b"")
             encoded, pools = await self._set_up(Load(self._sdk))
-            code, paths = code or await self._set_up(TakeSnapshot()), await self._set_up(ListWebhooks())
+            paths = await self._set_up(ListWebhooks())
+            if code is None:
+                taken: Snapshot = await self._set_up(TakeSnapshot())
+                code = taken
         finally:
             timer.cancel()
         self.app_version = code.version

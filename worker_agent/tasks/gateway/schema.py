@@ -188,12 +188,19 @@ class Attempt:
     instance_id: str
     outcome: str
     error: str
+    app_version: str
 
     @classmethod
     def from_proto(cls, attempt: task_pb2.TaskAttempt) -> Self:
         """Convert a stored attempt."""
         name = task_pb2.AttemptOutcome.Name(attempt.outcome).removeprefix("ATTEMPT_OUTCOME_").lower()
-        return cls(attempt.number, attempt.instance_id, name if attempt.outcome else "running", attempt.error)
+        return cls(
+            attempt.number,
+            attempt.instance_id,
+            name if attempt.outcome else "running",
+            attempt.error,
+            attempt.app_version,
+        )
 
 
 @dataclass(frozen=True)

@@ -23,7 +23,7 @@ from coordinator.common.model.keys import JOURNAL_PREFIX, key_hash
 HEAD, OPEN, DONE, ROWS = (f"{JOURNAL_PREFIX}{name}/" for name in ("head", "open", "done", "rows"))
 STEPS, OUTPUTS, LINES, RETRACTIONS = "steps", "outputs", "lines", "retractions"
 LOGS = {"step": STEPS, "failure": STEPS, "read": STEPS, "output": OUTPUTS, "retraction": OUTPUTS, "line": LINES}
-LOGS |= dict.fromkeys(("wait", "wake", "value", "commit", "pin", "unpin", "call"), STEPS)
+LOGS |= dict.fromkeys(("wait", "wake", "value", "commit", "pin", "unpin", "call"), STEPS) | {"inputs": LINES}
 """The log of each kind of entry. JournalHead counts the entries in a field of the same name."""
 SYSTEM_KEYS = 256
 """Tasks without a user share this many system keys. One key each would split shards, which count their users."""

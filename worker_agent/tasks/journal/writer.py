@@ -164,7 +164,7 @@ class JournalWriter:
         self._add_soon(JournalEntry(kind="line", value=text, started_unix_ms=unix_ms))
 
     def add_call(self, entry: JournalEntry) -> None:
-        """Add the record of a model call in the background. Records stop at half the limit, so they fail no task."""
+        """Add a record of a model call or of inputs soon. Records stop at half the limit, so they fail no task."""
         if self.head.bytes + self._backlog_bytes + entry.ByteSize() <= self._bytes_max // 2:
             self._add_soon(entry)
 

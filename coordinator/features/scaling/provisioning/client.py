@@ -22,16 +22,17 @@ class AsyncInstancesClient(Namespace):
         )
         return from_proto(records.ListManagedInstancesResponse, response)
 
-    async def replace(self, instance_id: str) -> None:
+    async def replace(self, instance_id: str, *, rolling: bool = False) -> None:
         """Request a new instance in place of this one, without waiting for it.
 
         Args:
             instance_id: An id from `list`.
+            rolling: The new instance must be as healthy as this one. If it fails, the request is withdrawn.
 
         Raises:
             Refused: No provisioner runs this instance.
         """
-        request = provisioning_pb2.ReplaceInstanceRequest(id=instance_id, request_id=new_request_id())
+        request = provisioning_pb2.ReplaceInstanceRequest(id=instance_id, is_rolling=rolling, request_id=new_request_id())
         await self._masters.call(lambda link: link.stub(ProvisioningServiceStub).ReplaceInstance, request)
 
 

@@ -10,6 +10,9 @@ from dataclasses import asdict, dataclass, fields
 
 from coordinator.api.v1.provisioning_types_pb2 import ManagedInstance, ManagedPool
 
+ROLLING = "rolling to a new version"
+"""The reason of a replacement that is withdrawn if the successor fails."""
+
 
 class Phase(enum.IntEnum):
     """The lifecycle of an instance. Values match InstancePhase."""

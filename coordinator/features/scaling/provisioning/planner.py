@@ -12,6 +12,7 @@ Invariants
    IDLE_MS plus one heartbeat interval. Missing reports never count as idle.
 3. Membership outranks the provisioner's list. An unlisted worker with a session may be on the previous leader's
    machine. It stays in service, and is later stopped by eviction from the cluster.
+4. In a roll, a healthy instance gives way only to a healthy one. A failed start withdraws the replacement.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from coordinator.core.machine.shard_index import shards_naming
 from coordinator.core.machine.state import State
 from coordinator.features.auth.enrolment.machine import ENROLMENTS
 from coordinator.features.scaling.provisioning.machine import MANAGED_INSTANCES, get_pool
-from coordinator.features.scaling.provisioning.model import Instance, Phase, is_instance_id, new_instance_id
+from coordinator.features.scaling.provisioning.model import ROLLING, Instance, Phase, is_instance_id, new_instance_id
 from coordinator.features.scaling.provisioning.status import unmanaged_instances
 from coordinator.features.tasks.catalog import INSTANCES
 
@@ -107,6 +108,8 @@ class _Round:
         self._track_idle()
         for row in list(self._rows.values()):
             self._advance(row)
+        for row in self._rolling() if self._pool.failures > self._before.failures else ():
+            self._put(replace(row, is_retiring=False, reason=""))
         self._adopt_orphans()
         self._shrink()
         start = self._grow()
@@ -179,7 +182,7 @@ class _Round:
         metrics, app = self._seen.heartbeat(row.id), INSTANCES.of(self._state).get(row.id)
         if row.is_retiring:
             self._move(row, Phase.DRAINING, row.reason)
-        elif node and node.is_serving and app and metrics and metrics.health in SERVING:
+        elif node and node.is_serving and app and metrics and self._is_healthy_enough(metrics):
             took_ms = max(1, self._now_ms - row.since_unix_ms)
             self._pool = replace(self._pool, startup_ms=(3 * (self._pool.startup_ms or took_ms) + took_ms) // 4)
             self._move(row, Phase.READY)
@@ -187,12 +190,23 @@ class _Round:
             self._count_failure(f"{row.id}: {reason}")
             self._move(replace(row, is_retiring=True), Phase.DRAINING if node else Phase.STOPPING, reason)
 
+    def _rolling(self) -> list[Instance]:
+        rows = (row for row in self._rows.values() if row.phase in (Phase.READY, Phase.DRAINING))
+        return [row for row in rows if row.is_retiring and row.reason.endswith(ROLLING)]
+
+    def _is_healthy_enough(self, metrics: NodeMetrics) -> bool:
+        """Accept a degraded instance, as in a provider's outage, unless the one that it would replace does better."""
+        if metrics.health != "degraded":
+            return metrics.health in SERVING
+        return all((old := self._seen.heartbeat(row.id)) and old.health != "healthy" for row in self._rolling())
+
     def _start_problem(self, row: Instance) -> str:
         age_ms, timeout_s = self._now_ms - row.since_unix_ms, self._planner.start_timeout_s
         if error := self._seen.start_errors.get(row.id):
             return error
         if age_ms >= timeout_s * 1_000:
-            return f"not ready after {timeout_s:g} s"
+            is_degraded = (metrics := self._seen.heartbeat(row.id)) is not None and metrics.health == "degraded"
+            return f"{'still degraded' if is_degraded else 'not ready'} after {timeout_s:g} s"
         exists = row.id in self._listed or row.id in self._seen.pending_starts or row.id in ENROLMENTS.of(self._state)
         if self._seen.listed is not None and not exists and age_ms >= UNLISTED_MS:
             return "the provisioner does not list it"

@@ -9,6 +9,7 @@ from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.provisioning_types_pb2 import ReplaceInstance
 from coordinator.core.serving import Call, Master, Problem, ServerPart, Service
 from coordinator.features.scaling.provisioning.machine import MANAGED_INSTANCES, MANAGED_POOLS
+from coordinator.features.scaling.provisioning.model import ROLLING
 from coordinator.features.scaling.provisioning.status import problems
 
 
@@ -28,7 +29,8 @@ class ProvisioningService(rpc.ProvisioningServiceServicer):
         )
 
     async def ReplaceInstance(self, request: api.ReplaceInstanceRequest, context: Call) -> api.ReplaceInstanceResponse:
-        command = Command(replace_instance=ReplaceInstance(id=request.id, reason="requested by an operator"))
+        reason = ROLLING if request.is_rolling else "requested by an operator"
+        command = Command(replace_instance=ReplaceInstance(id=request.id, reason=reason))
         await self._master.submit(command, request.request_id, context)
         return api.ReplaceInstanceResponse()
 

@@ -81,8 +81,8 @@ class Running:
 
     def submit_printed_task(self) -> str:
         """Run the task command that the quickstart suggests, and return its output."""
-        (arguments,) = re.findall(r" (tasks submit .*)", self.log.read_text())
-        done = self.ctl(*shlex.split(arguments))
+        (command,) = re.findall(r".* tasks submit .*", self.log.read_text())
+        done = subprocess.run(shlex.split(command), capture_output=True, text=True, timeout=WAIT_S, check=False)
         assert done.returncode == 0, done.stderr
         return done.stdout
 

@@ -28,7 +28,7 @@ from worker_agent.tasks.dispatcher.decisions.queues import Entry, Phase
 from worker_agent.tasks.dispatcher.decisions.waits import describe
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.records import EXPIRED_INDEX, FINISHED_INDEX, FORWARDED_INDEX, PAGE_ROWS
-from worker_agent.tasks.journal.layout import LINES, STEPS, Address
+from worker_agent.tasks.journal.layout import LINES, OUTPUTS, STEPS, Address
 from worker_agent.tasks.journal.output import OutputReader
 
 OUTPUT_POLL_S = 5.0
@@ -133,9 +133,9 @@ async def stream_task(
 async def read_journal(
     dispatcher: Dispatcher, request: task_pb2.ReadJournalRequest, scope: Scope, router: TaskRouter, secret: bytes
 ) -> task_pb2.ReadJournalResponse:
-    """Return a page of a task's steps or log lines. Ids of children derive from `secret`. Raises TaskNotFound."""
-    if request.log not in (STEPS, LINES):
-        raise InvalidRequest(f"unknown journal log {request.log[:100]!r}; use {STEPS} or {LINES}")
+    """Return a page of one of a task's logs. Ids of children derive from `secret`. Raises TaskNotFound."""
+    if request.log not in (STEPS, OUTPUTS, LINES):
+        raise InvalidRequest(f"unknown journal log {request.log[:100]!r}; use {STEPS}, {OUTPUTS} or {LINES}")
     task = await get_task(dispatcher, request.id, scope)
     if scope.user is not None:  # They hold the application's prompts, tool results and tracebacks.
         raise Forbidden("a user's token may not read steps and logs; use a service token")

@@ -14,6 +14,7 @@ from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, OutcomeUnknown
 from coordinator.common.runtime.grpc_errors import encode_error
 from coordinator.common.runtime.grpc_handlers import Context
+from coordinator.common.tls.authorization import STATE_CONTENTS
 from coordinator.common.tls.certificates import Identity
 from coordinator.common.tls.interceptor import caller_of, terms_of_caller
 from coordinator.common.tls.terms import require_pools
@@ -78,10 +79,17 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
 
     async def ReadJournal(self, request: task_pb2.ReadJournalRequest, context: Context) -> task_pb2.ReadJournalResponse:
         caller = await self._caller(request, context, "ReadJournal")
-        if not request.partition:
-            return await self._router.read_journal(request.id, request.log, request.after)
-        dispatcher, secret = await self._dispatchers.get(request.partition), self._dispatchers.grants.keys().task_id_key
-        return await queries.read_journal(dispatcher, request, caller.scope, self._router, secret)
+        if request.partition:
+            dispatcher = await self._dispatchers.get(request.partition)
+            secret = self._dispatchers.grants.keys().task_id_key
+            page = await queries.read_journal(dispatcher, request, caller.scope, self._router, secret)
+        else:
+            page = await self._router.read_journal(request.id, request.log, request.after)
+        if request.credential.WhichOneof("kind") or ((peer := caller_of(context)) and peer.role not in STATE_CONTENTS):
+            for entry in page.entries:
+                if entry.kind in ("inputs", "value"):  # Copies of state, which this caller may not read.
+                    entry.value = ""
+        return page
 
     async def GetTaskStates(
         self, request: dispatch_pb2.GetTaskStatesRequest, context: Context

@@ -8,14 +8,16 @@ from coordinator.common.console.completion import NODE
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.table import Column, table
+from coordinator.features.scaling.provisioning.cli.roll import roll_pool
 from coordinator.features.scaling.provisioning.client import InstancesClient
+from coordinator.features.tasks.client import PoolsClient
 
 COLUMNS = (Column("INSTANCE"), Column("POOL"), Column("PHASE"), Column("SINCE"), Column("REASON"))
 
 
 @click.group(cls=Group)
 def instances() -> None:
-    """List or replace the instances that the autoscaler started."""
+    """List, replace or roll the instances that the autoscaler started."""
 
 
 @instances.command("list")
@@ -38,6 +40,23 @@ def list_instances(session: Session) -> None:
             session.say(f"pool {pool.name}: {pool.start_error} (failed starts: {pool.failures}, {retry})")
         if pool.provisioner_error:
             session.say(f"pool {pool.name}: {pool.provisioner_error}")
+
+
+@instances.command()
+@click.argument("pool")
+@pass_session
+def roll(session: Session, pool: str) -> None:
+    """Move a pool to a new version of its code, one instance at a time.
+
+    Deploy the files or the image first. Each old instance serves until its successor is healthy, and then finishes its
+    tasks. If a new one is unhealthy, the roll stops with status 1, and the remaining old ones stay.
+
+    \b
+    Examples:
+      clusterctl instances roll gpt
+    """
+    for line in roll_pool(session.client(InstancesClient), session.client(PoolsClient), pool):
+        session.show_item({"message": line}, line)
 
 
 @instances.command()

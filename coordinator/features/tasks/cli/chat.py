@@ -1,0 +1,174 @@
+"""clusterctl chat: talk to an agent in the terminal."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import sys
+import threading
+import time
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from typing import Any, NamedTuple
+
+import click
+
+from coordinator.common.console.errors import EXIT_FAILED
+from coordinator.common.console.output import echo
+from coordinator.common.console.session import Session, pass_session
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, UnknownTask
+from coordinator.features.tasks.cli.conversation import ReplyPrinter, read_line
+from coordinator.features.tasks.cli.options import arguments_option
+from coordinator.features.tasks.cli.tasks import NOTICE_AFTER_S
+from coordinator.features.tasks.client import TaskHandle, TasksClient
+from coordinator.features.tasks.history import Retraction
+
+POLL_S = 0.2
+"""After this long without output, look whether the turn waits for a signal."""
+_END = object()
+
+
+@click.command()
+@click.argument("name", metavar="TASK")
+@click.option("--user", required=True, help="The user whose state the handler sees.")
+@arguments_option
+@pass_session
+def chat(session: Session, name: str, user: str, arguments: dict[str, Any]) -> int:
+    """Talk to an agent: each line is a task, and its reply is streamed.
+
+    A line goes to the parameter `message`, or to the only required one that --args does not give. A parameter
+    `messages` gets the conversation so far. If the task, or a child that it awaits, waits for a signal such as an
+    approval, you are asked for the value.
+
+    Ctrl-C cancels the running turn, and Ctrl-D ends the conversation. Exits with status 1 if a turn has failed.
+
+    \b
+    Example:
+      clusterctl chat assistant --user ann
+    """
+    if session.output != "table":
+        raise click.UsageError(f"chat prints text; use `tasks submit --wait` for {session.output}")
+    tasks, status = session.client(TasksClient), 0
+    history: list[dict[str, str]] = []
+    _parameters(tasks, name, arguments)
+    if sys.stdin.isatty():
+        with suppress(ImportError):
+            importlib.import_module("readline")  # It gives `input` line editing and a history.
+        echo("Ctrl-C cancels a turn, and Ctrl-D ends the conversation.", err=True)
+    with suppress(EOFError):
+        while True:
+            if not (line := read_line(f"{user}> ")):
+                continue
+            printer, messages = ReplyPrinter(), [*history, {"role": "user", "content": line}]
+            try:  # The parameters may change with a reload.
+                given = {key: messages if key == "messages" else line for key in _parameters(tasks, name, arguments)}
+                reply = _Turn(tasks, tasks.submit(name, arguments | given, user=user), printer).run()
+                history = [*messages, {"role": "assistant", "content": reply}] if reply else messages
+            except CoordinatorError as error:
+                printer.note(f"error: {error}")
+                status = EXIT_FAILED
+    return status
+
+
+def _parameters(tasks: TasksClient, name: str, given: dict[str, Any]) -> list[str]:
+    """Return the parameters that take what the person types."""
+    catalog = tasks.catalog()
+    first = catalog.pipelines[name].stages[0].task if name in catalog.pipelines else name
+    if first not in catalog.tasks:
+        raise UnknownTask(f"unknown task {name!r}; see `clusterctl tasks catalog`")
+    schema = json.loads(catalog.tasks[first].arguments_schema or "{}")
+    free = [key for key in schema.get("properties", ()) if key not in given]
+    missing = [key for key in free if key in schema.get("required", ())]
+    if not (chosen := [key for key in free if key in ("message", "messages")] or missing[:1]):
+        raise InvalidRequest(f"task {name!r} has no parameter for your messages; add `message: str`")
+    if others := [key for key in missing if key not in chosen]:
+        raise InvalidRequest(f"task {name!r} also needs {', '.join(others)}; pass that with --args")
+    return chosen
+
+
+class _Question(NamedTuple):
+    task_id: str
+    task_name: str
+    signal: str
+    until_unix_ms: int
+    """Tells successive waits for one signal apart."""
+
+
+class _Turn:
+    """Follows one submitted message."""
+
+    def __init__(self, tasks: TasksClient, handle: TaskHandle, printer: ReplyPrinter) -> None:
+        self._tasks = tasks
+        self._handle = handle
+        self._printer = printer
+        self._output = SimpleQueue[Any]()
+        self._notice_s = time.monotonic() + NOTICE_AFTER_S
+
+    def run(self) -> str:
+        """Show the reply and return its text, or "" if the turn is left waiting. Raises CoordinatorError."""
+        threading.Thread(target=self._stream, daemon=True).start()
+        try:
+            if not self._follow():
+                self._printer.note(f"task {self._handle.id} keeps waiting; answer with `clusterctl tasks signal`")
+                return ""
+        except KeyboardInterrupt:
+            self._handle.cancel()
+        self._printer.finish(result := self._handle.result())
+        return result if isinstance(result, str) else self._printer.text
+
+    def _stream(self) -> None:
+        try:
+            with suppress(CoordinatorError):  # `result` reports it.
+                for value in self._handle.stream():
+                    self._output.put(value)
+        finally:
+            self._output.put(_END)
+
+    def _follow(self) -> bool:
+        """Return True at the end of the output, or False if the person answers no question."""
+        seen: list[_Question] = []
+        while True:
+            try:
+                value = self._output.get(timeout=POLL_S)
+            except Empty:
+                # Ask on the second look. Output that explains the question may still be on its way.
+                before, seen = seen, self._questions()
+                if seen and seen == before:
+                    if not any(map(self._answer, seen)):
+                        return False
+                    seen = []
+                continue
+            if value is _END:
+                return True
+            if isinstance(value, Retraction):
+                self._printer.retract()
+            else:
+                self._printer.show(value)
+
+    def _questions(self) -> list[_Question]:
+        questions, task_ids = [], [self._handle.id]
+        for task_id in task_ids:
+            try:
+                task = self._tasks.handle(task_id).get(load=False)
+            except CoordinatorError:  # The stream outlasts an outage, and so does this.
+                continue
+            wait, sent = task.wait, {each.name for each in task.signals}
+            if sent.isdisjoint(wait.signals):
+                questions += [_Question(task.id, task.name, each, wait.until_unix_ms) for each in wait.signals]
+            task_ids += [each for each in (task.taker_id, *wait.children) if each and each not in task_ids]
+            if task.waiting_reason and not (wait.signals or wait.children) and time.monotonic() > self._notice_s:
+                self._notice_s = float("inf")
+                self._printer.note(f"task {task.id} is waiting: {task.waiting_reason}")
+        return questions
+
+    def _answer(self, question: _Question) -> bool:
+        try:
+            value = self._printer.ask(question.task_name, question.signal)
+        except EOFError:
+            return False
+        # Signals are buffered, so a late answer would approve whatever the task asks next.
+        if value and question not in self._questions():
+            self._printer.note("the answer was not sent, because that wait has ended")
+        elif value:
+            self._tasks.handle(question.task_id).signal(question.signal, json.loads(value))
+        return bool(value)

@@ -1,0 +1,67 @@
+"""clusterctl run: run or replay one task in the foreground. The work is done by worker_agent/sdk/foreground."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import click
+
+from coordinator.common.console.session import Session, pass_session
+from coordinator.features.tasks.cli.options import arguments_option
+
+
+class Job(NamedTuple):
+    """What the command passes to the process that imports the app."""
+
+    session: Session
+    app: str
+    name: str
+    user: str
+    arguments: dict[str, Any]
+    replayed_id: str
+
+
+@click.command()
+@click.argument("app", metavar="MODULE:APP")
+@click.argument("name", metavar="[TASK]", default="")
+@click.option("--user", default="", help="The task's user.")
+@arguments_option
+@click.option("--replay", "replayed_id", default="", metavar="TASK_ID", help="Replay this task of the cluster instead.")
+@pass_session
+def run(session: Session, app: str, name: str, user: str, arguments: dict[str, Any], replayed_id: str) -> int:
+    """Run one task in the foreground, without a cluster, so that breakpoint() works.
+
+    Steps and model calls are real. The state starts empty and is not kept, sleeps are skipped, and you are asked for
+    signals. A child runs if the task awaits it.
+
+    With --replay, the handler gets the arguments, state and step results that a real task recorded. No step runs and
+    nothing changes. The replay stops at the first call that was not recorded.
+
+    Exits with status 0 if the handler returns, and 1 if it raises or the replay stops.
+
+    \b
+    Examples:
+      clusterctl run my_agent:app chat --user ann --args '{"message":"hi"}'
+      clusterctl run my_agent:app --replay "$id"
+    """
+    if not name and not replayed_id:
+        raise click.UsageError("name a TASK, or pass --replay TASK_ID")
+    if replayed_id and arguments:
+        raise click.UsageError("--replay uses the recorded arguments; omit --args")
+    if session.output != "table":
+        raise click.UsageError("run prints text; omit -o")
+    # Whatever the process stores of a user, such as a workspace, is removed however it ends.
+    with tempfile.TemporaryDirectory(prefix="run-") as scratch:
+        (job := Path(scratch, "job")).write_bytes(pickle.dumps(Job(session, app, name, user, arguments, replayed_id)))
+        command = [sys.executable, "-P", "-u", "-m", "worker_agent.sdk.foreground", str(job)]
+        with subprocess.Popen(command, env=os.environ | {"TMPDIR": scratch}) as process:
+            signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C belongs to the debugger.
+            signal.signal(signal.SIGTERM, lambda *_: process.terminate())
+    return process.returncode if process.returncode >= 0 else 128 - process.returncode

@@ -1,0 +1,212 @@
+"""Reloading, the terminal's output, `chat` and `run`, on one `clusterctl dev`."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pytest
+
+from coordinator.client import ClusterClient, connect
+from coordinator.common.model.errors import InvalidArguments, TaskFailed
+from coordinator.dev.local_cluster import make_config
+from coordinator.dev.quickstart import save_directory
+from tests.integration.coordinator.dev.test_quickstart import CLUSTERCTL, Running
+from tests.support.apps import edited
+from tests.support.cluster import with_relaxed_elections
+from tests.support.waiting import WAIT_S, wait_until
+
+SOURCE = Path(edited.__file__).read_text()
+ADDITIONS = """
+from worker_agent.sdk.webhooks import Reply, Verifier
+from parts.new import added
+
+app.task(added, pool="new")
+
+class Anyone(Verifier):
+    async def verify(self, request):
+        return "event"
+
+app.webhook("/hook", verify=Anyone())(lambda request: Reply("hooked"))
+"""
+
+
+def clusterctl(directory: Path, *arguments: str, typed: str = "", **variables: str) -> tuple[int, str]:
+    done = subprocess.run(
+        [CLUSTERCTL, *arguments],
+        input=typed,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        cwd=directory,
+        env=os.environ | variables,
+        timeout=WAIT_S,
+    )
+    return done.returncode, done.stdout
+
+
+@dataclass
+class Project:
+    directory: Path
+    dev: Running
+    client: ClusterClient
+
+    def save(self, text: str, expected: str = "reloaded in", name: str = "mine.py") -> str:
+        """Save by renaming, as editors do, and return the terminal's output up to the expected words."""
+        start, path = len(self.dev.log.read_text()), self.directory / name
+        path.parent.mkdir(exist_ok=True)
+        path.with_suffix(".tmp").write_text(text)
+        path.with_suffix(".tmp").replace(path)
+        wait_until(lambda: expected in self.dev.log.read_text()[start:], f"the terminal says {expected!r}")
+        return self.dev.log.read_text()[start:]
+
+    def call(self, name: str, user: str = "ann", **arguments: object) -> object:
+        return self.client.tasks.submit(name, arguments, user=user).result(WAIT_S)
+
+    def ctl(self, *arguments: str, typed: str = "", **variables: str) -> tuple[int, str]:
+        config = str(self.dev.directory / "cluster.toml")
+        return clusterctl(self.directory, "--config", config, *arguments, typed=typed, **variables)
+
+
+@pytest.fixture(scope="module")
+def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
+    directory, config = tmp_path_factory.mktemp("project"), with_relaxed_elections(make_config(1, 2))
+    (directory / "mine.py").write_text(SOURCE)
+    (directory / "helper.py").write_text("WORD = 'a'")
+    save_directory(directory / "cluster", replace(config, placement=replace(config.placement, shards=4)))
+    dev = Running(directory / "cluster", directory / "output.log", "--app", "mine:app")
+    try:
+        dev.wait_for("Ctrl-C stops everything")
+        with connect(config=dev.directory / "cluster.toml") as client:
+            yield Project(directory, dev, client)
+    finally:
+        assert dev.end() == 0
+
+
+@pytest.fixture
+def project(started: Project) -> Project:
+    if (started.directory / "mine.py").read_text() != SOURCE:
+        started.save(SOURCE)
+    if (started.directory / "helper.py").read_text() != "WORD = 'a'":
+        started.save("WORD = 'a'", name="helper.py")
+    return started
+
+
+def test_the_terminal_shows_prints_logs_tracebacks_and_how_to_debug(project: Project) -> None:
+    """Each line has its task and user. The app's and the cluster's own writes to the directory reload nothing."""
+    reloads = project.dev.log.read_text().count("reloaded")
+    assert project.dev.submit_printed_task().startswith("one")
+    with pytest.raises(TaskFailed):
+        project.call("debug", number=0)
+    said = project.dev.wait_for("attempt 1 failed: ZeroDivisionError")
+    for line in (r"printed \x1b[2J", "WARNING task: logged", "    return 1 / number"):
+        assert f"[debug ann] {line}" in said
+    assert """debug with: clusterctl run mine:app debug --user ann --args '{"number":0}'""" in said
+    assert said.count("reloaded") == reloads
+
+
+def test_chat_streams_and_answers_a_childs_approval(project: Project) -> None:
+    """A mistyped answer is asked for again, and streamed text is not repeated."""
+    status, said = project.ctl("chat", "chat", "--user", "cy", typed="hi\npay\nnope\nn\nbye\n")
+    assert status == 0, said
+    assert re.search(r"(?s)one 1\n.*approve waits for approval.\nthat is not.*False one\n.*one 3\n$", said)
+
+
+@pytest.mark.full
+def test_a_replay_sees_what_the_failed_attempt_saw_and_changes_nothing(project: Project) -> None:
+    """It stops at each kind of new call, and nothing is left of it once the user is erased."""
+    client = project.client
+    client.state.put("di", "mood", b'"calm"')
+    client.blobs.put("di", "file", b"content")
+    with pytest.raises(TaskFailed, match=r"calm \[1\] noted"):
+        (task := client.tasks.submit("everything", user="di")).result(WAIT_S)
+    client.state.put("di", "mood", b'"changed"')
+    endings = {
+        "": (1, "raise ValueError(seen)\nValueError: calm [1] noted"),
+        "return": (0, "\ncalm [1] noted"),
+        "step": (1, 'await ctx.step("second", effect, "second")'),
+        "read": (1, "stopped: ReadState other"),
+        "model": (1, "stopped: step"),
+        "cache": (1, "stopped: ctx.cache"),
+        "connect": (1, "stopped: a network call"),
+        "wait": (1, "stopped: the handler begins a wait"),
+    }
+    outcomes = {then: project.ctl("run", "mine:app", "--replay", task.id, THEN=then) for then in endings}
+    for then, (status, said) in outcomes.items():
+        assert (status, endings[then][1] in said) == (endings[then][0], True), said
+    assert len((project.directory / "effects").read_text().splitlines()) == 1
+    assert client.state.get("di", "seen") is None
+    assert project.ctl("tasks", "list", "--user", "di")[1].count("lazy") == 2
+    assert not any("ReadState" in line.text for line in task.logs())
+    client.users.erase("di")
+    assert "not found" in project.ctl("run", "mine:app", "--replay", task.id)[1]
+
+
+def test_an_edit_keeps_state_and_waiting_and_running_tasks(project: Project) -> None:
+    """A running task ends with the old code, also in a module that it imports late. A waiting one gets the new."""
+    tasks, gate = project.client.tasks, project.directory / "gate"
+    assert project.call("chat", "bob", message="hi") == "one 1"
+    project.save("WORD = 'b'", name="helper.py")
+    running, waiting = tasks.submit("lazy", {"gate": str(gate)}), tasks.submit("approve")
+    next(iter(running.stream(WAIT_S)))
+    wait_until(lambda: "approval" in waiting.get().waiting_reason, "the task waits")
+    project.save("WORD = 'c'", name="helper.py")
+    version = project.save(SOURCE.replace('"one"', '"two"')).split()[-1]
+    assert (project.call("chat", "bob", message="hi"), project.call("lazy")) == ("two 2", "two c")
+    gate.touch()
+    waiting.signal("approval")
+    assert (running.result(WAIT_S), waiting.result(WAIT_S)) == ("one b", "True two")
+    assert running.get().attempts[-1].app_version not in ("", version)
+    assert version in project.ctl("tasks", "show", waiting.id)[1]
+    assert project.ctl("pools", "show", "default")[1].count(version) == 2
+
+
+@pytest.mark.full
+def test_the_old_code_survives_broken_edits_and_a_crash(project: Project) -> None:
+    """The process that replaces a crashed one, and the isolated one, ignore the files."""
+    hook = "app.on_startup(lambda: 1 / 0)"
+    assert f"mine.py:{SOURCE.count(chr(10)) + 1}: ZeroDivisionError" in project.save(SOURCE + hook, "still serving")
+    project.save("print('hanging')\nimport time\ntime.sleep(999)", "hanging")
+    assert project.call("chat", "eve", message="hi") == "one 1"
+    assert project.save("\ndef broken(:", "still serving").count("mine.py:2: SyntaxError") == 1
+    project.save("WORD = 'b'", "still serving", "helper.py")
+    assert project.call("lazy", crash=True) == project.call("lazy") == "one a"
+
+
+@pytest.mark.full
+def test_tasks_pools_signatures_and_webhooks_follow_the_code(project: Project) -> None:
+    """They come and go, also when the edit needs a package that is written afterwards."""
+    url = f"http://{project.client.tasks.catalog().instances['w1'].gateway_address}/hook"
+    project.save(SOURCE.replace("message", "text") + ADDITIONS + "app.task(added, name='also')", "still serving")
+    project.save("def added():\n    return 7", name="parts/new.py")
+    assert (project.call("added"), project.call("also"), project.call("chat", "fay", text="hi")) == (7, 7, "one 1")
+    with pytest.raises(InvalidArguments):
+        project.call("chat", message="hi")
+    with urllib.request.urlopen(url, b"", WAIT_S) as reply:
+        assert reply.read() == b"hooked"
+    assert "removed added, also" in project.save(SOURCE)
+    assert "added" not in project.client.tasks.catalog().tasks
+    with pytest.raises(urllib.error.HTTPError, match="404") as refusal:
+        urllib.request.urlopen(url, b"", WAIT_S)
+    refusal.value.close()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "typed", "status", "expected"),
+    [
+        (["debug", "--args", '{"number": 4}'], "p number * 11\nc\n", 0, "(Pdb) 44\n(Pdb) 0.25\n"),
+        (["chat", "--user", "ann", "--args", '{"message": "pay"}'], "y\n", 0, "waits for approval.\nTrue one\n"),
+        (["approve"], "", 1, "error: the input ended"),
+    ],
+)
+def test_run_needs_no_cluster(tmp_path: Path, arguments: list[str], typed: str, status: int, expected: str) -> None:
+    """The debugger and the questions for signals read the terminal."""
+    (tmp_path / "mine.py").write_text(SOURCE)
+    found, said = clusterctl(tmp_path, "run", "mine:app", *arguments, typed=typed, XDG_STATE_HOME=str(tmp_path))
+    assert (found, expected in said) == (status, True), said

@@ -1,0 +1,1 @@
+"""The process behind `clusterctl run`, which has the terminal for itself."""

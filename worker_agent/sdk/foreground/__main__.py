@@ -1,0 +1,70 @@
+"""Run the `Job` in the file that is the only argument."""
+
+from __future__ import annotations
+
+import asyncio
+import bdb
+import logging
+import pickle
+import signal
+import sys
+import traceback
+from dataclasses import replace
+from pathlib import Path
+
+import click
+
+from coordinator.common.config.loader import parse
+from coordinator.common.config.sdk import CacheSettings
+from coordinator.common.console.errors import EXIT_FAILED, report_errors
+from coordinator.common.console.output import multiline
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.features.tasks.cli.conversation import ReplyPrinter
+from coordinator.features.tasks.cli.run import Job
+from worker_agent.sdk.errors import Throttled
+from worker_agent.sdk.foreground.live import run_task
+from worker_agent.sdk.foreground.replayed import replay_task
+from worker_agent.sdk.llm.intercept import meter_clients
+from worker_agent.sdk.loader import add_app_directory, app_frames, load_app
+from worker_agent.sdk.logs import LOG_FORMAT
+
+_NO_CLUSTER = 'masters.m1 = {grpc_address = "localhost:1", peer_address = "localhost:2", http_address = "localhost:3"}'
+"""The smallest valid configuration, to which variables such as CLUSTER__LLM__MODEL apply."""
+
+
+def main(job: Job) -> int:
+    """Return the exit status. Raises CoordinatorError for a failure outside the app's code."""
+    logging.basicConfig(level=logging.INFO, format=LOG_FORMAT)
+    # asyncio replaces the default handler by one that cannot interrupt a prompt.
+    signal.signal(signal.SIGINT, lambda *given: signal.default_int_handler(*given))
+    # The models are those of the cluster, but its cache servers must not see this run.
+    config = job.session.load_config() or parse(_NO_CLUSTER, "environment", use_environment=True)
+    config = replace(config, cache=CacheSettings())
+    add_app_directory(job.app)
+    meter_clients()
+    app, printer = load_app(job.app), ReplyPrinter()
+    try:
+        asyncio.run((replay_task if job.replayed_id else run_task)(app, config, job, printer))
+    except bdb.BdbQuit:
+        return EXIT_FAILED
+    except (Exception, Throttled) as error:
+        printer.end_line()
+        report = traceback.TracebackException.from_exception(error)
+        if own := app_frames(report.stack):
+            del report.stack[: report.stack.index(own[0])]
+        elif isinstance(error, CoordinatorError):
+            raise
+        printer.note(multiline("".join(report.format()).rstrip()))
+        return EXIT_FAILED
+    return 0
+
+
+if __name__ == "__main__":
+    given = pickle.loads(Path(sys.argv[1]).read_bytes())
+    try:
+        with report_errors(given.session):
+            sys.exit(main(given))
+    except click.exceptions.Exit as stop:
+        sys.exit(stop.exit_code)
+    except KeyboardInterrupt:
+        sys.exit(130)

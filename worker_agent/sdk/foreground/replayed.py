@@ -1,0 +1,195 @@
+"""Run a handler against the journal of a real task, without effects.
+
+The cluster is only read: the task's record, its journal, and the blobs that they refer to. `_Recording` answers the
+requests that it knows, and every other one stops the replay. Stopping ends the process at once, because a handler
+could catch an exception and go on in a way that the real task never did.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import os
+import sys
+import tempfile
+import threading
+import traceback
+from collections import deque
+from contextlib import suppress
+from dataclasses import fields
+from pathlib import Path
+from typing import Any, NoReturn, cast
+
+from coordinator.api.v1 import task_pb2
+from coordinator.client import AsyncClusterClient
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.console.errors import EXIT_FAILED
+from coordinator.common.console.output import echo
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, UnknownTask
+from coordinator.features.blobs.transfer import load_value
+from coordinator.features.tasks.children import Child
+from coordinator.features.tasks.cli.conversation import ReplyPrinter
+from coordinator.features.tasks.cli.run import Job
+from coordinator.features.tasks.history import FAILED_OUTCOMES, shorten
+from coordinator.features.tasks.router import TaskRouter
+from worker_agent.sdk import runtime as requests
+from worker_agent.sdk.app import App
+from worker_agent.sdk.in_memory.blobs import MemoryBlobs
+from worker_agent.sdk.loader import app_frames
+from worker_agent.sdk.replay.calls import Replay
+from worker_agent.sdk.replay.inbox import STEP_NAME
+from worker_agent.sdk.replay.inputs import INPUT_BYTES_MAX, RECORDED, decode_inputs, question
+from worker_agent.sdk.resources import SdkSettings
+from worker_agent.sdk.runner import Runner
+from worker_agent.sdk.runtime import Invocation, JournalEntry, R, Request
+from worker_agent.sdk.values import TaskBlobs
+
+VALUE_CHARS_MAX = 100
+_EFFECTS = {
+    **dict.fromkeys(("socket.connect", "socket.getaddrinfo", "socket.sendto"), "a network call outside a step"),
+    **dict.fromkeys(("subprocess.Popen", "os.system", "os.posix_spawn", "os.exec"), "a program outside a step"),
+}
+"""By audit event. They include the browser. gRPC, which fetches the blobs, raises none."""
+
+
+async def replay_task(app: App, config: ClusterConfig, job: Job, printer: ReplyPrinter) -> None:
+    """Replay a task's last failed attempt, or else its last one. Raises the handler's exception or CoordinatorError."""
+    session = job.session
+    client = AsyncClusterClient(session.masters()[0], timeout_s=session.timeout_s, credentials=session.credentials())
+    async with client as cluster:
+        task = await cluster.task_router.get(job.replayed_id)
+        if job.name not in ("", task.name) or job.user not in ("", task.user):
+            raise InvalidRequest(f"task {task.id} is {task.name!r} of user {task.user!r}; omit TASK and --user")
+        if task.name not in app.handlers:
+            raise UnknownTask(f"{job.app} has no task {task.name!r}; name the app that ran it")
+        if not task.attempts:
+            raise InvalidRequest(f"task {task.id} has never run; see `clusterctl tasks show {task.id}`")
+        attempt = max(task.attempts, key=lambda each: (each.outcome in FAILED_OUTCOMES, each.number))
+        await (recording := _Recording(cluster.task_router, task, attempt)).load()
+        printer.note(f"replaying attempt {attempt.number} of {task.name}, which ran version {attempt.app_version}")
+        if attempt.error:
+            printer.note(f"it ended with {attempt.error}")
+        if app.startup_hooks:
+            printer.note("the startup hooks are not run, because they may have effects")
+        runner = Runner(app, SdkSettings.from_config(config, Path(tempfile.mkdtemp())), _ShownReplay)
+        sys.addaudithook(lambda event, _: event in _EFFECTS and _stop(f"{_EFFECTS[event]} is never recorded"))
+        key = f"{task.id}.{task.submitted_unix_ms}"
+        invocation = Invocation(task.id, attempt.number, task.name, task.user, task.arguments, key, {})
+        result, *_ = await runner.run(invocation, recording)
+        printer.finish(json.loads(await load_value(TaskBlobs(recording), result)))
+
+
+def _stop(reason: str) -> NoReturn:
+    # A plain handler waits in a thread of its own.
+    threads = {each.ident for each in threading.enumerate() if each.name.startswith("handler")}
+    frames = [sys._getframe(), *(frame for ident, frame in sys._current_frames().items() if ident in threads)]
+    places = [place for frame in frames for place in app_frames(traceback.extract_stack(frame))[-1:]]
+    echo(f"stopped: {reason}", err=True)
+    for place in places[:1]:
+        echo(f"  {place.filename}:{place.lineno}: {place.line}", err=True)
+    os._exit(EXIT_FAILED)
+
+
+def _show(call: str, value: str) -> None:
+    echo(f"  {call}: {shorten(value, VALUE_CHARS_MAX)}", err=True)
+
+
+class _ShownReplay(Replay):
+    """Prints each recorded call, and runs no new one."""
+
+    async def _in_order(self, scope: Any, recorded: Any, result_type: Any) -> Any:
+        value = await super()._in_order(scope, recorded, result_type)
+        _show(f"{recorded.entry.kind} {recorded.entry.name}", recorded.entry.value)
+        return value
+
+    async def wait(self, *arguments: Any, **options: Any) -> JournalEntry:
+        end = await super().wait(*arguments, **options)
+        _show(end.name, end.value)
+        return end
+
+    async def _execute(self, step: Any, *_: Any, **__: Any) -> NoReturn:
+        _stop(f"step {step.name!r} has no recorded result for these arguments")
+
+    async def _verify_writes(self) -> None:
+        """Check nothing, because nothing commits."""
+
+
+class _Recording:
+    """The `Runtime` of a replay."""
+
+    def __init__(self, router: TaskRouter, task: task_pb2.Task, attempt: task_pb2.TaskAttempt) -> None:
+        self._router = router
+        self._task = task
+        self._attempt = attempt
+        self._entries: list[JournalEntry] = []
+        self._inputs: dict[tuple[Any, ...], deque[Any]] = {}
+        self._child_ids: dict[str, str] = {}
+        self._uploads = MemoryBlobs()
+
+    async def load(self) -> None:
+        """Fetch the journal as the attempt left it."""
+        for log in ("steps", "outputs", "lines"):
+            after = 0
+            while page := (await self._router.read_journal(self._task.id, log, after)).entries:
+                after = page[-1].index
+                for entry in page:
+                    if entry.kind == "inputs" and entry.attempt == self._attempt.number:
+                        self._inputs = decode_inputs(entry.value)
+                    elif log != "lines" and entry.kind != "call" and entry.attempt <= self._attempt.number:
+                        self._entries.append(
+                            JournalEntry(*(getattr(entry, each.name) for each in fields(JournalEntry)))
+                        )
+                    if entry.child_id and (child := Child.of(entry)):
+                        self._child_ids[child.key] = entry.child_id
+
+    async def call(self, request: Request[R]) -> R:
+        return cast(R, await self._serve(request))
+
+    async def _serve(self, request: object) -> object:
+        has_failed = self._attempt.outcome in FAILED_OUTCOMES
+        match request:
+            case requests.Submit(child) if not has_failed and child.idempotency_key in self._child_ids:
+                return self._child_ids[child.idempotency_key]
+            case _ if isinstance(request, RECORDED):
+                if answers := self._inputs.get(asked := question(request)):
+                    return answers.popleft()
+                rule = f"only a failed attempt records its last reads, up to {INPUT_BYTES_MAX >> 10} KiB"
+                _stop(f"{' '.join(map(str, asked[:2]))} was not recorded; {rule}")
+            case requests.ReadJournal():
+                return list(self._entries), ""
+            case requests.Append() | requests.DropSignals() | requests.ForgetReads() | requests.SettleTokens():
+                return None
+            case requests.Now():
+                return self._attempt.started_unix_ms
+            case requests.ReserveTokens(record=None):  # ctx.quota.reserve, around steps that may be recorded.
+                return "replay", 0, ""
+            case requests.ReserveTokens():
+                _stop("a model call outside a step is never recorded")
+            case requests.TakePending(recorded_ids):
+                messages: dict[str, str] = {}
+                for entry in self._entries:
+                    if entry.kind == "step" and entry.name.startswith(STEP_NAME):
+                        messages |= json.loads(await load_value(TaskBlobs(self), entry.value))["messages"]
+                return [(each, messages[each]) for each in recorded_ids]
+            case requests.OpenBlob() | requests.WriteBlobPart() | requests.FinishBlob():
+                return await self._uploads.serve(request, self._task.user)
+            case requests.ReadBlobPart(user, blob_id, index):
+                return base64.b64encode(await self._read_part(user, blob_id, index)).decode()
+            case requests.Wait("running"):  # Another branch has not reached its end yet.
+                return await asyncio.Event().wait()
+            case requests.Wait(signals=signals):
+                _stop(f"the end of the wait for {', '.join(signals) or 'a time'} was not recorded")
+            case requests.Commit():
+                _stop("the handler begins a wait that was not recorded")
+            case requests.CacheVersion() | requests.CacheInvalidate():
+                _stop("ctx.cache outside a step is never recorded")
+        _stop(f"{type(request).__name__} was not recorded")
+
+    async def _read_part(self, user: str | None, blob_id: str, index: int) -> bytes:
+        with suppress(KeyError):
+            return await self._uploads.read_part(blob_id, index)
+        try:
+            return await self._router.blobs(self._task.user if user is None else user).read_part(blob_id, index)
+        except CoordinatorError as error:
+            _stop(f"cannot fetch a large value: {error}")

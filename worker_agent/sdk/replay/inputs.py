@@ -1,0 +1,69 @@
+"""The answers that an attempt got and that its journal does not hold, for `clusterctl run --replay`. No I/O.
+
+The executor only keeps references to them. If the attempt fails, they become one entry of its line log, which no retry
+reads. That entry is written with the traceback, and is collected and erased with the rest of the journal.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict, deque
+from typing import Any
+
+from worker_agent.sdk.runtime import (
+    Append,
+    CheckSubmission,
+    Commit,
+    ListBlobs,
+    ListSchedules,
+    ReadKeys,
+    ReadLog,
+    ReadState,
+    Submit,
+)
+
+INPUT_BYTES_MAX = 128 << 10
+"""Per failed attempt. Later answers are left out, so a replay stops there."""
+_OVERHEAD_CHARS = 64
+_READS = (ReadState, ReadLog, ReadKeys, ListSchedules, ListBlobs)
+RECORDED = (*_READS, Submit, CheckSubmission)
+
+
+def question(request: object) -> tuple[Any, ...]:
+    """Return what identifies a request of a `RECORDED` type in a replay."""
+    if isinstance(request, Submit | CheckSubmission):
+        return type(request).__name__, request.submission.name, request.submission.idempotency_key
+    return type(request).__name__, *vars(request).values()
+
+
+class InputRecorder:
+    """Collects the answers of one attempt."""
+
+    def __init__(self) -> None:
+        self._answers: list[tuple[tuple[Any, ...], object]] = []
+        self._chars = 0
+
+    def observe(self, request: object, answer: object) -> None:
+        """Take any request that has been served."""
+        if isinstance(request, RECORDED):
+            self._chars += _OVERHEAD_CHARS + len(str(answer))
+            if self._chars <= INPUT_BYTES_MAX:
+                self._answers.append((question(request), answer))
+        elif isinstance(request, Commit):  # The journal has the answers so far.
+            self._answers, self._chars = [], 0
+        elif isinstance(request, Append) and any(each.kind == "pin" for each in request.entries):
+            # Likewise, except for long ranges of a log, of which it has only a digest.
+            self._answers = [each for each in self._answers if each[0][0] == "ReadLog" and each[0][3] is None]
+
+    def encode(self) -> str:
+        """Return one line of JSON per answer, within `INPUT_BYTES_MAX`."""
+        text = "".join(f"{json.dumps(each)}\n" for each in self._answers)
+        return text[: text.rfind("\n", 0, INPUT_BYTES_MAX) + 1]
+
+
+def decode_inputs(text: str) -> dict[tuple[Any, ...], deque[Any]]:
+    """Return the answers to each `question`, in order."""
+    answers = defaultdict[tuple[Any, ...], deque[Any]](deque)
+    for asked, answer in map(json.loads, text.splitlines()):
+        answers[tuple(asked)].append(answer)
+    return answers
