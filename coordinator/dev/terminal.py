@@ -163,7 +163,7 @@ class Terminal:
             directories = read_sources(roots).directories
             batches = watchfiles.watch(
                 *directories,
-                watch_filter=lambda _, path: os.path.basename(path).removesuffix(".py").isidentifier(),
+                watch_filter=None,
                 recursive=False,
                 debounce=BURST_MS_MAX,
                 stop_event=self._closed,
@@ -173,10 +173,13 @@ class Terminal:
             )
             try:
                 for number, changes in enumerate(batches):
-                    if changes or not number or not directories:  # The first look covers the time before the watch.
-                        tree = read_sources(roots)
+                    names = (os.path.basename(path).removesuffix(".py") for _, path in changes)
+                    # The first look covers the time before the watch.
+                    if any(map(str.isidentifier, names)) or not number or not directories:
+                        modified_ns, tree = _modified_ns(main), read_sources(roots)
                         # Saving the app's own module counts even without a change, to read a data file again.
-                        if (found := (version_of(tree.files, roots), _modified_ns(main))) != (known, saved_ns):
+                        found = version_of(tree.files, roots), modified_ns
+                        if found != (known, saved_ns) and modified_ns == _modified_ns(main):
                             known, saved_ns = found
                             self._has_changed.set()
                             with suppress(Full):

@@ -19,6 +19,7 @@ from worker_agent.sdk.runner import describe_error
 
 _SDK = Path(__file__).parent
 _FRAMEWORK = ("<", str(_SDK), str(_SDK.parent / "tasks"), str(Path(coordinator.__file__).parent))
+_CALLERS = (*_FRAMEWORK, *(os.path.join(sysconfig.get_path("stdlib"), name) for name in ("asyncio", "concurrent")))
 _EXTRAS = {
     "agents": "openai-agents",
     "langchain_core": "langgraph",
@@ -81,6 +82,13 @@ def locate_error(error: BaseException) -> str:
         return f"{error.filename}:{error.lineno}: {type(error).__name__}: {error.msg}"
     frames = app_frames(traceback.extract_tb(error.__traceback__))
     return "".join(f"{frame.filename}:{frame.lineno}: " for frame in frames[-1:]) + describe_error(error)
+
+
+def format_traceback(error: BaseException) -> str:
+    """Format an exception, without the frames that lead to the app's code."""
+    report = traceback.TracebackException.from_exception(error, compact=True)
+    del report.stack[: next((at for at, each in enumerate(report.stack) if not each.filename.startswith(_CALLERS)), 0)]
+    return "".join(report.format())
 
 
 def app_frames(stack: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import bdb
+import json
 import logging
-import pickle
 import signal
 import sys
 import traceback
@@ -18,6 +18,7 @@ from coordinator.common.config.loader import parse
 from coordinator.common.config.sdk import CacheSettings
 from coordinator.common.console.errors import EXIT_FAILED, report_errors
 from coordinator.common.console.output import multiline
+from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.tasks.cli.conversation import ReplyPrinter
 from coordinator.features.tasks.cli.run import Job
@@ -25,7 +26,7 @@ from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.foreground.live import run_task
 from worker_agent.sdk.foreground.replayed import replay_task
 from worker_agent.sdk.llm.intercept import meter_clients
-from worker_agent.sdk.loader import add_app_directory, app_frames, load_app
+from worker_agent.sdk.loader import add_app_directory, app_frames, format_traceback, load_app
 from worker_agent.sdk.logs import LOG_FORMAT
 
 _NO_CLUSTER = 'masters.m1 = {grpc_address = "localhost:1", peer_address = "localhost:2", http_address = "localhost:3"}'
@@ -38,7 +39,7 @@ def main(job: Job) -> int:
     # asyncio replaces the default handler by one that cannot interrupt a prompt.
     signal.signal(signal.SIGINT, lambda *given: signal.default_int_handler(*given))
     # The models are those of the cluster, but its cache servers must not see this run.
-    config = job.session.load_config() or parse(_NO_CLUSTER, "environment", use_environment=True)
+    config = job.locator.load_config() or parse(_NO_CLUSTER, "environment", use_environment=True)
     config = replace(config, cache=CacheSettings())
     add_app_directory(job.app)
     meter_clients()
@@ -49,21 +50,19 @@ def main(job: Job) -> int:
         return EXIT_FAILED
     except (Exception, Throttled) as error:
         printer.end_line()
-        report = traceback.TracebackException.from_exception(error)
-        if own := app_frames(report.stack):
-            del report.stack[: report.stack.index(own[0])]
-        elif isinstance(error, CoordinatorError):
+        if isinstance(error, CoordinatorError) and not app_frames(traceback.extract_tb(error.__traceback__)):
             raise
-        printer.note(multiline("".join(report.format()).rstrip()))
+        printer.note(multiline(format_traceback(error).rstrip()))
         return EXIT_FAILED
     return 0
 
 
 if __name__ == "__main__":
-    given = pickle.loads(Path(sys.argv[1]).read_bytes())
+    given = json.loads(Path(sys.argv[1]).read_bytes())
+    session = given["locator"] = Session(**given["locator"])
     try:
-        with report_errors(given.session):
-            sys.exit(main(given))
+        with report_errors(session):
+            sys.exit(main(Job(**given)))
     except click.exceptions.Exit as stop:
         sys.exit(stop.exit_code)
     except KeyboardInterrupt:

@@ -55,8 +55,8 @@ _EFFECTS = {
 
 async def replay_task(app: App, config: ClusterConfig, job: Job, printer: ReplyPrinter) -> None:
     """Replay a task's last failed attempt, or else its last one. Raises the handler's exception or CoordinatorError."""
-    session = job.session
-    client = AsyncClusterClient(session.masters()[0], timeout_s=session.timeout_s, credentials=session.credentials())
+    locator = job.locator
+    client = AsyncClusterClient(locator.masters()[0], timeout_s=job.timeout_s, credentials=locator.credentials())
     async with client as cluster:
         task = await cluster.task_router.get(job.replayed_id)
         if job.name not in ("", task.name) or job.user not in ("", task.user):

@@ -11,6 +11,10 @@ from worker_agent.sdk.runtime import Changes, Invocation, Request
 from worker_agent.sdk.webhooks.endpoint import Routed
 from worker_agent.sdk.webhooks.model import Reply
 
+SPARE_ARGUMENT = "--spare"
+"""Makes a handler process import the app's libraries while it waits. See preload.py."""
+SPARE_OUTDATED = "the spare process has imported other libraries than the app needs"
+
 
 @dataclass(frozen=True)
 class HandlerResult:

@@ -161,7 +161,8 @@ class Executor:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(WARM_UP_DELAY_S):
                     await wanted.wait()
-            self._supervisor.warm_up()
+            if not wanted.is_set():
+                self._supervisor.warm_up()
             await wanted.wait()
             wanted.clear()
             request = terminal.request

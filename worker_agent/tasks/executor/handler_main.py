@@ -30,7 +30,7 @@ from worker_agent.sdk.app import App
 from worker_agent.sdk.errors import NeedsOwnProcess, PermanentError, RetryAfter, StateChanged, Suspended, Throttled
 from worker_agent.sdk.llm import health
 from worker_agent.sdk.llm.intercept import meter_clients
-from worker_agent.sdk.loader import load_app, locate_error, skip_breakpoints
+from worker_agent.sdk.loader import format_traceback, load_app, locate_error, skip_breakpoints
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
 from worker_agent.sdk.metering.attribution import is_handler_process
 from worker_agent.sdk.resources import SdkSettings
@@ -40,6 +40,8 @@ from worker_agent.sdk.temporary import guard_open, private_paths, redirect_tempf
 from worker_agent.sdk.workspace.programs import adapt_starters
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, RequestDecoder
 from worker_agent.tasks.executor.commands import (
+    SPARE_ARGUMENT,
+    SPARE_OUTDATED,
     AnnounceMessage,
     AnswerWebhook,
     Cancel,
@@ -62,6 +64,7 @@ from worker_agent.tasks.executor.commands import (
 )
 from worker_agent.tasks.executor.log_pipe import LogWriter
 from worker_agent.tasks.executor.pinning import PinnedCode
+from worker_agent.tasks.executor.preload import Preload
 from worker_agent.tasks.executor.shared_loop import new_shared_loop, run_to_end
 from worker_agent.tasks.executor.webhooks import serve_webhook
 
@@ -166,7 +169,7 @@ class _Service:
         except ConfigError:
             raise
         except (Exception, Throttled) as error:
-            traceback.print_exc()
+            sys.stderr.write(format_traceback(error))
             # The reason is shown in /health, so leave out the message, which could contain a secret.
             reason = locate_error(error).removesuffix(describe_error(error)) + type(error).__name__
             raise ConfigError([f"a startup hook failed: {reason}; see the worker's log"]) from None
@@ -211,7 +214,7 @@ class _Service:
                 if type(error).__name__ == "BdbQuit":  # From pdb.set_trace().
                     error.add_note(_debugging_advice())
                 log.flush()
-                log.write(traceback.format_exc())
+                log.write(format_traceback(error))
                 is_permanent = isinstance(error, PermanentError | InvalidRequest | Forbidden)
                 outcome = task_pb2.ATTEMPT_OUTCOME_REJECTED if is_permanent else task_pb2.ATTEMPT_OUTCOME_FAILED
                 throttle = dispatch_pb2.THROTTLE_SCOPE_UNSPECIFIED
@@ -259,12 +262,16 @@ def _debugging_advice() -> str:
     return f"a worker has no terminal; debug with: {shlex.join(['clusterctl', 'run', sys.argv[1], *arguments])}"
 
 
-def _connect(endpoint: str) -> tuple[socket.socket, bytes]:
-    """Connect to the executor, and wait until it sends the code to import."""
+def _connect(endpoint: str) -> socket.socket:
     port, token = endpoint.split(":")
     connection = socket.create_connection(("127.0.0.1", int(port)))
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.sendall(token.encode())
+    return connection
+
+
+def _receive_code(connection: socket.socket) -> bytes:
+    """Wait until the executor says which code to import."""
 
     def receive(size_bytes: int) -> bytes:
         data = bytearray()
@@ -272,7 +279,16 @@ def _connect(endpoint: str) -> tuple[socket.socket, bytes]:
             data += connection.recv(size_bytes - len(data)) or sys.exit()
         return bytes(data)
 
-    return connection, receive(int.from_bytes(receive(4)))
+    return receive(int.from_bytes(receive(4)))
+
+
+def _stand_by(target: str, code: PinnedCode, connection: socket.socket) -> None:
+    """Import the libraries, and wait for a reload. Raises ConfigError if that needs a new process."""
+    preload, content = Preload(target.partition(":")[0], code.is_library), _receive_code(connection)
+    if code.files or not preload.is_current():
+        raise ConfigError([SPARE_OUTDATED])
+    if content:
+        code.adopt(content)
 
 
 async def _serve(app: App | ConfigError, code: PinnedCode, logs: LogWriter, connection: socket.socket) -> None:
@@ -288,9 +304,8 @@ def main(target: str) -> None:
     logs = LogWriter(os.dup(sys.stdout.fileno()))  # The app may close or redirect the original.
     capture_output()
     loop = new_shared_loop()
-    connection, content = _connect(endpoint)
-    code = PinnedCode(target, content)
-    del content
+    connection, is_spare = _connect(endpoint), SPARE_ARGUMENT in sys.argv
+    code = PinnedCode(target, b"" if is_spare else _receive_code(connection))
     skip_breakpoints(_debugging_advice)
     if is_confined:
         from worker_agent.process.confinement.programs import Programs  # Windows cannot import it.
@@ -306,6 +321,8 @@ def main(target: str) -> None:
     meter_clients()  # Before the import, which may call a model too.
     app: App | ConfigError
     try:
+        if is_spare:
+            _stand_by(target, code, connection)
         app = load_app(target)  # Before the loop starts, because the module may call asyncio.run().
         code.seal()
     except ConfigError as error:

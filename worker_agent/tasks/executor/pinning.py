@@ -47,16 +47,12 @@ class PinnedCode:
         self._roots: list[str] = []
         self._sealed_unix_ns = 0
         if content:
-            fields = marshal.loads(zstandard.decompress(base64.b64decode(content)))
-            sys.path[:], self._roots, self._sealed_unix_ns, self.files = fields
+            self.adopt(content)
         else:
             add_app_directory(target)
         self._import_path = list(sys.path)
         libraries = (*FRAMEWORK, sysconfig.get_path("stdlib"), *filter(_holds_libraries, sys.path))
         self._libraries = tuple(os.path.join(path, "") for path in libraries)
-        sys.path_importer_cache.clear()
-        if content:
-            self._pin_directories()
         from_disk = machinery.SourceFileLoader.get_code
 
         def get_code(loader: machinery.SourceFileLoader, name: str) -> CodeType | None:
@@ -65,12 +61,18 @@ class PinnedCode:
         # The class itself changes, because libraries such as pkg_resources recognize a loader by its exact type.
         machinery.SourceFileLoader.get_code = get_code  # type: ignore[method-assign, assignment]
 
+    def adopt(self, content: bytes) -> None:
+        """Import from a `Snapshot.content` from now on."""
+        fields = marshal.loads(zstandard.decompress(base64.b64decode(content)))
+        sys.path[:], self._roots, self._sealed_unix_ns, self.files = fields
+        self._pin_directories()
+
     def seal(self) -> None:
         """Read the modules that have not been imported yet, and ignore the disk from now on."""
         if self._sealed_unix_ns:
             return
         self._sealed_unix_ns = time.time_ns()
-        roots = [path for path in map(os.path.abspath, sys.path) if os.path.isdir(path) and not self._is_library(path)]
+        roots = [path for path in map(os.path.abspath, sys.path) if os.path.isdir(path) and not self.is_library(path)]
         tree = read_sources(roots).files
         # These were found another way: an installed app, an editable package, or a file that the app named.
         for path in sorted(
@@ -91,18 +93,19 @@ class PinnedCode:
 
     def is_newer(self, path: str) -> bool:
         """Return whether a module that is not pinned has been added or changed since the snapshot."""
-        if self._is_library(path) and os.path.dirname(path) not in self.directories:
+        if self.is_library(path) and os.path.dirname(path) not in self.directories:
             return False
         status = os.stat(path)
         return max(status.st_mtime_ns, status.st_ctime_ns) > self._sealed_unix_ns
 
-    def _is_library(self, path: str) -> bool:
+    def is_library(self, path: str) -> bool:
+        """Return whether a path belongs to Python, to this framework or to an installed package."""
         return os.path.join(path, "").startswith(self._libraries) or "site-packages" in path.split(os.sep)
 
     def _is_app(self, path: str, name: str) -> bool:
         if path.startswith(tuple(each + os.sep for each in FRAMEWORK)):  # One of the examples.
             return name == self._module
-        return name.partition(".")[0] == self._module.partition(".")[0] or not self._is_library(path)
+        return name.partition(".")[0] == self._module.partition(".")[0] or not self.is_library(path)
 
     def _compile(self, path: str, name: str) -> CodeType | None:
         """Compile a module of the app. Cached bytecode would miss an edit within the same second."""

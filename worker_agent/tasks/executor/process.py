@@ -37,6 +37,7 @@ from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runtime import Invocation, R, Request, Response, RuntimeRequest
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed, RequestDecoder
 from worker_agent.tasks.executor.commands import (
+    SPARE_ARGUMENT,
     Cancel,
     Close,
     CollectLatencies,
@@ -124,10 +125,12 @@ class HandlerProcess:
         watchdog: Watchdog,
         on_change: Callable[[], None],
         confinement: Confinement,
+        is_spare: bool,
     ) -> None:
         """Start the process. `on_change` is called when it is retired and when it has exited."""
         self._settings = settings
         self._sdk = sdk
+        self._is_spare = is_spare
         self._recorded = recorded
         self._watchdog = watchdog
         self._on_change = on_change
@@ -321,6 +324,7 @@ class HandlerProcess:
             with contextlib.closing(await asyncio.start_server(self._accept, "127.0.0.1", 0)) as self._listener:
                 endpoint = f"{self._listener.sockets[0].getsockname()[1]}:{self._token}"
                 command = [sys.executable, "-P", "-u", "-m", f"{__package__}.handler_main", self._settings.app]
+                command += [SPARE_ARGUMENT] * self._is_spare
                 command.append(f"{RUN_ID_VARIABLE}={run_id}")  # Only root can read the environment of this process.
                 environment = {**without_secrets(), **dict(self._confinement.variables), ENDPOINT_VARIABLE: endpoint}
                 environment |= {"TMPDIR": temporary} if temporary else {}

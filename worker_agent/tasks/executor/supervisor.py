@@ -24,7 +24,7 @@ from coordinator.common.runtime.ticks import Activity, next_tick
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.sdk.resources import SdkSettings
-from worker_agent.tasks.executor.commands import ForgetUser, Snapshot
+from worker_agent.tasks.executor.commands import SPARE_OUTDATED, ForgetUser, Snapshot
 from worker_agent.tasks.executor.process import HandlerProcess, LoadedApp
 from worker_agent.telemetry.recorded import RecordedMetrics
 
@@ -68,7 +68,7 @@ class Supervisor:
         self._processes: set[HandlerProcess] = set()
         self._first: HandlerProcess | None = None
         """Has imported the current code, and belongs to no group yet."""
-        self._spare: HandlerProcess | None = None
+        self._spares: list[HandlerProcess] = []
         self._candidate: HandlerProcess | None = None
         self._code: Snapshot | None = None
         self._loops: list[asyncio.Task[None]] = []
@@ -98,23 +98,32 @@ class Supervisor:
         self._code = app.code
         return app
 
-    def warm_up(self) -> HandlerProcess:
-        """Start the process for the next `prepare`. Importing the SDK is most of a small app's start."""
-        if self._spare is None or self._spare.retired.is_set():
-            self._spare = self._spawn()
-        return self._spare
+    def warm_up(self) -> None:
+        """Start the processes for the next reload: one for tasks, and one for webhooks if there are any."""
+        self._spares = [each for each in self._spares if not each.retired.is_set()]
+        while len(self._spares) < 1 + (WEBHOOKS in self._groups):
+            self._spares.append(self._spawn(is_spare=True))
+
+    def _take_spare(self) -> HandlerProcess:
+        while self._spares:
+            if not (process := self._spares.pop(0)).retired.is_set():
+                return process
+        return self._spawn()
 
     async def prepare(self) -> tuple[HandlerProcess, LoadedApp]:
         """Start a process with the code on the disk. Pass it to `switch`, or retire it. Raises ConfigError."""
-        process = self._candidate = self.warm_up()
-        self._spare = None
+        process = self._candidate = self._take_spare()
         try:
             app = await process.load(None)
             process.confine(*self._limits)
             await process.start()
-        except BaseException:
+        except BaseException as error:
             process.retire()
-            raise
+            if str(error) != SPARE_OUTDATED:
+                raise
+            for spare in self._spares:
+                spare.retire()
+            return await self.prepare()
         finally:
             self._candidate = None
         return process, app
@@ -129,7 +138,7 @@ class Supervisor:
         for keeper in self._keepers:
             keeper.cancel()
         self._first, self._code, self._keepers, self._groups, self._problems = process, code, [], {}, {}
-        for old in self._processes - {process}:
+        for old in self._processes - {process, *self._spares}:
             old.retire()
 
     def start(self, processes_by_pool: Mapping[str, int], problem: str = STARTING) -> None:
@@ -245,20 +254,20 @@ class Supervisor:
     def _usable(self, pool: str) -> list[HandlerProcess]:
         return [process for process in self._groups.get(self._group_of(pool), ()) if not process.retired.is_set()]
 
-    def _spawn(self) -> HandlerProcess:
+    def _spawn(self, is_spare: bool = False) -> HandlerProcess:
         process = HandlerProcess(
-            self._settings, self._sdk, self._recorded, self._watchdog, self._notify, self._confinement
+            self._settings, self._sdk, self._recorded, self._watchdog, self._notify, self._confinement, is_spare
         )
         self._processes.add(process)
         process.ended.add_done_callback(lambda _: self._processes.discard(process))
         return process
 
-    async def _start_process(self) -> HandlerProcess:
+    async def _start_process(self, may_be_spare: bool = False) -> HandlerProcess:
         """Return a started process. Raises ConfigError for any failure, and leaves no process behind."""
         process, self._first, code = self._first, None, self._code
         try:
             if process is None:
-                process = self._spawn()
+                process = self._take_spare() if may_be_spare else self._spawn()
                 await process.load(code)
             process.confine(*self._limits)
             await process.start()
@@ -312,7 +321,8 @@ class Supervisor:
             while not self._first and self._count_retired() > RETIRED_MAX:
                 await self._changed.wait()
             try:
-                process = await self._start_process()
+                # Only just after a reload, because a later spare has prepared for other files.
+                process = await self._start_process(group == WEBHOOKS and self._problems.get(group) == "")
             except ConfigError as error:
                 _log.error("%s", error)
                 self._problems[group] = str(error)

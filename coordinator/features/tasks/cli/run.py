@@ -2,25 +2,29 @@
 
 from __future__ import annotations
 
+import json
 import os
-import pickle
 import signal
 import subprocess
 import sys
 import tempfile
+from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
 
 from coordinator.common.console.session import Session, pass_session
+from coordinator.common.rpc.locator import ClusterLocator
 from coordinator.features.tasks.cli.options import arguments_option
 
 
-class Job(NamedTuple):
+@dataclass(frozen=True)
+class Job:
     """What the command passes to the process that imports the app."""
 
-    session: Session
+    locator: ClusterLocator
+    timeout_s: float
     app: str
     name: str
     user: str
@@ -57,10 +61,14 @@ def run(session: Session, app: str, name: str, user: str, arguments: dict[str, A
         raise click.UsageError("--replay uses the recorded arguments; omit --args")
     if session.output != "table":
         raise click.UsageError("run prints text; omit -o")
+    locator = ClusterLocator(
+        session.config_path, session.addresses, session.certificate_directory, session.identity_name
+    )
+    job = Job(locator, session.timeout_s, app, name, user, arguments, replayed_id)
     # Whatever the process stores of a user, such as a workspace, is removed however it ends.
     with tempfile.TemporaryDirectory(prefix="run-") as scratch:
-        (job := Path(scratch, "job")).write_bytes(pickle.dumps(Job(session, app, name, user, arguments, replayed_id)))
-        command = [sys.executable, "-P", "-u", "-m", "worker_agent.sdk.foreground", str(job)]
+        (path := Path(scratch, "job.json")).write_text(json.dumps(asdict(job), default=str))
+        command = [sys.executable, "-P", "-u", "-m", "worker_agent.sdk.foreground", str(path)]
         with subprocess.Popen(command, env=os.environ | {"TMPDIR": scratch}) as process:
             signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C belongs to the debugger.
             signal.signal(signal.SIGTERM, lambda *_: process.terminate())

@@ -164,7 +164,7 @@ def test_an_edit_keeps_state_and_waiting_and_running_tasks(project: Project) -> 
     assert (running.result(WAIT_S), waiting.result(WAIT_S)) == ("one b", "True two")
     assert running.get().attempts[-1].app_version not in ("", version)
     assert version in project.ctl("tasks", "show", waiting.id)[1]
-    assert project.ctl("pools", "show", "default")[1].count(version) == 2
+    wait_until(lambda: project.ctl("pools", "show", "default")[1].count(version) == 2, "both show the version")
 
 
 @pytest.mark.full
@@ -195,6 +195,16 @@ def test_tasks_pools_signatures_and_webhooks_follow_the_code(project: Project) -
     with pytest.raises(urllib.error.HTTPError, match="404") as refusal:
         urllib.request.urlopen(url, b"", WAIT_S)
     refusal.value.close()
+
+
+@pytest.mark.full
+def test_no_library_is_imported_before_code_that_precedes_it(project: Project) -> None:
+    """A spare process that has already imported it is discarded. The module `this` prints when it is imported."""
+    project.save(f"import this\n{SOURCE}")
+    wait_until(lambda: project.dev.log.read_text().count("Readability") >= 4, "the spare processes have imported it")
+    assert "error:" not in project.save(
+        f"import sys\nassert 'this' not in sys.modules\nimport this\n{SOURCE}", "version"
+    )
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.features.auth.enrolment.machine import JOIN_TOKENS
 from coordinator.features.scaling.provisioning.driver import Reconciler
 from coordinator.features.scaling.provisioning.machine import get_pool
+from coordinator.features.scaling.provisioning.model import ROLLING
 from coordinator.features.scaling.provisioning.planner import Observation, Plan, PoolPlanner
 from coordinator.features.scaling.provisioning.status import PoolStatus, pool_status, problems
 from tests.support.drivers.machine import MachineDriver
@@ -261,3 +262,16 @@ async def test_nothing_starts_without_a_confirmed_commit() -> None:
     assert (master.submit.call_count, provisioner.start.call_count) == (1, 0)
     fleet.converge(0)
     assert not JOIN_TOKENS.of(fleet.state)
+
+
+@pytest.mark.parametrize("old_health", ["healthy", "degraded"])
+def test_a_roll_accepts_a_degraded_successor_only_for_a_degraded_instance(old_health: str) -> None:
+    """Otherwise the replacement is withdrawn, and no further instance starts."""
+    fleet = Fleet(1)
+    fleet.accept(replace_instance={"id": fleet.started[0], "reason": ROLLING})
+    fleet.converge(1, 1)
+    old, new = fleet.started
+    fleet.metrics[old].health, fleet.metrics[new].health = old_health, "degraded"
+    fleet.converge(1, 120)
+    assert (fleet.status.ready, fleet.status.replacing) == ((old if old_health == "healthy" else new,), ())
+    assert (fleet.started, list(problems(fleet.state))) == ([old, new], [])
