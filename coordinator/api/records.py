@@ -1852,6 +1852,8 @@ class TaskAttempt(Record, proto="task.TaskAttempt"):
     is_idle: bool = False
     """While it runs: all of its branches wait. Afterwards: a crash ended it in that state, and did not count as a
     failure."""
+    app_version: str = ""
+    """The version of the app's code that ran it."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

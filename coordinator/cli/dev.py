@@ -204,15 +204,12 @@ def _summary(
 def _clusterctl(cluster: LocalCluster) -> str:
     """Return the shortest command that reaches the cluster from a new terminal, which has no active environment."""
     path = str(program("clusterctl"))
-    is_global = (
-        sys.prefix == sys.base_prefix and "CONDA_PREFIX" not in os.environ and shutil.which("clusterctl") == path
-    )
-    is_found = cluster.config_path == quickstart_config() and not (
-        os.path.exists(CONFIG_NAME) or {CONFIG_VARIABLE, "XDG_STATE_HOME"} & os.environ.keys()
-    )
-    command = shlex.join(
-        ["clusterctl" if is_global else path, *(() if is_found else ("--config", str(cluster.config_path)))]
-    )
+    is_in_environment = sys.prefix != sys.base_prefix or "CONDA_PREFIX" in os.environ
+    parts = [path if is_in_environment or shutil.which("clusterctl") != path else "clusterctl"]
+    may_find_another = os.path.exists(CONFIG_NAME) or {CONFIG_VARIABLE, "XDG_STATE_HOME"} & os.environ.keys()
+    if may_find_another or cluster.config_path != quickstart_config():
+        parts += ["--config", str(cluster.config_path)]
+    command = shlex.join(parts)
     return f"& {command}" if sys.platform == "win32" else command  # PowerShell needs it before a quoted program.
 
 

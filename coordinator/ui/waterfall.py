@@ -157,7 +157,9 @@ def _attempt_row(attempt: TaskAttempt) -> Row:
         attempt.started_unix_ms,
         attempt.finished_unix_ms,
         word(attempt.outcome) if attempt.outcome else "running",
-        " · ".join(filter(None, [f"{attempt.tokens:,.0f} tokens" * bool(attempt.tokens), shorten(attempt.error), version])),
+        " · ".join(
+            filter(None, [f"{attempt.tokens:,.0f} tokens" * bool(attempt.tokens), shorten(attempt.error), version])
+        ),
         link=attempt.instance_id,
     )
 

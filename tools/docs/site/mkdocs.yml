@@ -61,6 +61,7 @@ nav:
   - Build:
       - Write an agent:
           - agents/handlers.md
+          - agents/developing.md
           - agents/memory.md
           - agents/models.md
           - agents/steps.md
@@ -68,6 +69,7 @@ nav:
           - agents/schedules.md
           - agents/messages.md
           - agents/testing.md
+          - agents/debugging.md
           - agents/children.md
           - agents/pipelines.md
           - agents/files.md
@@ -91,6 +93,7 @@ nav:
           - deploy/machines.md
           - deploy/containers.md
           - deploy/windows.md
+          - deploy/versions.md
           - deploy/configuration.md
           - deploy/joining.md
           - deploy/proxy.md

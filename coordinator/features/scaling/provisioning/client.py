@@ -32,7 +32,9 @@ class AsyncInstancesClient(Namespace):
         Raises:
             Refused: No provisioner runs this instance.
         """
-        request = provisioning_pb2.ReplaceInstanceRequest(id=instance_id, is_rolling=rolling, request_id=new_request_id())
+        request = provisioning_pb2.ReplaceInstanceRequest(
+            id=instance_id, is_rolling=rolling, request_id=new_request_id()
+        )
         await self._masters.call(lambda link: link.stub(ProvisioningServiceStub).ReplaceInstance, request)
 
 

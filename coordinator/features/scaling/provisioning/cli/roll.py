@@ -7,7 +7,6 @@ from collections.abc import Iterator
 
 from coordinator.common.model.errors import DefiniteError
 from coordinator.features.scaling.provisioning.client import InstancesClient
-from coordinator.features.scaling.provisioning.model import Phase
 from coordinator.features.tasks.client import PoolsClient
 
 POLL_S = 0.5
