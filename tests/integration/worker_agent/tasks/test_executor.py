@@ -25,7 +25,6 @@ from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import Cluster
 from tests.support.faults.freezing import freeze
 from tests.support.waiting import WAIT_S, wait_until
-from tests.unit.worker_agent.sdk.test_sdk import guide_examples
 from worker_agent.process.finder import is_alive
 
 APP = "tests.support.apps.sdk:app"
@@ -35,9 +34,9 @@ MEMORY_BYTES_MAX = 200 << 20
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     directory = tmp_path_factory.mktemp("cluster")
-    (directory / "my_agent.py").write_text(guide_examples()[0])
     (directory / "both.py").write_text(
-        "import my_agent\nfrom tests.support.apps.sdk import app\napp.handlers |= my_agent.app.handlers"
+        "from worker_agent.examples import agent\nfrom tests.support.apps.sdk import app\n"
+        "app.handlers['chat'] = agent.app.handlers['chat']"
     )
     with app_cluster(directory, "both:app", workers=1, handler_memory_bytes_max=MEMORY_BYTES_MAX) as running:
         yield running
@@ -72,14 +71,10 @@ def short_lease(config: ClusterConfig) -> ClusterConfig:
     return replace(config, tasks=replace(config.tasks, lease_s=2.0))
 
 
-def test_the_guides_agent_and_client_run_as_written(
-    cluster: LocalCluster, client: ClusterClient, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """The agent replies, streams, stores only its history, and has its arguments checked at submission."""
-    monkeypatch.setenv("CLUSTER_CONFIG", str(cluster.config_path))
-    exec(guide_examples()[1], {})
-    assert capsys.readouterr().out == "You said: hi\n"
-    assert list(client.tasks.submit("chat", {"message": "x"}, user="ann").stream(WAIT_S)) == ["You said: x"]
+def test_the_example_agent(client: ClusterClient) -> None:
+    """The agent streams, stores only its history, and has its arguments checked at submission."""
+    task = client.tasks.submit("chat", {"message": "x"}, user="ann")
+    assert list(task.stream(WAIT_S)) == ["Message 1: you said 'x'."]
     assert [entry.key for entry in client.state.scan("ann")] == ["history"]
     assert list(map(json.loads, client.state.tail("ann", "history", 9))) == ["hi", "You said: hi", "x", "You said: x"]
     with pytest.raises(InvalidArguments):
