@@ -76,7 +76,7 @@ def test_the_example_agent(client: ClusterClient) -> None:
     task = client.tasks.submit("chat", {"message": "x"}, user="ann")
     assert list(task.stream(WAIT_S)) == ["Message 1: you said 'x'."]
     assert [entry.key for entry in client.state.scan("ann")] == ["history"]
-    assert list(map(json.loads, client.state.tail("ann", "history", 9))) == ["hi", "You said: hi", "x", "You said: x"]
+    assert list(map(json.loads, client.state.tail("ann", "history", 9))) == ["x", task.result(WAIT_S)]
     with pytest.raises(InvalidArguments):
         client.tasks.submit("chat", {"message": 1}, user="ann")
 

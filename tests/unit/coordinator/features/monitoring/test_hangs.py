@@ -126,7 +126,11 @@ def test_tasks_that_make_progress_or_wait(pool: ModelPool, field: str) -> None:
         timing = {field: pool.clock.wall_ms()}
         pool.send(
             "w1",
-            ExecutorFrame(timings=[AttemptTiming(task_id=one.task_id, attempt=1, **timing) for one in pool.assigned]),
+            ExecutorFrame(
+                timings=[
+                    AttemptTiming(task_id=one.task_id, attempt=1, app_version="", **timing) for one in pool.assigned
+                ]
+            ),
         )
         pool.pass_time(30)
         assert not pool.holding()
