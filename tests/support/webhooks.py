@@ -2,11 +2,15 @@
 
 import base64
 import json
+import time
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 from uuid import uuid4
 
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import rsa
+from google.auth import crypt, jwt
 from standardwebhooks.webhooks import Webhook
 from twilio.request_validator import RequestValidator
 
@@ -22,6 +26,24 @@ class Signed(NamedTuple):
     url: str
     body: bytes
     headers: dict[str, str]
+
+
+class GoogleKey:
+    """Signs pushes to /in, for the audience `aud` and the service account `push@p`."""
+
+    def __init__(self) -> None:
+        key, encoding = rsa.generate_private_key(65537, 2048), serialization.Encoding.PEM
+        self._private = key.private_bytes(encoding, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+        self.public = key.public_key().public_bytes(encoding, serialization.PublicFormat.PKCS1).decode()
+
+    def push(self, key_id: str = "a", data: bytes = b"\xfbhi", **changes: object) -> Signed:
+        """Sign a message whose id is `key_id`. `changes` replace claims of the token."""
+        claims = {"iss": "https://accounts.google.com", "aud": "aud", "email": "push@p", "email_verified": True}
+        claims |= {"iat": int(time.time()), "exp": int(time.time()) + 600} | changes
+        library: Any = jwt, crypt
+        token = library[0].encode(library[1].RSASigner.from_string(self._private, key_id), claims).decode()
+        body = {"subscription": "s", "message": {"messageId": key_id, "data": base64.b64encode(data).decode()}}
+        return Signed("/in", json.dumps(body).encode(), {"Authorization": f"Bearer {token}"})
 
 
 def twilio_request(url: str, **fields: str) -> Signed:

@@ -8,7 +8,7 @@ from tests.support.servers.scripted_model import visit
 from tests.support.webhooks import SECRET
 from worker_agent import Context, PermanentError
 from worker_agent.examples.phone import app as app
-from worker_agent.sdk.webhooks import Outcome, Reply, StandardWebhooks, Submit, WebhookRequest
+from worker_agent.sdk.webhooks import GooglePubSub, Outcome, Reply, StandardWebhooks, Submit, WebhookRequest
 
 
 @app.task(pool="gpt", chat=True)
@@ -68,6 +68,14 @@ def process_id() -> int:
 
 def describe(request: WebhookRequest, task: Outcome) -> Reply:
     return Reply(json.dumps([task.task_id, task.state, task.result]), "application/json")
+
+
+google = GooglePubSub(audience="aud", service_account="push@p", certificates_url=os.environ.get("GOOGLE_KEYS_URL", ""))
+
+
+@app.webhook("/in", verify=google, reply=describe, wait_s=45)
+def pushed(request: WebhookRequest) -> Submit:
+    return Submit("count", {"text": "mail"}, user=GooglePubSub.data(request).decode())
 
 
 @app.webhook("/events", verify=StandardWebhooks(SECRET), reply=describe, wait_s=45)

@@ -6,10 +6,13 @@ import os
 import shutil
 import socket
 import subprocess
+import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -30,7 +33,7 @@ from tests.support.servers.programs import require_program
 from tests.support.servers.proxies import NGINX, Proxy
 from tests.support.servers.scripted_model import ScriptedModel
 from tests.support.waiting import WAIT_S, wait_until
-from tests.support.webhooks import Signed, sms, standard_request, twilio_request
+from tests.support.webhooks import GoogleKey, Signed, sms, standard_request, twilio_request
 from tools.dev.conda_package import CondaPackage
 
 full = pytest.mark.full
@@ -45,7 +48,22 @@ def model() -> Iterator[ScriptedModel]:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory, model: ScriptedModel) -> Iterator[LocalCluster]:
+def google(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GoogleKey]:
+    """A key that a loopback server publishes."""
+    key, directory = GoogleKey(), tmp_path_factory.mktemp("google")
+    (directory / "certs").write_text(json.dumps({"a": key.public}))
+    handler = partial(SimpleHTTPRequestHandler, directory=str(directory))
+    with HTTPServer(("127.0.0.1", 0), handler) as server, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("GOOGLE_KEYS_URL", f"http://127.0.0.1:{server.server_port}/certs")
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield key
+        server.shutdown()
+
+
+@pytest.fixture(scope="module")
+def cluster(
+    tmp_path_factory: pytest.TempPathFactory, model: ScriptedModel, google: GoogleKey
+) -> Iterator[LocalCluster]:
     """w1 holds the shards. Of the two stateless instances, only w2 has a pool that may act for any user."""
 
     def change(config: ClusterConfig) -> ClusterConfig:
@@ -121,6 +139,17 @@ async def test_a_text_message_is_one_task_at_any_gateway(cluster: LocalCluster) 
     assert (status, ElementTree.fromstring(twiml).findtext("Message")) == (200, "1: a < b")
     assert await deliver(w2, request) == (status, twiml)
     assert len(tasks_of(cluster, sender)) == 1
+
+
+async def test_a_pub_sub_push_is_one_task_at_any_gateway(cluster: LocalCluster, google: GoogleKey) -> None:
+    """A token signed with another key stores nothing, and a redelivery with a new token gets the first reply."""
+    w1, w2, user = gateway_address(cluster, "w1"), gateway_address(cluster, "w2"), unique_name("ann")
+    assert (await deliver(w1, GoogleKey().push(data=user.encode())))[0] == 403
+    assert not tasks_of(cluster, user)
+    status, text = await deliver(w1, google.push(data=user.encode()))
+    assert (status, json.loads(text)[1:]) == (200, ["succeeded", [1, 4]])
+    assert await deliver(w2, google.push(data=user.encode(), jti="again")) == (status, text)
+    assert len(tasks_of(cluster, user)) == 1
 
 
 async def test_a_chat_client_talks_to_a_task(cluster: LocalCluster) -> None:

@@ -1,11 +1,9 @@
 """Webhooks and their verifiers, in memory."""
 
-import base64
 import importlib
 import io
 import json
 import sys
-import time
 import urllib.request
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -14,9 +12,6 @@ from urllib.parse import urlencode
 from xml.etree import ElementTree
 
 import pytest
-from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import rsa
-from google.auth import crypt, jwt
 
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest, Unreachable
 from tests.support.webhooks import (
@@ -24,6 +19,7 @@ from tests.support.webhooks import (
     PUBLIC_URL,
     SECRET,
     TWILIO_TOKEN,
+    GoogleKey,
     Signed,
     sms,
     standard_request,
@@ -161,23 +157,14 @@ async def test_a_standard_webhook_is_identified_by_its_id() -> None:
 
 async def test_pub_sub_checks_the_token_and_caches_the_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the account's token for the audience passes. Unknown keys cause few fetches, and a rotation is followed."""
-    key, encoding = rsa.generate_private_key(65537, 2048), serialization.Encoding.PEM
-    private = key.private_bytes(encoding, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    public = key.public_key().public_bytes(encoding, serialization.PublicFormat.PKCS1).decode()
+    key = GoogleKey()
+    push, public = key.push, key.public
     published: dict[str, str] = {}
     fetches = []
 
     def urlopen(url: str, timeout: float) -> io.StringIO:
         fetches.append(url)
         return io.StringIO(json.dumps(published))
-
-    def push(key_id: str = "a", **changes: object) -> Signed:
-        claims = {"iss": google.ISSUERS[0], "aud": "aud", "email": "push@p", "email_verified": True}
-        claims |= {"iat": int(time.time()), "exp": int(time.time()) + 600} | changes
-        library: Any = jwt, crypt
-        token = library[0].encode(library[1].RSASigner.from_string(private, key_id), claims).decode()
-        body = {"subscription": "s", "message": {"messageId": key_id, "data": base64.b64encode(b"\xfbhi").decode()}}
-        return Signed("/in", json.dumps(body).encode(), {"Authorization": f"Bearer {token}"})
 
     def route(request: WebhookRequest) -> Submit:
         return Submit("note", {"text": GooglePubSub.data(request).hex()}, user="ann")
