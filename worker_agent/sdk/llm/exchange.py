@@ -13,7 +13,7 @@ import threading
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import Future, wait
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import copy_context
 from functools import cache, partial
 from typing import Any
@@ -134,7 +134,10 @@ class Exchange:
         reading = self._reading
         try:
             async with self._providers.call(self._meter, reading, self._account):
-                with watch_request(host_of(reading.request)) as self._open:
+                # One user's own key, or own endpoint, must not page the operator.
+                with (
+                    watch_request(host_of(reading.request)) if self._account.is_shared else nullcontext() as self._open
+                ):
                     record("gpt_requests_per_min")
                     self._admitted.set_result(None)
                     try:

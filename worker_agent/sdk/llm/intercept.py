@@ -17,7 +17,7 @@ from typing import Any
 from worker_agent.sdk.llm.endpoint import Endpoint
 from worker_agent.sdk.llm.exchange import Exchange
 from worker_agent.sdk.llm.formats import describe
-from worker_agent.sdk.llm.recognition import billed_api, billed_socket, meterable
+from worker_agent.sdk.llm.recognition import billed_api, billed_rpc, billed_socket, meterable
 from worker_agent.sdk.metering import attribution
 from worker_agent.sdk.metering.attribution import already_metered
 from worker_agent.sdk.metering.call import CallRefused
@@ -97,8 +97,24 @@ def _patch_http_client(module: Any) -> None:
     module.HTTPConnection.putrequest = checked
 
 
+def _patch_grpc(module: Any) -> None:
+    def checking(call: Any) -> Any:
+        @wraps(call)
+        def checked(self: Any, *arguments: Any, **options: Any) -> Any:
+            _check_api(billed_rpc(self._method.decode()), "gRPC")
+            return call(self, *arguments, **options)
+
+        return checked
+
+    for kind in [each for name, each in vars(module).items() if name.endswith("MultiCallable")]:
+        for name in vars(kind).keys() & {"__call__", "with_call", "future"}:
+            setattr(kind, name, checking(getattr(kind, name)))
+
+
 _PATCHES: dict[str, Callable[[Any], None]] = {
     "aiohttp.client_reqrep": _patch_aiohttp,
+    "grpc._channel": _patch_grpc,
+    "grpc.aio._channel": _patch_grpc,
     "http.client": _patch_http_client,
     "httpx": _patch_http,
     "httpx2": _patch_http,

@@ -30,6 +30,11 @@ _HOSTS = re.compile(
     r"(?:^|[.-])(?:api\.(?:openai|anthropic)|(?:openai|services\.ai)\.azure|bedrock[\w.-]+\.amazonaws"
     r"|(?:aiplatform|generativelanguage)\.googleapis)\.com(?::\d+)?$"
 )
+_RPCS = re.compile(
+    r"/(?:google\.(?:ai\.generativelanguage|cloud\.aiplatform)\.[\w.]+/(?!Get|List|Cancel|Delete|Update)"
+    r"\w*(?:Generate(?:Content|Text|Message|Answer)|Embed|Predict|ChatCompletions|TuningJob|CreateTunedModel)"
+    r"|xai_api\.\w+/(?:GetCompletion|StartDeferred|Compact|Sample|Embed|Generate|Extend|AddBatchRequests))"
+)
 _CLIENTS = re.compile(r"\w*(?:OpenAI|Anthropic)\w*/Python")
 
 
@@ -65,6 +70,11 @@ def billed_socket(host: str, target: str, user_agent: str = "") -> str:
     """Return the name of the model API that a WebSocket opens, or "". `target` is its path and query."""
     found = _SOCKETS.search(target)
     return found["api"] if found and (_is_provider(host, user_agent) or "/realtime?model=" in target) else ""
+
+
+def billed_rpc(method: str) -> str:
+    """Return the name of the model API that a gRPC method, such as "/xai_api.Chat/GetCompletion", calls, or ""."""
+    return method[1:] if _RPCS.match(method) else ""
 
 
 def _is_provider(host: str, user_agent: str) -> bool:

@@ -1,17 +1,19 @@
 """Find the attempt for which the current code works.
 
 Asyncio tasks inherit their owner from the code that starts them. That is wrong in two cases, and both are refused: work
-that outlives its attempt, and a consumer that one attempt has started but others feed.
+that outlives its attempt, and a consumer that one attempt has started but others feed. A consumer that is not
+recognized at its call is reported when it outlives the attempt.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from functools import wraps
 from typing import Any
@@ -19,7 +21,7 @@ from weakref import WeakSet
 
 from worker_agent.sdk.invoke import current_caller
 from worker_agent.sdk.metering.call import CallRefused
-from worker_agent.sdk.metering.jobs import held_replies
+from worker_agent.sdk.metering.jobs import drains_global, held_replies, waiting_loops
 from worker_agent.sdk.metering.meter import Meter
 
 QUEUES_MAX = 16
@@ -32,6 +34,7 @@ _SHARED_WORKER = f"by code that one task started, but that takes work from other
 UNMETERED_ADVICE = (
     "make it inside `with worker_agent.allow_unmetered():`, and in a task, charge it with ctx.quota.reserve"
 )
+_log = logging.getLogger(__name__)
 
 
 @dataclass(eq=False)
@@ -44,6 +47,12 @@ class Owner:
     """The asyncio task that runs the handler."""
     has_ended: bool = False
     consumed: WeakSet[asyncio.Queue[Any]] = field(default_factory=WeakSet)
+    has_indirect_calls: bool = False
+    """Whether it was charged for a call of another asyncio task or thread."""
+
+    def owns(self, context: Context) -> bool:
+        """Return whether code in that context has inherited this owner."""
+        return context.get(current_owner) is self
 
 
 current_owner: ContextVar[Owner | None] = ContextVar("owner", default=None)
@@ -92,6 +101,12 @@ def owned_by(context: object = None, meter: Meter | None = None) -> Iterator[Non
         owner.context, owner.meter, owner.caller, owner.has_ended = None, None, None, True
         current_owner.reset(token)
         _sources.reset(sources_token)
+        if meter and owner.has_indirect_calls and (worker := next(waiting_loops(meter.loop, owner.owns), "")):
+            _log.warning(
+                "this task has left %s() running, and was charged for any model calls that it made for other tasks; %s",
+                worker,
+                _QUEUE_ADVICE,
+            )
 
 
 def doubt(owner: Owner) -> str:
@@ -114,6 +129,7 @@ def current_meter() -> Meter:
         meter = owner.meter  # First, because the attempt may end in another thread.
         if not (problem := doubt(owner)):
             if meter and not _holds_foreign_job(owner):
+                owner.has_indirect_calls |= current_caller() is not owner.caller
                 return meter
             problem = _SHARED_WORKER if meter else f"by a batch handler, a hook or a health check; {UNMETERED_ADVICE}"
     else:
@@ -125,9 +141,10 @@ def current_meter() -> Meter:
 
 
 def _holds_foreign_job(owner: Owner) -> bool:
-    if len(_attempts) < 2 or current_caller() is owner.caller:
+    if current_caller() is owner.caller:
         return False
-    return any(each in _attempts and each is not owner for reply in held_replies() for each in _waiters(reply))
+    waiters = (each for reply in held_replies(owner.owns) for each in _waiters(reply)) if len(_attempts) > 1 else ()
+    return any(each in _attempts and each is not owner for each in waiters) or drains_global(owner.owns)
 
 
 def _waiters(reply: Any) -> list[Owner | None]:

@@ -16,6 +16,7 @@ from typing import Any
 
 import aiohttp
 import anthropic
+import grpc
 import httpx
 import openai
 import pytest
@@ -35,6 +36,7 @@ CLAUDE: dict[str, Any] = {"model": "claude-haiku-4-5", "messages": [HI], "max_to
 WORD = {"choices": [{"index": 0, "delta": {"content": "word" * 100}, "finish_reason": "stop"}]}
 CLAUDE_USAGE = {"input_tokens": 10, "cache_read_input_tokens": 15, "cache_creation_input_tokens": 5, "output_tokens": 1}
 MESSAGE = {"type": "message", "role": "assistant", "content": [], "usage": CLAUDE_USAGE}
+JOBS = deque[contextvars.Context | None]()
 RESPONSE = {
     "status": "completed",
     "output": [{"type": "message", "content": [{"type": "output_text", "text": "HI"}]}],
@@ -304,6 +306,18 @@ async def test_a_429_for_a_users_own_key_holds_back_nobody_else(
     assert len(provider.requests) == 3
 
 
+@pytest.mark.parametrize("is_own", [False, True])
+async def test_only_the_operators_key_counts_as_a_failing_provider(
+    tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI, is_own: bool
+) -> None:
+    provider.script.append(failure(500))
+    metrics.drain()
+    using = client.with_options(api_key="sk-ann" if is_own else None, max_retries=0)
+    with pytest.raises(openai.InternalServerError):
+        await tasks.call(lambda: using.chat.completions.create(**CHAT))
+    assert recorded("gpt_failure_percent") == (0 if is_own else 100)
+
+
 async def test_a_reservation_around_a_metered_call_is_refused(
     tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI, blocking: openai.OpenAI
 ) -> None:
@@ -434,6 +448,70 @@ async def test_a_deque_worker_does_not_charge_the_user_who_started_it(
 
     assert list(await asyncio.gather(tasks.call(ask, "ann"), tasks.call(ask, "bob"))) == [False, kind != "with context"]
     assert (tasks.tokens_used["ann"], tasks.tokens_used["bob"]) == (TOKENS, TOKENS * (kind == "with context"))
+
+
+async def test_a_worker_whose_jobs_have_no_reply_is_refused(
+    tasks: Tasks, client: openai.AsyncOpenAI, blocking: openai.OpenAI
+) -> None:
+    async def work() -> None:
+        while JOBS:
+            context = JOBS.popleft()
+            await asyncio.create_task(client.chat.completions.create(**CHAT), context=context)
+
+    def work_in_thread() -> None:
+        while JOBS:
+            JOBS.pop()
+            blocking.chat.completions.create(**CHAT)
+
+    async def with_context() -> None:
+        JOBS.append(contextvars.copy_context())
+        await work()
+
+    for worker in (work, lambda: asyncio.to_thread(work_in_thread)):
+        await tasks.call(lambda: JOBS.append(None), "bob")
+        with pytest.raises(InvalidRequest, match="takes work from other tasks"):
+            await tasks.call(worker, "ann")
+    await tasks.call(with_context, "bob")
+    assert (tasks.tokens_used["ann"], tasks.tokens_used["bob"]) == (0, TOKENS)
+
+
+async def test_a_worker_that_is_not_recognized_is_reported(
+    tasks: Tasks, client: openai.AsyncOpenAI, caplog: pytest.LogCaptureFixture
+) -> None:
+    has_called, workers = asyncio.Event(), []
+
+    async def work() -> None:
+        while True:
+            await client.chat.completions.create(**CHAT)
+            has_called.set()
+            await asyncio.Future()
+
+    async def start() -> None:
+        workers.append(asyncio.create_task(work()))
+        await has_called.wait()
+
+    await tasks.call(start)
+    workers[0].cancel()
+    assert "work() running, and was charged" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "method", ["/xai_api.Chat/GetCompletion", "/google.ai.generativelanguage.v1beta.GenerativeService/GenerateContent"]
+)
+async def test_a_call_through_grpc_is_refused(tasks: Tasks, method: str) -> None:
+    def call_blocking(name: str = method) -> None:
+        with grpc.insecure_channel("127.0.0.1:1") as channel:
+            channel.unary_unary(name, bytes).with_call(b"")
+
+    async def call() -> None:
+        async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
+            await channel.unary_stream(method, bytes)(b"").read()
+
+    for handler in (call, call_blocking):
+        with pytest.raises(InvalidRequest, match="through gRPC"):
+            await tasks.call(handler)
+    with pytest.raises(grpc.RpcError):
+        await tasks.call(partial(call_blocking, "/xai_api.Models/ListEmbeddingModels"))
 
 
 async def test_a_queue_that_is_a_pool_is_no_obstacle(tasks: Tasks, client: openai.AsyncOpenAI) -> None:
