@@ -1,6 +1,7 @@
 """Give each attempt a temporary directory of its own. It is created on first use, so most attempts pay nothing.
 
-The handler can read more than its programs, so it must not follow a link that one of them has planted for it.
+The handler can read more than its programs, so no link may lead it outside. Supervised programs cannot create one
+(process/supervision/links.py). The hooks here cover the handler's own changes, and programs without a supervisor.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from typing import Any, Protocol, Self
 from coordinator.common.runtime.files import remove_tree
 from coordinator.common.runtime.threads import in_thread
 from worker_agent.process.restrictions import kernel
+from worker_agent.process.supervision.links import Links, links_by_root
 
 _SHARED_CALLERS = ("importlib._bootstrap", "multiprocessing.popen_", "multiprocessing.util", "joblib.externals.loky")
 """What these modules create outlives the task that happens to come first: a module's globals, or a pool of workers."""
@@ -49,6 +51,7 @@ class PrivateFiles:
         self._paths: list[str] = []
         """The first is the directory. Appending needs no lock, which a fork could inherit in the locked state."""
         self.workspace: OpenWorkspace | None = None
+        self.links = Links()
 
     async def __aenter__(self) -> Self:
         self._token = current_files.set(self)
@@ -68,12 +71,13 @@ class PrivateFiles:
             weakref.finalize(self, _remove, path).atexit = False  # A thread may use it after the attempt.
         with contextlib.suppress(FileExistsError):
             os.mkdir(self._paths[0], 0o700)
+            links_by_root[self._paths[0]] = self.links
             _guard(self._paths[0], os.path.dirname(parent), "/dev/")
         return self._paths[0]
 
     def enter_workspace(self, workspace: OpenWorkspace) -> None:
         """Add a directory to the attempt's own. The handler follows no link out of either."""
-        self.workspace = workspace
+        self.workspace, links_by_root[workspace.path] = workspace, self.links
         for directory in (workspace.path, *self._paths[:1]):
             _guard(directory, "")
 
@@ -143,6 +147,11 @@ def is_within(path: str, directory: str) -> bool:
     return path == directory or path.startswith(directory + os.sep)
 
 
+def roots_of(links: Links) -> list[str]:
+    """Return the directories that the attempt with these links is using."""
+    return [each for each in list(_guarded) if links_by_root.get(each) is links]
+
+
 def _remove(directory: str) -> None:
     remove_tree(directory)
     _guarded.pop(directory, None)
@@ -159,6 +168,8 @@ def _add_hook() -> None:
 
 
 def _check_links(event: str, arguments: tuple[Any, ...]) -> None:
+    if _guarded and event in ("os.symlink", "os.link", "os.rename"):
+        _check_new_entry(event, os.fsdecode(arguments[0]), os.fsdecode(arguments[1]))
     if not _guarded or (event not in _FOLLOWING and event not in _NOT_FOLLOWING):
         return
     for given in arguments[: 2 if event == "os.rename" else 1]:
@@ -166,6 +177,26 @@ def _check_links(event: str, arguments: tuple[Any, ...]) -> None:
             continue
         if (path := os.fsdecode(given)).startswith(tuple(_guarded)):
             _check_target(path, os.path.realpath(path if event in _FOLLOWING else os.path.dirname(path)))
+
+
+def _check_new_entry(event: str, source: str, path: str) -> None:
+    guarded = _guarded.copy()
+    root = next((each for each in guarded if path.startswith(each + os.sep)), "")
+    if (links := links_by_root.get(root)) is None:
+        return
+    roots = roots_of(links)
+    with contextlib.ExitStack() as stack, contextlib.suppress(FileNotFoundError):  # The call itself reports that.
+
+        def locate(entry: str) -> tuple[int, str]:
+            parent, name = os.path.split(entry.rstrip(os.sep))
+            stack.callback(os.close, descriptor := os.open(parent, _O_PATH | os.O_DIRECTORY))
+            return descriptor, name
+
+        if event != "os.symlink":
+            if source.startswith(tuple(roots)):
+                links.admit_move(*locate(source), locate(path)[0], roots)
+        elif "" in guarded[root] or not os.path.isabs(source):  # Libraries link their inputs into temporary files.
+            links.admit_link(source, locate(path)[0], roots)
 
 
 def _check_target(path: str, real: str) -> None:

@@ -289,13 +289,22 @@ def test_programs_may_not_reach_the_temporary_files_of_another_user(cluster: Loc
 
 
 def test_a_program_may_not_lead_its_handler_to_the_files_of_another_user(cluster: LocalCluster) -> None:
-    def follow(target: Path | str, name: str = "") -> str:
-        plant = f"link = tempfile.mkdtemp() + '/out'; subprocess.check_call(['ln', '-s', {str(target)!r}, link])"
-        return f"{plant}; open(link + {name!r}).close()"
-
+    shared = "mkdir ~/models/a; ln -s /etc ~/models/a/link && mv ~/models/a ~/models/b"
+    assert not unexpected(in_handler(cluster, [f"assert not os.system({shared!r})"]), {"ok"})
     with task_of_bob(cluster) as file:
-        assert not unexpected(in_handler(cluster, [follow(file), follow(file.parent, f"/{file.name}")]), DENIED)
-    assert not unexpected(in_handler(cluster, [follow("/etc/passwd")]), {"ok"})
+        plants = [f"ln -s {file} $TMPDIR", f"ln -s ../{file.parent.name} $TMPDIR", "mv ~/models/b $TMPDIR"]
+        plants += [f"{command} {file} {place}" for command in ("ln", "mv") for place in ("$TMPDIR", "~/models")]
+        assert not unexpected(in_handler(cluster, failing(plants)), {"ok"})
+    own = "os.symlink('/etc/passwd', link := tempfile.mkdtemp() + '/in'); open(link).close()"
+    assert not unexpected(in_handler(cluster, [own]), {"ok"})
+
+
+def test_programs_may_not_lock_the_files_of_the_app(cluster: LocalCluster) -> None:
+    Path("common.db").touch()
+    lock = f"{sys.executable} -ISc 'import fcntl; fcntl.lockf(0, fcntl.LOCK_SH)' <"
+    statements = failing(["flock -s 0 < common.db", f"{lock} common.db"])
+    statements += [f"assert not os.system({each!r})" for each in ("flock $(mktemp) true", f"{lock} $(mktemp)")]
+    assert not unexpected(in_handler(cluster, statements), {"ok"})
 
 
 def test_programs_may_not_use_a_directory_that_all_users_can_reach(cluster: LocalCluster) -> None:
@@ -339,6 +348,11 @@ def test_tools_may_not_plant_code_for_the_handler_process(cluster: LocalCluster,
     refused = ["open('json.py', 'w')", "os.rename('note', 'json.py')", "os.symlink('/tmp', 'json')"]
     allowed = ["open('note', 'w').close()", *failing(["touch json.py"]), "assert not os.system('rm $(mktemp)')"]
     allowed += ["with multiprocessing.get_context('fork').Pool(1) as pool: os.rmdir(pool.apply(tempfile.mkdtemp))"]
+    allowed += [
+        "from worker_agent.sdk.workspace.tree import Entry, Limits, Tree; tree = Tree();"
+        "tree.parent = os.open(tempfile.mkdtemp(), os.O_RDONLY);"
+        "tree.prepare(tree.scan(Limits(9, 9)), {'restored.py': Entry('file'), 'link': Entry('link', target='a')})"
+    ]
     script = (
         f"import json, os, sys; from {APP} import attempt_all;"
         "from worker_agent.process.confinement.programs import Programs; sys.path[:0] = [os.getcwd()];"

@@ -207,18 +207,61 @@ def test_the_sample_of_the_guide_reads_limited_output(cluster: LocalCluster) -> 
 
 
 def test_the_handler_follows_no_link_that_is_swapped_in(cluster: LocalCluster) -> None:
-    script = python(
-        "import os\nfor _ in range(3000):\n"
-        " os.close(os.open('a', os.O_CREAT)); os.rename('a', 'answer')\n"
-        f" os.symlink('{cluster.directory.parent}/.env', 'a'); os.rename('a', 'answer')"
-    )
+    script = f"for i in $(seq 30); do touch a; mv a answer; ln -sf {cluster.directory.parent}/.env answer; done"
     task = cluster.client().tasks.submit("read_during", {"script": script}, user=unique_name("ann"))
     assert SECRET not in task.result(WAIT_S)
 
 
-def test_the_handler_follows_no_planted_link(cluster: LocalCluster) -> None:
-    with pytest.raises(TaskFailed, match="leads outside"):
-        cluster.client().tasks.submit("follow_link", user=unique_name("ann")).result(WAIT_S)
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_program_cannot_make_a_link_lead_outside(cluster: LocalCluster, is_restored: bool) -> None:
+    setup, user = "mkdir -p a/b/c d/e; ln -s ../../.. a/b/c/top; ln -s . here; touch file\n", unique_name("ann")
+    if is_restored:
+        setup = shell(cluster, setup, user)
+    attacks = [f"ln -sT {target} new" for target in ("/etc/passwd", "..", "here/..", "$PWD/..", "${PWD}x")]
+    attacks += ["ln -sT .. a/b/c/top/new", "ln -sT .. $TMPDIR/new", "ln -P a/b/c/top new", "mv a/b/c/top new"]
+    attacks += ["ln -L /etc/passwd new", "mv file ..", "mv $PWD $TMPDIR/../new"]
+    moves = [
+        "os.rename('a/b/', 'new')",
+        "os.rename('a/b', os.environ['TMPDIR'] + '/new')",
+        "assert not ctypes.CDLL(None).renameat2(-100, b'file', -100, b'a/b', 2)",  # An exchange.
+        "os.rename('a/b/c', 'd/e/c'); os.rename('d/e', 'new')",
+        "os.remove('d/e/c/top'); os.rename('d/e', 'new')",  # The handler may be halfway through the link.
+    ]
+    attacks += [python(f"import ctypes, os; {each}") for each in moves]
+    script = "\n".join(f"({each}) >/dev/null 2>&1 && echo {shlex.quote(each)}" for each in attacks)
+    assert shell(cluster, f"{setup}{script}\nmv d/e moved; ls moved", user) == "c\n"
+
+
+def test_links_that_stay_inside_can_be_made_and_moved(cluster: LocalCluster) -> None:
+    unnamed = "f = os.open('.', os.O_TMPFILE | os.O_RDWR); os.link(f'/proc/self/fd/{f}', 'named', src_dir_fd=f)"
+    script = f"""set -e; mkdir -p $TMPDIR/a/package/bin; cd $TMPDIR/a/package; echo hi > run; ln -s ../run bin/run; cd
+        {python("import os; os.rename(os.environ['TMPDIR'] + '/a/package/', 'package'); " + unnamed)}
+        ln -s $PWD/package/bin/run absolute; ln -L absolute hard; ln -P absolute twin; mv twin package
+        cat named hard package/twin"""
+    assert shell(cluster, script) == "hi\nhi\n"
+
+
+@pytest.mark.parametrize("task", ["shell", "capture"])
+def test_a_program_cannot_flood_the_handler(cluster: LocalCluster, task: str) -> None:
+    flood = cluster.client().tasks.submit(task, {"script": "yes | head -c 65M >&2"}, user=unique_name("ann"))
+    with pytest.raises(TaskFailed, match="bytes to its pipes"):
+        flood.result(WAIT_S)
+
+
+@pytest.mark.parametrize("how", ["flock", "lockf", "sqlite"])
+def test_the_event_loop_does_not_wait_for_a_programs_lock(cluster: LocalCluster, how: str) -> None:
+    script = python(
+        "import fcntl, time; file = open('db', 'w'); fcntl.flock(file, 2); fcntl.lockf(file, 2)\n"
+        "print(flush=True); time.sleep(1000)"
+    )
+    task = cluster.client().tasks.submit("lock_on_loop", {"script": script, "how": how}, user=unique_name("ann"))
+    with pytest.raises(TaskFailed, match="is locked"):
+        task.result(WAIT_S)
+
+
+def test_a_program_has_a_lower_priority_than_the_handler(cluster: LocalCluster) -> None:
+    own, handler = map(int, shell(cluster, "nice; cut -d ' ' -f 19 /proc/$PPID/stat").split())
+    assert own == min(handler + 10, 19)
 
 
 @pytest.mark.parametrize(

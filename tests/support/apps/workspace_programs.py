@@ -1,11 +1,12 @@
 """Tasks that run shell scripts in the user's workspace."""
 
 import asyncio
+import fcntl
 import os
 import re
+import sqlite3
 import subprocess
-from contextlib import nullcontext, suppress
-from pathlib import Path
+from contextlib import closing, nullcontext, suppress
 
 from tools.dev.environment import ROOT
 from worker_agent import App, BlockingContext, Context
@@ -46,10 +47,24 @@ async def hold(ctx: Context, script: str) -> None:
 
 
 @app.task(attempts_max=1)
-async def follow_link(ctx: Context) -> str:
+def capture(ctx: BlockingContext, script: str) -> int:
+    with ctx.workspace():
+        return len(subprocess.run(script, shell=True, capture_output=True, check=False).stderr)
+
+
+@app.task(attempts_max=1)
+async def lock_on_loop(ctx: Context, script: str, how: str) -> None:
+    """Lock the file `db`, once a script has printed a line."""
+
+    def lock() -> None:
+        with closing(sqlite3.connect(path / "db", timeout=1000)) as database, (path / "db").open("a") as file:
+            database.execute("create table a(b)") if how == "sqlite" else getattr(fcntl, how)(file, fcntl.LOCK_EX)
+
     async with ctx.workspace() as path:
-        await asyncio.to_thread(subprocess.run, ["ln", "-s", "/etc/passwd", "link"], check=True)
-        return await asyncio.to_thread(Path(path, "link").read_text)
+        process = await asyncio.create_subprocess_shell(script, stdout=subprocess.PIPE)
+        assert process.stdout
+        await process.stdout.readline()
+        lock()
 
 
 @app.task(attempts_max=1)
@@ -59,7 +74,7 @@ def read_during(ctx: BlockingContext, script: str) -> list[str]:
         seen = set()
         while process.poll() is None:
             with suppress(OSError):
-                seen.add((path / "answer").read_text())
+                seen.add((path / "answer").resolve().read_text())
         return sorted(seen)
 
 

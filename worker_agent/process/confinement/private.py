@@ -47,9 +47,11 @@ def create_directory(prefix: str) -> str:
     return tempfile.mkdtemp(prefix=os.path.basename(prefix), dir=os.path.dirname(prefix))
 
 
-def shared_paths() -> list[str]:
-    """Return `worker.shared_paths`, resolved."""
-    return outermost(json.loads(os.environ.get(SHARED_VARIABLE, "[]")))
+def shared_paths(temporary: str) -> list[str]:
+    """Return the parts of `worker.shared_paths` that programs can change. `temporary` is this process's directory."""
+    listed = _listed_paths(_public_directories(temporary))
+    code = outermost(sys.path) if listed else []
+    return [each for path in listed if not any(is_within(path, top) for top in code) for each in all_except(code, path)]
 
 
 def reachable_paths(temporary: str, private: list[str]) -> tuple[list[str], list[str]]:
@@ -59,15 +61,23 @@ def reachable_paths(temporary: str, private: list[str]) -> tuple[list[str], list
         temporary: The directory of the handler process.
         private: The temporary directory of the task, and then its workspace if that is open.
     """
-    public = sorted({os.path.realpath(path) for path in (*PUBLIC_DIRECTORIES, os.path.dirname(temporary))})
+    public = _public_directories(temporary)
     devices = [path for path in _without(public, ["/dev"]) if not path.startswith(_TERMINALS)]
-    writable = [*devices, *_without(public, shared_paths()), *private]
+    writable = [*devices, *_listed_paths(public), *private]
     if len(private) > 1:
         return [*_installed_software(public), "/proc"], writable
     # The app and its tools may be installed in a public directory.
     needed = [".", os.path.expanduser("~"), sys.prefix, sys.base_prefix, *sys.path, *os.get_exec_path()]
     needed = [path for path in set(map(os.path.realpath, needed)) if any(is_within(path, each) for each in public)]
     return _without([*public, "/dev"], ["/", *needed]), [*writable, "/proc"]
+
+
+def _public_directories(temporary: str) -> list[str]:
+    return sorted({os.path.realpath(path) for path in (*PUBLIC_DIRECTORIES, os.path.dirname(temporary))})
+
+
+def _listed_paths(public: list[str]) -> list[str]:
+    return _without(public, outermost(json.loads(os.environ.get(SHARED_VARIABLE, "[]"))))
 
 
 def _installed_software(public: list[str]) -> list[str]:

@@ -28,6 +28,8 @@ from worker_agent.process.supervision.listeners import find_obstacle, send_liste
 from worker_agent.process.supervision.marks import set_mark
 
 _CODE = re.compile(r"\.(py|pyc|so)(/|$)")
+_WORKSPACE_MODULE = "worker_agent.sdk.workspace.tree"
+"""Its paths are relative to a workspace's directories, which an audit event does not show."""
 _ENVIRONMENT_INDEX, _PREEXEC_INDEX = 5, 21
 """The positions of the environment and `preexec_fn` among the arguments of `fork_exec`."""
 
@@ -43,7 +45,7 @@ class Programs:
         self._is_task_fork = False
         """Such a process passes its rules on, and cannot list the directories that it would need to build them."""
         self._bytecode = os.environ.get(BYTECODE_VARIABLE, "")
-        self._sender = None if find_obstacle() else start_answering(shared_paths())
+        self._sender = None if find_obstacle() else start_answering(partial(shared_paths, temporary))
 
     def protect_import_path(self) -> None:
         """Protect the entries of `sys.path` that no mount protects. Call it again after the path has changed."""
@@ -150,6 +152,8 @@ class Programs:
         elif event in ("os.remove", "os.truncate") and not isinstance(arguments[0], int):
             paths = arguments[:1]
         else:
+            return
+        if sys._getframe(1).f_globals.get("__name__") == _WORKSPACE_MODULE:
             return
         for path in map(os.fsdecode, paths):
             if self._bytecode and path.startswith(self._bytecode) and is_within(os.path.realpath(path), self._bytecode):

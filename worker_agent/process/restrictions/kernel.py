@@ -21,7 +21,8 @@ _AT_FDCWD, _AT_RECURSIVE, _MOUNT_ATTR_RDONLY = -100, 0x8000, 1
 _LANDLOCK_CREATE_RULESET_VERSION = _LANDLOCK_RULE_PATH_BENEATH = 1
 _PR_SET_DUMPABLE, _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS = 4, 22, 38
 _SECCOMP_MODE_FILTER, _SECCOMP_SET_MODE_FILTER, _SECCOMP_FILTER_FLAG_NEW_LISTENER = 2, 1, 8
-_RESOLVE_NO_SYMLINKS = 4
+_SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV = 32
+_RESOLVE_NO_SYMLINKS, _AT_SYMLINK_FOLLOW = 4, 0x400
 _CAPABILITY_VERSION_3 = 0x20080522
 
 _libc = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
@@ -88,6 +89,8 @@ def add_seccomp_listener(seccomp_number: int, instructions: list[bytes]) -> int:
     code = ctypes.create_string_buffer(b"".join(instructions))
     program = struct.pack("HP", len(instructions), ctypes.addressof(code))
     flags = _SECCOMP_FILTER_FLAG_NEW_LISTENER
+    if landlock_abi() >= 2:  # Linux 5.19. Without it, a signal can restart a call that the supervisor has performed.
+        flags |= _SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV
     return _call("syscall", seccomp_number, _SECCOMP_SET_MODE_FILTER, flags, program, what="seccomp")
 
 
@@ -103,6 +106,21 @@ def open_without_links(path: str, flags: int) -> int:
     """Like `os.open`, but fail if any part of the path is a symbolic link."""
     how = _u64(flags, 0o666 if flags & os.O_CREAT else 0, _RESOLVE_NO_SYMLINKS)
     return _call("syscall", _OPENAT2, _AT_FDCWD, os.fsencode(path), how, len(how), what=path)
+
+
+def rename(number: int, source: int, old: str, directory: int, new: str, flags: int) -> None:
+    """Call renameat2(2) by its number. Unlike `os.rename`, it can exchange two entries or refuse to replace one."""
+    _call("syscall", number, source, os.fsencode(old), directory, os.fsencode(new), flags)
+
+
+def link(file: int, directory: int, name: str) -> None:
+    """Give an open file another name."""
+    _call("linkat", _AT_FDCWD, b"/proc/self/fd/%d" % file, directory, os.fsencode(name), _AT_SYMLINK_FOLLOW)
+
+
+def symlink(target: str, directory: int, name: str) -> None:
+    """Call symlinkat(2), without the audit hooks that restrict a handler's own code."""
+    _call("symlinkat", os.fsencode(target), directory, os.fsencode(name))
 
 
 def set_times(path: str, times: bytes | None) -> None:

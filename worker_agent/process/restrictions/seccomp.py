@@ -34,15 +34,25 @@ _SUPERVISED = {
     "lchown": (94, -1),
     "fchownat": (260, 54),
     "utimensat": (280, 88),
+    "symlink": (88, -1),
+    "symlinkat": (266, 36),
+    "link": (86, -1),
+    "linkat": (265, 37),
+    "rename": (82, -1),
+    "renameat": (264, 38),
+    "renameat2": (316, 276),
     "flock": (73, 32),
+    "fcntl": (72, 25),
     "sched_setaffinity": (203, 122),
 }
 _FALLOCATE, _INOTIFY_ADD_WATCH, _FANOTIFY_INIT = (285, 47), (254, 27), (300, 262)
 _ONLY_IN_WORKSPACE = (
-    *(_SUPERVISED[name] for name in ("setsid", "setpgid", "flock")),
+    *(_SUPERVISED[name] for name in ("setsid", "setpgid")),
     *(_FALLOCATE, _INOTIFY_ADD_WATCH, _FANOTIFY_INIT),
 )
-_FCNTL, _F_SETLEASE, _F_SETDELEG = (72, 25), 1024, 1040
+_SET_LOCK = (6, 7, 37, 38)
+"""F_SETLK, F_SETLKW, F_OFD_SETLK and F_OFD_SETLKW."""
+_F_SETLEASE, _F_SETDELEG = 1024, 1040
 """A lease or a delegation blocks whoever else opens the file, for up to 45 s."""
 _UNSUPPORTED = {
     errno.EOPNOTSUPP: (
@@ -112,7 +122,10 @@ def supervise(*, in_workspace: bool) -> int:
     actions = {pair[column]: _NOTIFY for pair in _SUPERVISED.values()}
     actions |= {pair[column]: fail(number) for number, pairs in _UNSUPPORTED.items() for pair in pairs}
     actions[_SUPERVISED["sched_setaffinity"][column]] = _load(_FIRST) + _if(0, _ALLOW) + _NOTIFY
-    actions[_FCNTL[column]] = _load(_SECOND) + _if(_F_SETLEASE, _DENY) + _if(_F_SETDELEG, _DENY) + _ALLOW
+    # A read lock holds up only writers, and all that a workspace's programs can read elsewhere is installed software.
+    locks = [] if in_workspace else [each for command in _SET_LOCK for each in _if(command, _NOTIFY)]
+    leases = _if(_F_SETLEASE, _DENY) + _if(_F_SETDELEG, _DENY)
+    actions[_SUPERVISED["fcntl"][column]] = _load(_SECOND) + leases + locks + _ALLOW
     for pair in () if in_workspace else _ONLY_IN_WORKSPACE:
         del actions[pair[column]]
     calls = [*_load(_NUMBER), (_JUMP_IF_AT_LEAST, 0, 1, _X32_BIT), *fail(errno.ENOSYS)]
@@ -125,6 +138,11 @@ def supervised_call(number: int) -> str:
     """Return the name of a call that `supervise` has passed on."""
     _, column = _SUPERVISED_MACHINES[os.uname().machine]
     return next(name for name, pair in _SUPERVISED.items() if pair[column] == number)
+
+
+def call_number(name: str) -> int:
+    """Return the number of a supervised call on this machine."""
+    return _SUPERVISED[name][_SUPERVISED_MACHINES[os.uname().machine][1]]
 
 
 def _load(offset: int) -> Program:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import resource
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from worker_agent.process.restrictions import seccomp
 from worker_agent.process.supervision import calls
@@ -20,18 +20,19 @@ from worker_agent.process.supervision.supervisor import Supervisor
 from worker_agent.process.supervision.usage import find_excess
 
 USAGE_INTERVAL_S = 0.25
+NICENESS = 10
 
 
 class ConfinedSupervisor(Supervisor):
     """The supervisor in a confined handler process."""
 
     def __init__(
-        self, directories: Sequence[str], bytes_max: int, memory_bytes_max: int, shared: Sequence[str]
+        self, directories: Sequence[str], bytes_max: int, memory_bytes_max: int, shared: Callable[[], Sequence[str]]
     ) -> None:
-        """`shared` has the other directories that the programs can change."""
+        """`shared` returns the other directories that the programs can change."""
         super().__init__(directories, bytes_max)
         self.variables = {}
-        self._changeable = [*directories, *shared]
+        self._changeable = calls.Directories(directories, shared)
         self._groups = Groups()
         self._memory_bytes_max = memory_bytes_max
         self._usage_due_s = 0.0
@@ -48,6 +49,7 @@ class ConfinedSupervisor(Supervisor):
         resource.setrlimit(resource.RLIMIT_FSIZE, (file_bytes_max, file_bytes_max))
         pipe = open_kill_pipe(os.getpid())
         send_listener(self._listeners.sender, str(os.getpid()), seccomp.supervise(in_workspace=True), *pipe)
+        os.nice(NICENESS)  # Last, because the handler process waits until the program has started.
 
     def request_stop(self) -> None:
         """Refuse new programs, and begin to kill the others."""
@@ -58,7 +60,8 @@ class ConfinedSupervisor(Supervisor):
 
     def _uses_too_much(self) -> bool:
         if time.monotonic() >= self._usage_due_s:
-            self.problem = find_excess(self._members(), self._memory_bytes_max)
+            if excess := find_excess(self._members(), self._memory_bytes_max):
+                self.fail(excess)
             self._usage_due_s = time.monotonic() + USAGE_INTERVAL_S
         return bool(self.problem)
 

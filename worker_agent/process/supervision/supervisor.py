@@ -54,6 +54,11 @@ class Supervisor:
         with self._lock:
             self._is_stopping.set()
 
+    def fail(self, problem: str) -> None:
+        """Stop the programs because they broke a limit."""
+        self.problem = self.problem or problem
+        self.request_stop()
+
     @property
     def is_used(self) -> bool:
         """Whether a program has been started."""

@@ -28,6 +28,8 @@ _REPLIES = (asyncio.Future, asyncio.Event, Future, threading.Event)
 _COLLECTIONS = (list, deque, set, queue.Queue, queue.SimpleQueue)
 _TAKING = {"pop", "popleft", "get", "get_nowait", "clear"}
 _PUTTING = {"append", "appendleft", "add", "extend", "insert", "put", "put_nowait"}
+_LIBRARIES = ("worker_agent.sdk.", "coordinator.", "asyncio.", "agents.run", "langchain", "langgraph", "pydantic_")
+"""The loops of these modules serve one task, but may still be running when it is interrupted."""
 _SCHEDULERS = ("asyncio.events", "asyncio.base_events", "concurrent.futures.thread", "threading")
 
 
@@ -57,13 +59,13 @@ def drains_global(is_own: Callable[[Context], bool]) -> bool:
 
 
 def waiting_loops(loop: asyncio.AbstractEventLoop, is_own: Callable[[Context], bool]) -> Iterator[str]:
-    """Yield the names of the functions, outside this package, in whose loops an owner's asyncio tasks are waiting."""
+    """Yield the names of the app's functions in whose loops an owner's asyncio tasks are waiting."""
     for task in asyncio.all_tasks(loop):
         # Python 3.11 shows a task's context only in the future that it awaits.
         callbacks = getattr(getattr(task, "_fut_waiter", None), "_callbacks", None) or ()
         if any(getattr(wake, "__self__", None) is task and is_own(context) for wake, context in callbacks):
             for frame in _frames(task):
-                if str(frame.f_globals.get("__name__")).startswith(("worker_agent.sdk.", "coordinator.", "asyncio.")):
+                if str(frame.f_globals.get("__name__")).startswith(_LIBRARIES):
                     break
                 if any(frame.f_lasti in each for each in _loops(frame.f_code)[0]):
                     yield frame.f_code.co_qualname

@@ -27,6 +27,7 @@ from worker_agent.sdk.replay.files import FileChanges
 from worker_agent.sdk.resources import Resources
 from worker_agent.sdk.runtime import ReadState, Runtime
 from worker_agent.sdk.state import add_write
+from worker_agent.sdk.temporary import current_files
 from worker_agent.sdk.values import TaskBlobs
 from worker_agent.sdk.workspace import transfer
 from worker_agent.sdk.workspace.copies import Copies, Copy
@@ -92,8 +93,11 @@ class Workspace:
             fetch = partial(self._runtime.call, ReadState(WORKSPACE_KEY))
             root = self._origin = await replay.read(WORKSPACE_KEY, fetch) or ""
         store, settings = TaskBlobs(self._runtime, is_temporary=True), self._resources.settings.workspace
+        files = current_files.get()
+        assert files is not None
         for is_new in (False, True):
             copy, session = await copies.lend(self._user, is_new=is_new), None
+            copy.tree.links = files.links
             try:
                 base = await transfer.load(store, root, [copy.manifest])
                 # After a limit was lowered, a task must still be able to delete files.

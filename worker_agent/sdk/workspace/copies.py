@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from coordinator.common.runtime.files import remove_tree
+from worker_agent.process.supervision.links import Links
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.workspace.manifest import Manifest
 from worker_agent.sdk.workspace.threads import in_own_thread
@@ -78,7 +79,7 @@ class Copies:
 
     async def take_back(self, copy: Copy, listing: Listing | None) -> None:
         """Keep a copy that has this listing. Delete it if the listing is unknown or empty."""
-        is_kept = False
+        is_kept, copy.tree.links = False, Links()
         try:
             with suppress(OSError):
                 await in_own_thread(self._withdraw, copy, listing or {})

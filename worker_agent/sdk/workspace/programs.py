@@ -27,6 +27,9 @@ from worker_agent.sdk.errors import PermanentError
 from worker_agent.sdk.temporary import PrivateFiles, calling_files, current_files
 from worker_agent.sdk.workspace.threads import in_own_thread
 
+if sys.platform != "win32":
+    from worker_agent.process.supervision.output import OutputLimit
+
 _log = logging.getLogger(__name__)
 
 
@@ -75,7 +78,8 @@ class _Programs:
         if self._is_confined:
             from worker_agent.process.supervision.confined import ConfinedSupervisor  # Only Linux can import it.
 
-            self.supervisor = ConfinedSupervisor([path, temporary], disk_bytes_max, memory_bytes_max, shared_paths())
+            shared = functools.partial(shared_paths, parent)
+            self.supervisor = ConfinedSupervisor([path, temporary], disk_bytes_max, memory_bytes_max, shared)
 
     def stop(self) -> None:
         self.supervisor.request_stop()
@@ -119,10 +123,10 @@ def _calling_programs() -> _Programs | None:
 @functools.cache
 def adapt_starters() -> None:
     """Wrap the functions that start a process. Outside a workspace they behave as before."""
-    subprocess.Popen.__init__ = _with_options(subprocess.Popen.__init__, by_position=True)  # type: ignore[method-assign]
+    subprocess.Popen.__init__ = _adapt_popen(subprocess.Popen.__init__)  # type: ignore[method-assign]
     if uvloop := sys.modules.get("uvloop"):
         for name in ("subprocess_exec", "subprocess_shell"):
-            setattr(uvloop.Loop, name, _with_options(getattr(uvloop.Loop, name), by_position=False))
+            setattr(uvloop.Loop, name, _adapt_uvloop(getattr(uvloop.Loop, name)))
     vars(os).update(
         system=functools.partial(_system, os.system),
         **{name: functools.partial(_fork, getattr(os, name)) for name in ("fork", "forkpty")},
@@ -130,16 +134,30 @@ def adapt_starters() -> None:
     )
 
 
-def _with_options(start: Callable[..., Any], by_position: bool) -> Any:
-    names = list(inspect.signature(start).parameters) if by_position else []
+def _adapt_popen(start: Callable[..., None]) -> Any:
+    names = list(inspect.signature(start).parameters)[1:]
 
     @functools.wraps(start)
-    def wrapper(*arguments: Any, **options: Any) -> Any:
+    def wrapper(process: subprocess.Popen[Any], *arguments: Any, **options: Any) -> None:
+        if not (programs := _calling_programs()):
+            start(process, *arguments, **options)
+            return
+        programs.adapt(options := dict(zip(names, arguments, strict=False), **options))
+        start(process, **options)
+        limit = OutputLimit(programs.supervisor)
+        for pipe in filter(None, (process.stdout, process.stderr)):
+            limit.watch_pipe(pipe.fileno())
+
+    return wrapper
+
+
+def _adapt_uvloop(start: Callable[..., Any]) -> Any:
+    @functools.wraps(start)
+    def wrapper(loop: object, protocol_factory: Callable[[], Any], *arguments: Any, **options: Any) -> Any:
         if programs := _calling_programs():
-            if by_position:
-                arguments, options = arguments[:1], dict(zip(names[1:], arguments[1:], strict=False), **options)
             programs.adapt(options)
-        return start(*arguments, **options)
+            protocol_factory = functools.partial(OutputLimit(programs.supervisor).watch_protocol, protocol_factory)
+        return start(loop, protocol_factory, *arguments, **options)
 
     return wrapper
 

@@ -20,8 +20,9 @@ from functools import partial
 from typing import NamedTuple
 
 from coordinator.common.model.errors import InvalidRequest
+from worker_agent.process.supervision.links import Links
 from worker_agent.sdk.errors import WorkspaceTooLarge
-from worker_agent.sdk.temporary import is_within
+from worker_agent.sdk.temporary import is_within, roots_of
 from worker_agent.sdk.workspace.manifest import CHUNK_BYTES, Entry, ancestors, chunk_hash, stays_inside
 
 NAME = "workspace"
@@ -56,6 +57,8 @@ class Tree:
         self.path = ""
         self.parent = -1
         """The descriptor of the parent. It and `path` are set while a task has the copy."""
+        self.links = Links()
+        """Those of the attempt that has the copy."""
         self.left_out: dict[str, str] = {}
         """What the last `read` did not store, and why."""
         self._known: dict[str, _Content] = {}
@@ -235,12 +238,15 @@ class Tree:
         return stat.S_ISREG(status.st_mode) and status.st_nlink == 1
 
     def _make(self, path: str, entry: Entry, found: os.stat_result | None) -> None:
-        if not found:
+        if entry.kind == "link":
             directory, name = self._locate(path)
-            if entry.kind == "link":
-                os.symlink(entry.target, name, dir_fd=directory)
-            else:
-                os.mkdir(name, 0o700, dir_fd=directory)
+            with self.links.lock:
+                self.links.admit_link(entry.target, directory, [self.path, *roots_of(self.links)])
+                if not found:
+                    os.symlink(entry.target, name, dir_fd=directory)
+        elif not found:
+            directory, name = self._locate(path)
+            os.mkdir(name, 0o700, dir_fd=directory)
         if entry.kind == "directory" and (not found or stat.S_IMODE(found.st_mode) != entry.mode):
             os.fchmod(self._open_directory(path), entry.mode | 0o700)
 

@@ -308,11 +308,13 @@ def main(target: str) -> None:
     code = PinnedCode(target, b"" if is_spare else _receive_code(connection))
     skip_breakpoints(_debugging_advice)
     if is_confined:
-        from worker_agent.process.confinement.programs import Programs  # Windows cannot import it.
+        from worker_agent.process.confinement.locks import refuse_waits_on_loop  # Windows cannot import these.
+        from worker_agent.process.confinement.programs import Programs
 
         temporary = os.environ["TMPDIR"]
         redirect_tempfile(temporary)
         guard_open()
+        refuse_waits_on_loop(temporary)
         programs = Programs(temporary, partial(private_paths, temporary))
         programs.protect_import_path()
         programs.confine_children()

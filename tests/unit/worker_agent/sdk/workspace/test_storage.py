@@ -221,6 +221,25 @@ async def test_a_turn_stores_only_what_it_changes_and_garbage_is_dropped(world: 
     assert len(await world.files()) == 2040
 
 
+def link_unchecked(link: Path, target: object) -> None:
+    """Create a link as native code or an unconfined program does."""
+    os.symlink(str(target), os.path.relpath(link))
+
+
+async def test_the_handler_cannot_make_a_link_lead_outside(world: World) -> None:
+    def change(path: Path) -> None:
+        (path / "a/b").mkdir(parents=True)
+        (path / "a/b/top").symlink_to("../..")
+        for call, source in ((os.symlink, "/etc"), (os.rename, path / "a/b/top"), (os.replace, path / "a/b")):
+            with pytest.raises(OSError, match="leads outside"):
+                call(source, path / "new")
+        link_unchecked(path / "planted", __file__)
+        with pytest.raises(PermissionError, match="leads outside"):
+            (path / "planted").read_text()
+
+    await world.inside(change)
+
+
 async def test_links_that_lead_outside_and_special_files_are_not_kept(world: World, tmp_path: Path) -> None:
     (secret := tmp_path / "secret").write_text("secret")
 
@@ -230,7 +249,7 @@ async def test_links_that_lead_outside_and_special_files_are_not_kept(world: Wor
         os.mkfifo(path / "pipe")
         links = {"out": secret, "up": "..", "self": ".", "trick": "self/..", "absolute": path / "file", "in": tmp_path}
         for name, target in links.items():
-            (path / name).symlink_to(str(target))
+            link_unchecked(path / name, target)
 
     await world.inside(plant)
     files = await world.files()
@@ -241,7 +260,7 @@ async def test_links_that_lead_outside_and_special_files_are_not_kept(world: Wor
 
     def redirect(path: Path) -> None:
         (path / "file").unlink()
-        (path / "file").symlink_to(secret)
+        link_unchecked(path / "file", secret)
         (path / "twin").unlink()
         os.link(secret, path / "twin")
         raise RuntimeError
