@@ -25,6 +25,7 @@ from coordinator import __version__
 from coordinator.common.config.loader import find_daemon_config, load, worker_settings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.extras import check_extra
 from coordinator.common.runtime import logs, signals
 from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.priority import lower_priority
@@ -106,6 +107,7 @@ def main(
     erase_from_command_line(token)
     config_path = find_daemon_config(config_path)
     try:
+        check_extra("worker", "a worker")
         config = _join(join, token, worker_id, directory) if join else load(config_path)
         settings = worker_settings(config, worker_id)
         settings = replace(

@@ -22,6 +22,7 @@ from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Session, pass_session
 from coordinator.common.console.table import paragraph
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.extras import check_extra
 from coordinator.common.rpc.locator import quickstart_config, state_directory
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from coordinator.dev import check, demo, quickstart
@@ -93,6 +94,7 @@ def dev(
       clusterctl dev --demo
       clusterctl dev --check
     """
+    check_extra("server", "a local cluster")
     if session.config_path or session.addresses:
         raise click.UsageError("dev creates its own cluster; use --dir instead of --config or --address")
     if is_check and (app or consul or workers):

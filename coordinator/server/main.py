@@ -22,6 +22,7 @@ from coordinator import __version__
 from coordinator.common.config.loader import find_daemon_config, load, master_settings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.extras import check_extra
 from coordinator.common.runtime import logs, signals
 from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.reload import Reloader
@@ -68,6 +69,7 @@ def main(config_path: Path | None, master_id: str) -> None:
     """
     config_path = find_daemon_config(config_path)
     try:
+        check_extra("server", "a master")
         config = load(config_path)
         master_settings(config, master_id)
         logs.configure(config.logging, master_id)

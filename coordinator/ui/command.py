@@ -15,8 +15,8 @@ from coordinator.client import AsyncClusterClient, ClusterClient
 from coordinator.common.config.addresses import is_loopback
 from coordinator.common.console.output import echo
 from coordinator.common.console.session import Session, pass_session
+from coordinator.common.model.extras import check_extra
 from coordinator.features.auth.tokens.sign_in import sign_in_link
-from coordinator.ui.server import serve
 
 
 @click.command()
@@ -35,6 +35,7 @@ def ui(session: Session, listen: str, allow_host: tuple[str, ...], supervised: b
       clusterctl ui
       clusterctl ui --allow-host fleet.example.com
     """
+    check_extra("server", "the dashboard")
     parent = psutil.Process().parent() if supervised else None
     session.client(ClusterClient).internal.sync_tokens()  # Fail now if this certificate cannot verify tokens.
     signal.signal(signal.SIGTERM, lambda number, frame: signal.raise_signal(signal.SIGINT))
@@ -44,6 +45,8 @@ def ui(session: Session, listen: str, allow_host: tuple[str, ...], supervised: b
 
 
 async def _run(session: Session, listen: str, hosts: Sequence[str], parent: psutil.Process | None) -> None:
+    from coordinator.ui.server import serve  # Needs the server extra, unlike `--help` and shell completion.
+
     cluster = AsyncClusterClient(session.masters()[0], timeout_s=session.timeout_s, credentials=session.credentials())
     async with cluster, serve(cluster, listen, hosts, any_port=parent is not None) as address:
         if not is_loopback(address):

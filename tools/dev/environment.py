@@ -99,8 +99,8 @@ def uv_settings(pip_config: str) -> tuple[list[str], dict[str, str]]:
     return arguments, {name: value for name, value in variables.items() if value and name not in explicit}
 
 
-def run_uv(root: Path, arguments: Sequence[str | Path], what: str) -> None:
-    """Run `uv pip ARGUMENTS` with pip's index and certificate settings. Downloads the locked uv on first use."""
+def run_uv(root: Path, arguments: Sequence[str | Path], what: str, subcommand: str = "pip") -> None:
+    """Run `uv SUBCOMMAND ARGUMENTS` with pip's index and certificate settings. Downloads uv on first use."""
     pip = _find_pip()
     if pip is None:
         uv, pip_config = shutil.which("uv"), ""
@@ -116,7 +116,7 @@ def run_uv(root: Path, arguments: Sequence[str | Path], what: str) -> None:
     if uv is None:
         raise InstallError(f"{sys.executable} has no pip; install pip or uv (on Debian: apt-get install python3-venv)")
     options, variables = uv_settings(pip_config)
-    run([uv, "pip", *arguments, "--quiet", *options], what, variables)
+    run([uv, subcommand, *arguments, "--quiet", *options], what, variables)
 
 
 def _find_pip() -> list[str | Path] | None:
@@ -135,17 +135,29 @@ def install(root: Path, environment: Path, develop: bool) -> None:
     print(f"installing into {environment} (first run only)", file=sys.stderr)
     run([sys.executable, "-m", "venv", "--without-pip", environment], "creating a virtual environment")
     # A relative lock path, because uv splits this option at spaces.
-    command = ["install", f"--python={python_of(environment)}", f"--directory={root}", f"--constraint={LOCK_NAME}"]
+    command = [
+        "pip",
+        "install",
+        f"--python={python_of(environment)}",
+        f"--directory={root}",
+        f"--constraint={LOCK_NAME}",
+    ]
     if develop:
         run_uv(root, [*command, "--editable", ".[dev]"], "installing the development dependencies")
         return
-    # Build from a copy, because setuptools leaves files in the source tree.
+    with source_copy(root) as copy:
+        run_uv(root, [*command, f"{copy}[server]"], "installing the package")
+
+
+@contextlib.contextmanager
+def source_copy(root: Path) -> Iterator[str]:
+    """Yield a temporary directory to build from, because setuptools leaves files in the source tree."""
     with tempfile.TemporaryDirectory(prefix="coordinator-build-") as copy:
         for path in source_files(root):
             target = copy / path.relative_to(root)
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(path, target)
-        run_uv(root, [*command, copy], "installing the package")
+        yield copy
 
 
 def ensure_environment(

@@ -72,7 +72,13 @@ def _create_python(directory: Path, prefix: Path) -> None:
 def _install_packages(directory: Path, prefix: Path) -> None:
     packages = directory / "Lib/site-packages"
     target = [f"--target={packages}", "--python-platform=windows", f"--python-version={PYTHON_VERSION}"]
-    wanted = [f"--directory={ROOT}", f"--constraint={LOCK_NAME}", "--requirement=pyproject.toml", *TEST_PACKAGES]
+    wanted = [
+        f"--directory={ROOT}",
+        f"--constraint={LOCK_NAME}",
+        "--requirement=pyproject.toml",
+        "--extra=server",
+        *TEST_PACKAGES,
+    ]
     run_uv(ROOT, ["install", f"--python={sys.executable}", *target, *wanted], "installing the packages for Windows")
     # Services do not inherit PYTHONPATH.
     (packages / "checkout.pth").write_text(windows_path(ROOT) + "\n")

@@ -17,8 +17,8 @@ from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.config.settings import ClusterConfig, RaftSettings
 from coordinator.common.console.session import Session
+from coordinator.common.model.clock import TIME_HEADER
 from coordinator.common.model.errors import CoordinatorError, Forbidden, Unreachable
-from coordinator.common.runtime.http import TIME_HEADER
 from coordinator.common.tls.certificates import Identity, Role, describe, id_dns_name, role_dns_name
 from coordinator.common.tls.credentials import Credentials
 from coordinator.common.tls.tls import reason_of

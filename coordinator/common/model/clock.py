@@ -18,6 +18,8 @@ Monotonic = NewType("Monotonic", float)
 WallMs = NewType("WallMs", int)
 """Wall time, in milliseconds since 1970-01-01T00:00:00Z; may step in either direction."""
 
+TIME_HEADER = "X-Time-Unix-Ms"
+"""The wall clock in health responses. `Date` has only seconds, which is too coarse to compare clocks."""
 NEVER_MS = WallMs(0)
 """The timestamp of something that has not happened."""
 

@@ -4,8 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib.util import find_spec
 
 from coordinator.common.model.errors import ConfigError
+
+_WORKER_MODULES = ("aiohttp", "consul", "genai_prices", "grpc_health", "grpc_reflection", "jsonschema_rs")
+EXTRA_MODULES = {"worker": _WORKER_MODULES, "server": (*_WORKER_MODULES, "apprise", "jinja2", "numpy", "plotly")}
+
+
+def check_extra(extra: str, feature: str) -> None:
+    """Raise ConfigError unless "worker" or "server" is installed. Daemons import parts of them only much later."""
+    with requires_extra(extra, feature):
+        if missing := [name for name in EXTRA_MODULES[extra] if find_spec(name) is None]:
+            raise ImportError(f"no module named {missing[0]!r}")
 
 
 @contextmanager

@@ -17,12 +17,11 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
+from coordinator.common.model.clock import TIME_HEADER
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.http_connection import ANONYMOUS_BODY_BYTES_MAX
 from coordinator.common.runtime.http_listener import PRIVATE_PORT, HttpListener, OnRefusal
 
-TIME_HEADER = "X-Time-Unix-Ms"
-"""The wall clock in health responses. `Date` has only seconds, which is too coarse to compare clocks."""
 METRICS_TIME_SHARE = 0.1
 METRICS_PAUSE_S_MAX = 3.0
 """Well below the 10 s that Prometheus waits."""

@@ -224,4 +224,4 @@ def test_the_lock_pins_every_dependency() -> None:
     names = {re.split(r"[<>=!;\[ ]", line, maxsplit=1)[0].lower().replace("_", "-") for line in wanted}
     lines = (ROOT / "requirements.lock").read_text().splitlines()
     pinned = {line.split("==")[0].lower().replace("_", "-") for line in lines if not line.startswith("#")}
-    assert names <= pinned
+    assert names - {project["name"]} <= pinned

@@ -10,6 +10,7 @@ from functools import cache
 from itertools import product
 from typing import TYPE_CHECKING
 
+from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.usage import Usage
 from worker_agent.sdk.metering.call import ModelRequest, ModelResponse
 from worker_agent.sdk.resources import SdkSettings
@@ -20,7 +21,8 @@ if TYPE_CHECKING:
 
 @cache
 def _table() -> DataSnapshot:
-    from genai_prices.data_snapshot import get_snapshot
+    with requires_extra("worker", "metering a model call"):
+        from genai_prices.data_snapshot import get_snapshot
 
     return get_snapshot()
 

@@ -13,6 +13,7 @@ from coordinator.common.console.formatting import duration
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.table import Column, paragraph, table
+from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.options import DAY_S
 from coordinator.features.scaling.autoscaling.replay.policies import POLICIES, make_policy
 from coordinator.features.scaling.autoscaling.replay.simulation import (
@@ -102,7 +103,8 @@ def simulate(
       clusterctl scale simulate load.csv --peak 70 --plot load.png
       clusterctl scale simulate requests.jsonl --service-s 8 --priority P0
     """
-    from coordinator.features.scaling.autoscaling.replay.forecasts import replay_forecasts  # Imports numpy.
+    with requires_extra("server", "the simulation"):
+        from coordinator.features.scaling.autoscaling.replay.forecasts import replay_forecasts
 
     if math.isnan(service_s + (peak or 0)):
         raise click.UsageError("--peak and --service-s must be numbers")
