@@ -28,6 +28,7 @@ MODULES = {
     "test": "tools.dev.run_tests",
     "generate": "tools.dev.generate",
     "bench": "tools.benchmarks.main",
+    "release": "tools.dev.release",
     "docs": "tools.docs.site.main",
 }
 """The tools that run in the development environment."""

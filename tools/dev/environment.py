@@ -135,13 +135,7 @@ def install(root: Path, environment: Path, develop: bool) -> None:
     print(f"installing into {environment} (first run only)", file=sys.stderr)
     run([sys.executable, "-m", "venv", "--without-pip", environment], "creating a virtual environment")
     # A relative lock path, because uv splits this option at spaces.
-    command = [
-        "pip",
-        "install",
-        f"--python={python_of(environment)}",
-        f"--directory={root}",
-        f"--constraint={LOCK_NAME}",
-    ]
+    command = ["install", f"--python={python_of(environment)}", f"--directory={root}", f"--constraint={LOCK_NAME}"]
     if develop:
         run_uv(root, [*command, "--editable", ".[dev]"], "installing the development dependencies")
         return

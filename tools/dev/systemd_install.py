@@ -117,13 +117,7 @@ def _install_release(packages: list[str]) -> None:
         environment.install(ROOT, release, False)
         if packages:
             located = [re.sub(r"^(?=\.)", lambda _: f"{Path.cwd()}/", package) for package in packages]
-            command = [
-                "pip",
-                "install",
-                f"--python={python_of(release)}",
-                f"--directory={ROOT}",
-                f"--constraint={LOCK_NAME}",
-            ]
+            command = ["install", f"--python={python_of(release)}", f"--directory={ROOT}", f"--constraint={LOCK_NAME}"]
             environment.run_uv(ROOT, [*command, *located], "installing the packages")
         # This also writes the bytecode, which the services may not do.
         run([python_of(release), "-I", "-c", IMPORT_DAEMONS], "checking the installation")

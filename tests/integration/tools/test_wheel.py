@@ -1,0 +1,156 @@
+"""The wheel, as a user who is not root gets it from pip: with the newest dependencies, and without the checkout."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+import tomllib
+import zipfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import requests
+
+from coordinator.ui.server import PAGES
+from tests.support.servers.programs import require_program
+from tests.support.waiting import WAIT_S, wait_until
+from tools.dev import release
+from tools.dev.conda_package import CondaPackage
+from tools.dev.environment import ROOT, source_files
+
+pytestmark = [pytest.mark.release, pytest.mark.timeout(20 * WAIT_S)]
+
+NOBODY = 65534
+CALLER_BYTES_MAX = 100e6
+CLASSIFIERS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
+PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(CLASSIFIERS))
+AGENT = """
+from dataclasses import dataclass
+from worker_agent import App, Context
+
+app = App()
+
+@dataclass
+class Greeting:
+    text: str
+
+@app.task
+def greet(name: str) -> Greeting:
+    return Greeting(f"Hello, {name}")
+
+@app.task
+async def shout(ctx: Context, name: str) -> Greeting:
+    return Greeting((await ctx.call(greet, {"name": name})).text.upper())
+"""
+CALLER = """
+from coordinator.client import connect
+from my_agent import shout
+
+with connect() as cluster:
+    print(cluster.tasks.submit(shout, {"name": "Ann"}, user="ann").result())
+"""
+
+
+class Account:
+    """Runs commands in an empty home directory, without root."""
+
+    def __init__(self, home: Path) -> None:
+        self.home = home
+        (home / "app").mkdir(parents=True)
+        inherited = {name: value for name, value in os.environ.items() if re.match(r"(?i)PIP_|SSL_|.*_proxy$", name)}
+        self._options: dict[str, Any] = {
+            "cwd": home / "app",
+            "env": inherited | {"HOME": str(home), "PATH": os.defpath},
+        }
+        if os.getuid() == 0:
+            self._options |= {"user": NOBODY, "group": NOBODY, "extra_groups": []}
+            for directory in (home, home / "app"):
+                os.chown(directory, NOBODY, NOBODY)
+
+    def run(self, *command: str | Path, status: int = 0) -> str:
+        done = subprocess.run(command, capture_output=True, text=True, **self._options)
+        assert done.returncode == status, done.stdout + done.stderr
+        return str(done.stderr if status else done.stdout)
+
+    def install(self, python: Path, name: str, requirement: str) -> Path:
+        """Install into a new environment, and return the directory of its commands."""
+        environment = self.home / name
+        self.run(python, "-m", "venv", "--without-pip", environment)
+        self.run(python, "-m", "pip", "--python", environment, "install", "--no-compile", requirement)
+        return environment / "bin"
+
+    @contextmanager
+    def running(self, *command: str | Path, until: str) -> Iterator[re.Match[str]]:
+        """Run a command during the block, which starts once its output matches a pattern."""
+        with (
+            tempfile.NamedTemporaryFile() as log,
+            subprocess.Popen(command, stdout=log, stderr=log, **self._options) as process,
+        ):
+
+            def match() -> re.Match[str] | None:
+                output = Path(log.name).read_text()
+                assert process.poll() is None, output
+                return re.search(until, output)
+
+            try:
+                yield wait_until(match, f"it prints {until}", 3 * WAIT_S)
+            finally:
+                process.terminate()
+
+
+@pytest.fixture(scope="module")
+def wheel() -> Iterator[Path]:
+    """The wheel, in a directory that every account can read, unlike pytest's."""
+    with tempfile.TemporaryDirectory(prefix="wheel-") as directory:
+        os.chmod(directory, 0o755)
+        built = os.environ.get(release.WHEEL)
+        yield Path(shutil.copy(built, directory)) if built else release.build(Path(directory))
+
+
+def test_the_wheel_has_every_file_of_the_packages(wheel: Path) -> None:
+    """A new kind of data file must be added to `package-data`."""
+    wanted = {
+        str(each.relative_to(ROOT)) for each in source_files(ROOT) if each.parent != ROOT and each.suffix != ".md"
+    }
+    with zipfile.ZipFile(wheel) as archive:
+        assert {name for name in archive.namelist() if ".dist-info/" not in name} == wanted
+
+
+@pytest.mark.parametrize("version", [PYTHONS[0], PYTHONS[-1]])
+def test_an_installation_works(wheel: Path, version: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server passes its check and serves the dashboard, and a caller without extras is small and gets a result."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(wheel.parent))
+    python = require_program(CondaPackage("python", version, "python", accepts_any_version=False))
+    account = Account(wheel.parent / version)
+
+    caller = account.install(python, "caller", str(wheel))
+    size = sum(each.stat().st_size for each in (caller.parent / "lib").rglob("*") if each.is_file())
+    assert size < CALLER_BYTES_MAX
+    for extra, program, argument in [
+        ("server", "coordinator", "--id=m1"),
+        ("server", "clusterctl", "dev"),
+        ("server", "clusterctl", "ui"),
+        ("worker", "worker-agent", "--id=w1"),
+    ]:
+        [line] = account.run(caller / program, argument, status=1).splitlines()
+        assert f"pip install 'fleet-coordinator[{extra}]'" in line
+
+    clusterctl = account.install(python, "server", f"{wheel}[server]") / "clusterctl"
+    account.run(clusterctl, "dev", "--check")
+
+    (account.home / "app" / "my_agent.py").write_text(AGENT)
+    with account.running(clusterctl, "dev", "--app=my_agent:app", until=r"(http://\S+)/login#(\S+)\s") as link:
+        assert account.run(caller / "python", "-c", CALLER) == "Greeting(text='HELLO, ANN')\n"
+        assert "shout" in account.run(caller / "clusterctl", "tasks", "list")
+        with requests.Session() as browser:
+            browser.post(f"{link[1]}/login", {"token": link[2]}, headers={"Origin": link[1]}).raise_for_status()
+            assets = re.findall(r'"(/(?:static|vendor)/[^"]+)"', browser.get(link[1]).text)
+            assert any("plotly" in each for each in assets)
+            for path in [*assets, *(page.path for page in PAGES if "{" not in page.path)]:
+                assert browser.get(link[1] + path, allow_redirects=False).status_code == 200, path
