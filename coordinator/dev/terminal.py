@@ -23,8 +23,6 @@ from functools import partial
 from queue import Empty, Full, Queue
 from typing import Any, NoReturn
 
-import watchfiles
-
 from coordinator.common.console.output import echo, multiline
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.sources import read_sources, version_of
@@ -155,6 +153,8 @@ class Terminal:
 
     def _watch(self) -> None:
         """Watch each directory by itself, because a whole tree may contain environments and the cluster's data."""
+        import watchfiles  # In the server extra, which `clusterctl dev --help` does not need.
+
         roots, main, known, failure = self._code["roots"], self._code["main"], self._code["version"], ""
         saved_ns = _modified_ns(main)
         while not self._closed.is_set():

@@ -15,7 +15,6 @@ from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refus
 from coordinator.features.cron.cli.completion import JOB
 from coordinator.features.cron.cli.formatting import OPEN
 from coordinator.features.cron.client import CronClient
-from coordinator.features.cron.model import LaunchState
 from coordinator.features.cron.schedule.parser import compile_schedule
 
 TIMES_MAX = 10_000
@@ -71,7 +70,7 @@ def _run(cron: CronClient, job: str, time_ms: int) -> None:
         if state == "succeeded":
             return
         if state not in OPEN:
-            outcome = LaunchState(state).name.lower() if state else "no longer in the history"
+            outcome = state or "no longer in the history"
             raise Refused(
                 RefusalReason.PRECONDITION,
                 f"backfill stopped at {local_time(time_ms)} ({outcome}); see `clusterctl cron history {job}`, "

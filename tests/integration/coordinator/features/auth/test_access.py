@@ -178,7 +178,7 @@ def test_a_removed_worker_is_locked_out(cluster: LocalCluster, tmp_path: Path) -
     removed = load(leaf_files(cluster.certificates, Role.WORKER, "w2"))
     assert write_error(cluster, removed) == ""
     cluster.stop(["w2"])
-    wait_until(lambda: client.nodes.remove("w2"), "w2 is removed")
+    wait_until(lambda: client.nodes.remove("w2") is None, "w2 is removed")
     master, saved = address_of(cluster, "m1"), cluster.directory / "data" / "w1" / POLICY_FILE
     wait_until(lambda: "revoked" in error_of(master, removed, "SessionService/Open"), "no session")
     wait_until(lambda: Policy(AccessPolicy.FromString(saved.read_bytes())).is_revoked(removed.loaded.leaf), "saved")

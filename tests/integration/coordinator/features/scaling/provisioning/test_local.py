@@ -52,7 +52,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     (directory / "runs").touch()
     with app_cluster(directory, "held:app", masters=3, workers=1, change=configure, pools=("other",)) as cluster:
         client = cluster.client()
-        wait_until(lambda: client.scaling.set_paused("gpt", True), "the pool is paused")
+        wait_until(lambda: client.scaling.set_paused("gpt", True) is None, "the pool is paused")
         yield cluster
 
 
