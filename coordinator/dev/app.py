@@ -11,8 +11,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import jsonschema_rs
-
 from coordinator.dev.errors import LocalError
 
 EXAMPLE_APP = "worker_agent.examples.agent:app"
@@ -60,6 +58,8 @@ def has_loop_task(tasks: Schemas) -> bool:
 
 def example_commands(tasks: Schemas) -> list[str]:
     """Return clusterctl arguments that call the app: its first task that accepts placeholders, and a conversation."""
+    import jsonschema_rs  # In an extra, which `clusterctl nodes` does not need.
+
     commands = ["tasks catalog"]
     for name, schema in tasks.items():
         if jsonschema_rs.is_valid(dict(schema), arguments := example_arguments(schema), validate_formats=True):
