@@ -112,6 +112,7 @@ class _Turn:
                 self._printer.note(f"task {self._handle.id} keeps waiting; answer with `clusterctl tasks signal`")
                 return ""
         except KeyboardInterrupt:
+            echo("", err=True)  # Ends the line of the prompt or of the "^C".
             self._handle.cancel()
         self._printer.finish(result := self._handle.result())
         return result if isinstance(result, str) else self._printer.text

@@ -14,7 +14,7 @@ POLL_S = 0.5
 
 def roll_pool(instances: InstancesClient, pools: PoolsClient, pool: str) -> Iterator[str]:
     """Yield a line for each step. Raises DefiniteError if the pool is not managed, or a new instance is unhealthy."""
-    old = {row.id for row in instances.list().instances if row.pool == pool}
+    old = {row.id for row in instances.list().instances if row.pool == pool and row.phase != "stopping"}
     if not old:
         raise DefiniteError(f"pool {pool!r} has no managed instances; restart its workers one at a time instead")
     replaced, new = "", set[str]()
