@@ -5,7 +5,7 @@ repo_url: !ENV [DOCS_REPO_URL, null]
 edit_uri: ""
 docs_dir: ..
 site_dir: ../../../build/site
-use_directory_urls: false # So that the built site also works from disk.
+use_directory_urls: false # So that the built site also works from disk, except for its search.
 exclude_docs: |
   *.py
   *.yml
@@ -22,7 +22,7 @@ validation:
 theme:
   name: material
   font: false # The site loads nothing from other hosts.
-  features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight, toc.follow]
+  features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs, search.highlight, toc.follow]
   palette:
     - { media: "(prefers-color-scheme: light)", scheme: default }
     - { media: "(prefers-color-scheme: dark)", scheme: slate }
@@ -48,6 +48,7 @@ plugins:
             separate_signature: true
             show_attribute_values: false
             show_bases: false
+            show_overloads: false
             show_root_full_path: false
             show_root_heading: true
             show_signature_annotations: true

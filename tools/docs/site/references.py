@@ -106,8 +106,10 @@ def namespaces() -> Iterator[str]:
 
 
 def exports() -> Iterator[str]:
-    """Describe the classes that `coordinator.client` exports, other than the clients."""
-    classes = [each for name, each in inspect.getmembers(client, inspect.isclass) if not name.endswith("Client")]
+    """Describe the classes that `coordinator.client` exports, other than the clients and handles."""
+    classes = [
+        each for name, each in inspect.getmembers(client, inspect.isclass) if not name.endswith(("Client", "Handle"))
+    ]
     for title, are_errors in (("Types", False), ("Errors", True)):
         yield f"## {title}"
         for each in classes:

@@ -115,3 +115,21 @@ def test_python_samples_import_what_they_use(tmp_path: Path) -> None:
     for sample in (each for page in PAGES for each in read_samples(page) if each.language == "python"):
         (tmp_path / (re.sub(r"\W", "_", sample.place) + ".py")).write_text(sample.code)
     subprocess.run([sys.executable, "-m", "ruff", "check", "--no-cache", "--select=F821", tmp_path], check=True)
+
+
+@pytest.mark.full
+def test_the_site_builds(tmp_path: Path) -> None:
+    """The build has no warning, fills in the references, and loads nothing from other hosts."""
+    subprocess.run([sys.executable, "-m", "tools.docs.site.main", "build", "-d", tmp_path], cwd=ROOT, check=True)
+    expected = {
+        "sdk": "Context.wait_for",
+        "client": "AsyncTasksClient.submit",
+        "client-types": "WouldMissDeadline",
+        "cli": "clusterctl tasks submit",
+        "http": "/v1/tasks/{id}/cancel",
+        "metrics": "wait_time_p95",
+    }
+    for name, text in expected.items():
+        assert text in (tmp_path / f"reference/{name}.html").read_text(), name
+    remote = re.compile(r'<(script|link|img)[^>]* (src|href)="https?:')
+    assert [page for page in tmp_path.rglob("*.html") if remote.search(page.read_text())] == []

@@ -1,0 +1,94 @@
+"""Every sample of the README and the guides runs as it is written, and runs again, on one `clusterctl dev`."""
+
+import os
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from coordinator.client import connect
+from coordinator.common.rpc.locator import quickstart_config
+from coordinator.dev.local_cluster import make_config
+from coordinator.dev.ports import free_ports
+from coordinator.dev.quickstart import save_directory
+from tests.integration.tools.docs.reader import Reader
+from tests.support.samples import PAGES, RUNNABLE, Sample, page_name, read_samples
+from tests.support.servers.scripted_model import scripted_model
+from tools.docs.site.pages import DOCS
+
+pytestmark = pytest.mark.full
+
+TUTORIAL = DOCS / "tutorial.md"
+
+
+def samples(page: Path) -> list[Sample]:
+    return [each for each in read_samples(page) if not each.reason]
+
+
+GUIDES = [page for page in PAGES if page != TUTORIAL and any(each.language in RUNNABLE for each in samples(page))]
+# The pages that use the example agent come first, so that they need no reload.
+GUIDES.sort(key=lambda page: any(each.file.endswith(".py") for each in samples(page)))
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory: pytest.TempPathFactory, chromium_binary: Path) -> Iterator[Reader]:
+    """A small quickstart on free ports, in a home directory of its own, with a scripted model."""
+    home, config, gateway = tmp_path_factory.mktemp("home"), make_config(1, 2), f"127.0.0.1:{free_ports(1)[0]}"
+    config = replace(
+        config,
+        placement=replace(config.placement, shards=4),
+        browser=replace(config.browser, executable=str(chromium_binary)),
+        workers=(replace(config.workers[0], gateway_address=gateway), config.workers[1]),
+    )
+    with pytest.MonkeyPatch.context() as patch, scripted_model() as model:
+        for name in [name for name in os.environ if name.startswith(("CLUSTER_", "XDG_STATE_HOME"))]:
+            patch.delenv(name)
+        variables = model.environment | {
+            "HOME": str(home),
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "no_proxy": "*",
+            "ORDERS_SECRET": "whsec_c2VjcmV0",
+            "OPENAI_AGENTS_DISABLE_TRACING": "1",
+            # Only the plugin that the guide installs.
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+            "PYTEST_PLUGINS": "pytest_asyncio.plugin",
+        }
+        for name, value in variables.items():
+            patch.setenv(name, value)
+        (home / "assistant").mkdir()
+        patch.chdir(home / "assistant")
+        save_directory(quickstart_config().parent, config)
+        reader = Reader(home, gateway)
+        try:
+            reader.start()
+            yield reader
+        finally:
+            reader.stop()
+
+
+@pytest.fixture
+def reader(running: Reader) -> Reader:
+    """Each page starts without the users of the others."""
+    with connect() as cluster:
+        for user in ("ann", "bob"):
+            cluster.users.erase(user)
+    return running
+
+
+@pytest.mark.parametrize("page", GUIDES, ids=page_name)
+def test_a_guide(reader: Reader, page: Path) -> None:
+    reader.follow(samples(page), is_first=True)
+    reader.follow(samples(page), is_first=False)
+
+
+def test_the_tutorial(reader: Reader) -> None:
+    """It comes last, because it kills a worker."""
+    *steps, clean_up = samples(TUTORIAL)
+    reader.follow(steps, is_first=True)
+    reader.wait_for("ann has 4 notes")
+    reader.follow([clean_up], is_first=False)
+    reader.stop()
+    reader.start()
+    reader.follow([*steps, clean_up], is_first=False)
