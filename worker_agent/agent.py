@@ -44,7 +44,7 @@ from coordinator.common.runtime.files import read_if_exists
 from coordinator.common.runtime.http import HttpServer
 from coordinator.common.runtime.lock import DirectoryLock
 from coordinator.common.runtime.threads import in_thread
-from coordinator.common.runtime.ticks import next_tick
+from coordinator.common.runtime.ticks import Activity, next_tick
 from coordinator.common.tls import audit, certificates
 from coordinator.common.tls.credentials import Credentials, daemon_credentials
 from coordinator.features.auth.access.guard import Guard
@@ -105,7 +105,7 @@ SHUTDOWN_REASON = "the worker agent is shutting down"
 SAMPLE_INTERVAL_S = 2.0
 """About as often as an instance reports its load to the dispatchers."""
 STATS_INTERVAL_S = 2.0
-"""Interval between shard statistics reports to the leader."""
+"""Interval between shard statistics reports to the leader. An idle worker takes both samples less often."""
 REGISTRATION_INTERVAL_S = 5.0
 """Interval between updates of the discovery registration."""
 
@@ -146,6 +146,9 @@ class WorkerAgent:
         self._gateway: Gateway | None = None
         self._probes: HealthProbes | None = None
         self._metrics = session_pb2.NodeMetrics()
+        self._activity = Activity()
+        self._progress = (0, 0, 0)
+        """The session, assignment and writes at the last heartbeat."""
         self._credentials: Credentials | None = None
         self.ready = asyncio.Event()
         """Set once the servers are listening and the session has started connecting."""
@@ -495,7 +498,7 @@ class WorkerAgent:
         while True:
             after = read_counters(process)
             self._metrics, before = compute_metrics(before, after, self._reporter.resources), after
-            await next_tick(max(self._heartbeat_s, SAMPLE_INTERVAL_S))
+            await self._activity.next_tick(max(self._heartbeat_s, SAMPLE_INTERVAL_S))
 
     async def _refresh_registration(self, discovery: Discovery) -> None:
         """Keep the shard and job counts in Consul up to date."""
@@ -510,8 +513,11 @@ class WorkerAgent:
     async def _report_shard_stats(self) -> None:
         """Report shard statistics to the leader periodically."""
         while True:
-            await next_tick(self._slowdown * STATS_INTERVAL_S)
-            self._driver.report_stats(self._upkeep.add_to(await self._shards.stats()))
+            await self._activity.next_tick(self._slowdown * STATS_INTERVAL_S)
+            report = self._upkeep.add_to(await self._shards.stats())
+            self._driver.report_stats(report)
+            if report.copies or any(stats.copy_rows for stats in report.shards):
+                self._activity.note()
 
     @property
     def _certificate_expires_ms(self) -> WallMs:
@@ -535,6 +541,10 @@ class WorkerAgent:
 
     def _on_heartbeat(self) -> session_pb2.NodeMetrics:
         status = self._status()
+        progress = status.sessions_opened, status.generation, sum(each.last_sequence for each in self._shards.shards)
+        if progress != self._progress or status.metrics.running_tasks or status.metrics.running_launches:
+            self._progress = progress
+            self._activity.note()
         if self._probes is not None:
             self._probes.publish(status.verdict)
         return heartbeat_metrics(status)

@@ -115,6 +115,7 @@ class Master:
         )
         access = self._master.shared(AccessService)
         self._guard = guard.Guard(config, self_id, self._credentials, fetch=access.GetAccessPolicy)
+        self._raft.on_transition(lambda _: self._guard.on_state_change())
         self._discovery = make_discovery(config)
         self._metrics.registry.register(ConsulCollector(self._discovery))
         self._event_log = EventLog(self._raft, self._stopping)

@@ -240,7 +240,7 @@ class WorkerSession:
                 self._stats.reset()  # Another worker may have reported one of these shards in the meantime.
             case ReportsReady():
                 if self._phase in (Phase.OPEN, Phase.LEAVING):
-                    self._send_reports(event)
+                    self._send_reports(now, event)
             case StopRequested(reason):
                 self._on_stop(now, reason)
             case _:
@@ -442,9 +442,9 @@ class WorkerSession:
         self._generation_next_min = assignment.generation + 1
         self._actions.append(Apply(assignment, self._cluster_id))
 
-    def _send_reports(self, reports: ReportsReady) -> None:
+    def _send_reports(self, now: Monotonic, reports: ReportsReady) -> None:
         if reports.stats is not None:
-            reports = replace(reports, stats=self._stats.changes(reports.stats))
+            reports = replace(reports, stats=self._stats.changes(now, reports.stats))
         for request in reports.requests():
             self._send(request)
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from coordinator.api.v1 import session_pb2
 
-FULL_REPORT_EVERY = 5
-"""Every nth report is sent in full, because the leader reconsiders splits and merges when a shard is reported."""
+FULL_REPORT_AFTER_S = 9.0
+"""The leader reconsiders splits and merges when a shard is reported. This is just under an idle worker's interval."""
 
 
 class StatsFilter:
@@ -13,21 +13,21 @@ class StatsFilter:
 
     def __init__(self) -> None:
         self._last: session_pb2.ShardStatsReport | None = None
-        self._count = 0
+        self._full_at_s = 0.0
 
     def reset(self) -> None:
         """Send the next report in full."""
         self._last = None
 
-    def changes(self, report: session_pb2.ShardStatsReport) -> session_pb2.ShardStatsReport | None:
+    def changes(self, now_s: float, report: session_pb2.ShardStatsReport) -> session_pb2.ShardStatsReport | None:
         """Return the part of `report` to send, or None if there is nothing.
 
         A copy in progress is always included, so that its rate decays when it stalls. The list of retained copies is
         always complete, because it replaces the leader's list and drives its decisions about them.
         """
         last, self._last = self._last, report
-        self._count += 1
-        if last is None or (report.shards and self._count % FULL_REPORT_EVERY == 0):
+        if last is None or (report.shards and now_s >= self._full_at_s):
+            self._full_at_s = now_s + FULL_REPORT_AFTER_S
             return report
         before = {stats.shard_id: stats for stats in last.shards}
         changed = [stats for stats in report.shards if stats.copy_rows or stats != before.get(stats.shard_id)]

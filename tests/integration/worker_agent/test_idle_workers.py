@@ -30,8 +30,6 @@ WORKER_TIMERS = {
     "DispatcherStream._keep_lease",
     "InstanceQuotas.keep_renewing",
     "HealthProbes._repeat",
-    "WorkerAgent._sample_metrics",
-    "WorkerAgent._report_shard_stats",
     "StallMonitor._tick",
 }
 MASTER_TIMERS = {
@@ -41,8 +39,6 @@ MASTER_TIMERS = {
     "Histograms.lead",
     "Histograms.watch",
     "Histograms.write",
-    "TableCache._poll",
-    "LeaderDigests.wait_for_poll.<locals>.reschedule",
     "StallMonitor._tick",
 }
 """The timers that may fire more than twice in a window. worker_agent/README.md gives the reasons."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -29,7 +30,7 @@ from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.files import read_if_exists, write_durably
 from coordinator.common.runtime.grpc_handlers import Context
 from coordinator.common.runtime.threads import in_thread
-from coordinator.common.runtime.ticks import until_tick_s
+from coordinator.common.runtime.ticks import IDLE_INTERVAL_S, until_tick_s
 from coordinator.common.tls import certificates
 from coordinator.common.tls.audit import AuditLog
 from coordinator.common.tls.credentials import Credentials
@@ -59,7 +60,7 @@ class Guard(TableCache, DaemonAccessServiceServicer):
     """Owns a daemon's interceptor and audit log, and serves DaemonAccessService.
 
     Args:
-        fetch: Reads the policy locally, on a master.
+        fetch: Reads the policy locally, on a master, which must also call `on_state_change`.
         cluster_id: Returns the cluster that a worker's data belongs to, or "". Other clusters' policies are ignored.
         masters: A worker's connections, whose digests let the leader confirm the policy instead of being polled.
     """
@@ -82,6 +83,8 @@ class Guard(TableCache, DaemonAccessServiceServicer):
         self._owns_masters = masters is None
         super().__init__(ACCESS_POLICY, self._masters.digests, interval_s=POLL_S, pause_s=FETCH_PAUSE_S)
         self._get_policy = fetch or partial(fetch_policy, self._masters, timeout_s=FETCH_TIMEOUT_S)
+        self._is_local = fetch is not None
+        self._recheck: asyncio.TimerHandle | None = None
         self._cluster_id = cluster_id
         self._audit = AuditLog(directory / "audit", daemon_id)
         self._path = directory / POLICY_FILE
@@ -144,6 +147,15 @@ class Guard(TableCache, DaemonAccessServiceServicer):
 
     # The policy
 
+    def on_state_change(self) -> None:
+        """Read a master's policy again soon. The delay lets a removed worker be told before its stream is ended."""
+        if self._recheck is None:
+            self._recheck = asyncio.get_running_loop().call_later(POLL_S / 2, self._resume_polling)
+
+    def _resume_polling(self) -> None:
+        self._recheck = None
+        self._digests.announce({}, math.inf)
+
     async def _refresh_policy(self) -> bool:
         """Wait for a linearizable fetch that starts after this call, and return whether it succeeded."""
         done = self.refresh_soon()
@@ -153,6 +165,8 @@ class Guard(TableCache, DaemonAccessServiceServicer):
         assert self._credentials is not None
         before, started_s = self._credentials.policy, time.monotonic()
         self._digest = b""
+        if self._is_local:
+            self._digests.announce({}, math.inf)
         try:
             await self._update_policy(self._credentials, is_linearizable=self._is_requested)
         except CoordinatorError as error:
@@ -163,6 +177,8 @@ class Guard(TableCache, DaemonAccessServiceServicer):
         # After a change, poll once more to check the membership of streams that opened during the fetch.
         if self._credentials.policy is before:
             self._digest = before.message.digest
+            if self._is_local:  # Until the state changes, only an expiring certificate can end a stream.
+                self._digests.announce({ACCESS_POLICY: self._digest}, IDLE_INTERVAL_S)
 
     async def _update_policy(self, credentials: Credentials, is_linearizable: bool) -> None:
         known = credentials.policy.message

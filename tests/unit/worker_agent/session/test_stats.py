@@ -4,7 +4,7 @@ from coordinator.api.v1.session_pb2 import ShardStats, ShardStatsReport
 from coordinator.api.v1.types_pb2 import ShardCopy
 from tests.unit.worker_agent.session.test_machine import Driver
 from worker_agent.session.interface import AssignmentApplied, ReportsReady, Send, StreamOpened
-from worker_agent.session.stats import FULL_REPORT_EVERY, StatsFilter
+from worker_agent.session.stats import StatsFilter
 
 ONE, TWO = ShardStats(shard_id=1, users=5), ShardStats(shard_id=2, users=7)
 BOTH = ShardStatsReport(shards=[ONE, TWO])
@@ -12,31 +12,31 @@ BOTH = ShardStatsReport(shards=[ONE, TWO])
 
 def test_only_changed_shards_are_sent() -> None:
     stats, grown = StatsFilter(), ShardStats(shard_id=2, users=8)
-    assert stats.changes(BOTH) == BOTH
-    assert stats.changes(BOTH) is None
-    assert stats.changes(ShardStatsReport(shards=[ONE, grown])) == ShardStatsReport(shards=[grown])
+    assert stats.changes(0, BOTH) == BOTH
+    assert stats.changes(0, BOTH) is None
+    assert stats.changes(0, ShardStatsReport(shards=[ONE, grown])) == ShardStatsReport(shards=[grown])
 
 
 def test_idle_shards_are_repeated_now_and_then() -> None:
     stats = StatsFilter()
-    stats.changes(BOTH)
-    assert [stats.changes(BOTH) for _ in range(2 * FULL_REPORT_EVERY)].count(BOTH) == 2
+    stats.changes(0, BOTH)
+    assert [stats.changes(now_s, BOTH) for now_s in (2, 8, 10, 12, 20)] == [None, None, BOTH, None, BOTH]
 
 
 def test_a_worker_without_shards_reports_once() -> None:
     stats = StatsFilter()
-    assert stats.changes(ShardStatsReport()) == ShardStatsReport()
-    assert all(stats.changes(ShardStatsReport()) is None for _ in range(2 * FULL_REPORT_EVERY))
+    assert stats.changes(0, ShardStatsReport()) == ShardStatsReport()
+    assert all(stats.changes(now_s, ShardStatsReport()) is None for now_s in range(30))
 
 
 def test_a_stalled_copy_is_still_reported() -> None:
     stats, report = StatsFilter(), ShardStatsReport(shards=[ShardStats(shard_id=1, copy_rows=10, copied_rows=3)])
-    assert [stats.changes(report), stats.changes(report)] == [report, report]
+    assert [stats.changes(0, report), stats.changes(0, report)] == [report, report]
 
 
 def test_retained_copies_are_reported_until_they_are_gone() -> None:
     stats, report, empty = StatsFilter(), ShardStatsReport(copies=[ShardCopy(shard_id=1)]), ShardStatsReport()
-    assert [stats.changes(each) for each in (report, report, empty, empty)] == [report, report, empty, None]
+    assert [stats.changes(0, each) for each in (report, report, empty, empty)] == [report, report, empty, None]
 
 
 def test_a_new_session_or_assignment_gets_a_full_report() -> None:
