@@ -50,7 +50,7 @@ START_TIMEOUT_S = 180.0
 
 
 def run(emit: Emit, size: Size | None = None) -> None:
-    """Run the full benchmark (about five minutes)."""
+    """Run the full benchmark."""
     size = size or Size()
     makers: list[Callable[[Path], System]] = [OurSystem, RedisSystem, partial(RedisSystem, is_durable=True)]
     for make in makers:
@@ -115,8 +115,8 @@ async def _measure_workers(emit: Emit, system: OurSystem, size: Size, params: Pa
 
 
 def run_default(emit: Emit) -> None:
-    """Measure each case for half as long."""
-    run(emit, Size(numbers=10_000, load_s=4.0))
+    """Measure each case for half as long, and leave out the cluster of 1,024 shards."""
+    run(emit, Size(numbers=10_000, load_s=4.0, shard_counts=(64,)))
 
 
 def run_quick(emit: Emit) -> None:
