@@ -52,6 +52,7 @@ from worker_agent.cron.journal import Begin, CommitQueue, LaunchJournal
 from worker_agent.cron.output import LaunchKey, LaunchOutputs, RunOutput
 from worker_agent.cron.program_check import ProgramCheck, ProgramChecker
 from worker_agent.cron.results import NEVER_RAN, ResultReporter
+from worker_agent.cron.start_limit import StartLimit
 from worker_agent.cron.task_launch import TaskLaunch
 from worker_agent.process.child import OutOfResources, RunProcess
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement
@@ -199,6 +200,7 @@ class Launcher:
         self._orphans = OrphanSweeper(self.watchdog.end)
         self._starting = asyncio.Lock()
         """Limits process starts to one per loop iteration, because each blocks the loop until exec."""
+        self._start_limit = StartLimit()
         self._stopping = False
 
     async def start(self) -> None:
@@ -489,13 +491,14 @@ class Launcher:
         try:
             environment = build_environment(run.dispatch, self._worker_id, self._confinement)
             async with self._starting:
-                # An uncontended lock does not yield, so without this all due runs would start in one loop iteration.
-                await asyncio.sleep(0)
+                if not (run.abandoned or run.cancelled):
+                    await self._start_limit.wait()
                 if not self._may_start(run, report):
                     return None
                 report.started_unix_ms = self._clock.wall_ms()
                 self.watchdog.begin(run.run_id)
                 process = await RunProcess.start(arguments, environment, run.run_id, run.output, self._finder)
+                self._start_limit.add(process.process_id)
         except OutOfResources as error:
             run.abandoned, report.started_unix_ms = f"cannot create a process: {error.strerror}", 0
             return None

@@ -1,0 +1,48 @@
+"""Limit how many runs load their programs at once.
+
+A confined run begins with about 50 ms of CPU time. When 64 began together on two cores, a master on the same machine
+got too little of it to answer heartbeats for three seconds. The last run gets to its program no sooner that way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+
+import psutil
+
+STARTS_PER_CPU = 2
+START_S_MAX = 0.5
+"""A process counts as starting while it wants a CPU, for at most this long, so busy jobs cannot hold back others."""
+POLL_S = 0.005
+
+
+class StartLimit:
+    """Call `wait` before each start and `add` after it, for one run at a time."""
+
+    def __init__(self) -> None:
+        self._starts_max = STARTS_PER_CPU * (os.cpu_count() or 1)
+        self._until_s: dict[int, float] = {}
+        """By process id."""
+
+    def add(self, process_id: int) -> None:
+        """Count a new process."""
+        if os.name == "posix":  # Windows reports a waiting process as running.
+            self._until_s[process_id] = time.monotonic() + START_S_MAX
+
+    async def wait(self) -> None:
+        """Wait until another process may start. Always yields, so that not all start in one loop iteration."""
+        await asyncio.sleep(0)
+        while len(self._until_s) >= self._starts_max:
+            now_s = time.monotonic()
+            self._until_s = {each: end_s for each, end_s in self._until_s.items() if now_s < end_s and _is_busy(each)}
+            if len(self._until_s) >= self._starts_max:
+                await asyncio.sleep(POLL_S)
+
+
+def _is_busy(process_id: int) -> bool:
+    try:
+        return psutil.Process(process_id).status() in (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
+    except psutil.Error:
+        return False
