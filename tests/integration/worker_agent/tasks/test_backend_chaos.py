@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
+from operator import attrgetter
 from pathlib import Path
 
 import pytest
@@ -100,7 +101,9 @@ class Workload:
         for message, task in self._finished.items():
             assert task.state == "succeeded", task
             assert json.loads(task.result) == completed[message]
-            assert self.client.tasks.handle(task.id).get() == task, "a final record changed"
+            # The caller is answered from the journal. A dispatcher that dies next takes the record's times with it.
+            outcome = attrgetter("state", "arguments", "result", "error", "outputs")
+            assert outcome(self.client.tasks.handle(task.id).get()) == outcome(task), "a final outcome changed"
         for user, history in self._histories.items():
             entry = self.client.state.get(user, "history")
             assert entry is not None
