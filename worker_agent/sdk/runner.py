@@ -103,7 +103,7 @@ class Runner:
         replay = self._replay_type(runtime, invocation.may_resume, self._resources.settings.blob_bytes_max, is_serial)
         if invocation.is_shared:
             replay.codec = Codec(invocation.user, partial(replay.move, invocation.attempt), replay.waits.has_branches)
-        meter = Meter(runtime, replay, self._resources)
+        meter = Meter(runtime, replay, self._resources, invocation.user)
         if invocation.name in self._plain_handlers:
             self._meters[task] = meter
         try:

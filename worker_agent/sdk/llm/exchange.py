@@ -134,10 +134,8 @@ class Exchange:
         reading = self._reading
         try:
             async with self._providers.call(self._meter, reading, self._account):
-                # One user's own key, or own endpoint, must not page the operator.
-                with (
-                    watch_request(host_of(reading.request)) if self._account.is_shared else nullcontext() as self._open
-                ):
+                is_watched = self._providers.note_user(reading.request, self._account, self._meter.user)
+                with watch_request(host_of(reading.request)) if is_watched else nullcontext() as self._open:
                     record("gpt_requests_per_min")
                     self._admitted.set_result(None)
                     try:

@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import urlsplit
 
+from cachetools import LRUCache
+
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.llm.errors import ModelError, error_for_status, requested_delay_s
 from worker_agent.sdk.llm.pauses import ModelPauses
@@ -24,6 +26,7 @@ from worker_agent.sdk.metrics import record
 _log = logging.getLogger("task")
 
 DETAIL_CHARS_MAX = 600
+KEYS_MAX = 4_096
 _KEY_HEADERS = ("authorization", "x-api-key", "api-key", "x-goog-api-key")
 _AWS_KEY = re.compile(r"Credential=(\w+)/")
 
@@ -53,6 +56,18 @@ class Providers:
 
     def __init__(self) -> None:
         self._pauses = ModelPauses()
+        self._sole_users: LRUCache[int, str] = LRUCache(KEYS_MAX)
+        """The only user of each host and key, by their hash, or "" if there are several."""
+
+    def note_user(self, request: ModelRequest, account: Account, user: str) -> bool:
+        """Record who uses an account, and return whether its failures concern the operator.
+
+        One user's own key must not raise an alert. A key that the app fetches itself, as from a vault, must.
+        """
+        key = hash((host_of(request), account.keys))
+        if account.is_shared or self._sole_users.setdefault(key, user) != user:
+            self._sole_users[key] = ""
+        return not self._sole_users[key]
 
     @asynccontextmanager
     async def call(self, meter: Meter, reading: Reading, account: Account) -> AsyncIterator[None]:

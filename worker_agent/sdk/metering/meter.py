@@ -37,7 +37,8 @@ REPLY_CHARS_MAX = 40_000
 class Meter:
     """Charges, prices, records and traces model calls. Create it in the asyncio task of the attempt."""
 
-    def __init__(self, runtime: Runtime, replay: Replay, resources: Resources) -> None:
+    def __init__(self, runtime: Runtime, replay: Replay, resources: Resources, user: str) -> None:
+        self.user = user
         self._runtime = runtime
         self._replay = replay
         self.resources = resources

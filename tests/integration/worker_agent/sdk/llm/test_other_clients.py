@@ -318,6 +318,18 @@ async def test_only_the_operators_key_counts_as_a_failing_provider(
     assert recorded("gpt_failure_percent") == (0 if is_own else 100)
 
 
+async def test_a_key_that_the_app_gives_to_several_users_counts_as_the_operators(
+    tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI
+) -> None:
+    using = client.with_options(api_key="sk-from-a-vault", max_retries=0)
+    for user, percent in (("ann", 0), ("ann", 0), ("bob", 100), ("ann", 100)):
+        provider.script.append(failure(500))
+        metrics.drain()
+        with pytest.raises(openai.InternalServerError):
+            await tasks.call(lambda: using.chat.completions.create(**CHAT), user)
+        assert recorded("gpt_failure_percent") == percent
+
+
 async def test_a_reservation_around_a_metered_call_is_refused(
     tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI, blocking: openai.OpenAI
 ) -> None:
