@@ -16,6 +16,7 @@ import secrets
 import sys
 import tempfile
 import weakref
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, Protocol, Self
 
@@ -123,6 +124,30 @@ def guard_open() -> None:
     open.__module__ = "io"
 
 
+def guard_new_entries() -> None:
+    """Keep a running program from swapping a link in between the check of a handler's move and the move itself."""
+    for name in ("rename", "replace", "link", "symlink"):
+        vars(os)[name] = locked = _holding_links(original := getattr(os, name))
+        for supported in (os.supports_dir_fd, os.supports_follow_symlinks):
+            if original in supported:
+                supported.add(locked)
+
+
+def _holding_links(add_entry: Callable[..., None]) -> Callable[..., None]:
+    @functools.wraps(add_entry)
+    def holding_links(src: Any, dst: Any, *arguments: Any, **options: Any) -> None:
+        links = links_by_root.get(_root_of(os.fsdecode(dst)))
+        with links.lock if links else contextlib.nullcontext():
+            add_entry(src, dst, *arguments, **options)
+
+    holding_links.__module__ = "os"  # For pickle.
+    return holding_links
+
+
+def _root_of(path: str) -> str:
+    return next((each for each in list(_guarded) if path.startswith(each + os.sep)), "")
+
+
 class _GuardedOpen:
     """Like the built-in function, it is pickled by name and does not bind as a method."""
 
@@ -180,9 +205,7 @@ def _check_links(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def _check_new_entry(event: str, source: str, path: str) -> None:
-    guarded = _guarded.copy()
-    root = next((each for each in guarded if path.startswith(each + os.sep)), "")
-    if (links := links_by_root.get(root)) is None:
+    if (links := links_by_root.get(root := _root_of(path))) is None:
         return
     roots = roots_of(links)
     with contextlib.ExitStack() as stack, contextlib.suppress(FileNotFoundError):  # The call itself reports that.
@@ -195,7 +218,8 @@ def _check_new_entry(event: str, source: str, path: str) -> None:
         if event != "os.symlink":
             if source.startswith(tuple(roots)):
                 links.admit_move(*locate(source), locate(path)[0], roots)
-        elif "" in guarded[root] or not os.path.isabs(source):  # Libraries link their inputs into temporary files.
+        # Libraries link their inputs into temporary files.
+        elif "" in _guarded.get(root, ()) or not os.path.isabs(source):
             links.admit_link(source, locate(path)[0], roots)
 
 

@@ -212,6 +212,15 @@ def test_the_handler_follows_no_link_that_is_swapped_in(cluster: LocalCluster) -
     assert SECRET not in task.result(WAIT_S)
 
 
+def test_the_handler_cannot_be_raced_into_moving_a_link_outward(cluster: LocalCluster) -> None:
+    script = python(
+        "import os; os.mkdir('sub'); os.chdir('sub')\nfor _ in range(300):\n"
+        " os.close(os.open('file', os.O_CREAT)); os.symlink('..', 'link')\n"
+        " os.rename('file', 'answer'); os.rename('link', 'answer')"
+    )
+    assert not cluster.client().tasks.submit("move_during", {"script": script}, user=unique_name("ann")).result(WAIT_S)
+
+
 @pytest.mark.parametrize("is_restored", [False, True])
 def test_a_program_cannot_make_a_link_lead_outside(cluster: LocalCluster, is_restored: bool) -> None:
     setup, user = "mkdir -p a/b/c d/e; ln -s ../../.. a/b/c/top; ln -s . here; touch file\n", unique_name("ann")

@@ -68,6 +68,16 @@ async def lock_on_loop(ctx: Context, script: str, how: str) -> None:
 
 
 @app.task(attempts_max=1)
+def move_during(ctx: BlockingContext, script: str) -> bool:
+    """Keep moving `sub/answer` up while a script runs, and return whether a link ever arrived."""
+    with ctx.workspace() as path, subprocess.Popen(script, shell=True) as process:
+        while process.poll() is None and not (path / "answer").is_symlink():
+            with suppress(OSError):
+                (path / "sub/answer").replace(path / "answer")
+        return (path / "answer").is_symlink()
+
+
+@app.task(attempts_max=1)
 def read_during(ctx: BlockingContext, script: str) -> list[str]:
     """Return what the file `answer` has held while a script ran."""
     with ctx.workspace() as path, subprocess.Popen(script, shell=True) as process:

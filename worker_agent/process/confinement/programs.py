@@ -153,7 +153,8 @@ class Programs:
             paths = arguments[:1]
         else:
             return
-        if sys._getframe(1).f_globals.get("__name__") == _WORKSPACE_MODULE:
+        is_wrapped = sys._getframe(1).f_code.co_name == "holding_links"
+        if sys._getframe(1 + is_wrapped).f_globals.get("__name__") == _WORKSPACE_MODULE:
             return
         for path in map(os.fsdecode, paths):
             if self._bytecode and path.startswith(self._bytecode) and is_within(os.path.realpath(path), self._bytecode):

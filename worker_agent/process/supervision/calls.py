@@ -155,8 +155,9 @@ def _add_entry(thread: int, name: str, arguments: list[int], directories: Direct
     base, path, roots = _int(arguments[0]), _read_path(thread, arguments[1], flags), directories.private
     if (links := links_by_root.get(roots[0])) is None:
         raise OSError(errno.EACCES, "the attempt has ended")
+    new_path = _read_path(thread, arguments[3])  # Before the lock, for which the event loop may wait.
     with links.lock, ExitStack() as stack:
-        new = stack.enter_context(_entry(thread, _int(arguments[2]), _read_path(thread, arguments[3]), directories))
+        new = stack.enter_context(_entry(thread, _int(arguments[2]), new_path, directories))
 
         def admit(source: _Entry, destination: _Entry) -> None:
             if source.is_private != destination.is_private:  # The links in a shared directory may lead anywhere.

@@ -36,7 +36,7 @@ from worker_agent.sdk.metering.attribution import is_handler_process
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
 from worker_agent.sdk.runtime import Changes, Invocation, R, Request, Response, Result, Wait
-from worker_agent.sdk.temporary import guard_open, private_paths, redirect_tempfile
+from worker_agent.sdk.temporary import guard_new_entries, guard_open, private_paths, redirect_tempfile
 from worker_agent.sdk.workspace.programs import adapt_starters
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, RequestDecoder
 from worker_agent.tasks.executor.commands import (
@@ -314,6 +314,7 @@ def main(target: str) -> None:
         temporary = os.environ["TMPDIR"]
         redirect_tempfile(temporary)
         guard_open()
+        guard_new_entries()
         refuse_waits_on_loop(temporary)
         programs = Programs(temporary, partial(private_paths, temporary))
         programs.protect_import_path()
