@@ -1,7 +1,7 @@
 """Limit how many runs load their programs at once.
 
 A confined run begins with about 50 ms of CPU time. When 64 began together on two cores, a master on the same machine
-got too little of it to answer heartbeats for three seconds. The last run gets to its program no sooner that way.
+got too little of it to answer heartbeats for three seconds.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import time
 
 import psutil
 
-STARTS_PER_CPU = 2
 START_S_MAX = 0.5
 """A process counts as starting while it wants a CPU, for at most this long, so busy jobs cannot hold back others."""
 POLL_S = 0.005
@@ -22,7 +21,7 @@ class StartLimit:
     """Call `wait` before each start and `add` after it, for one run at a time."""
 
     def __init__(self) -> None:
-        self._starts_max = STARTS_PER_CPU * (os.cpu_count() or 1)
+        self._starts_max = os.cpu_count() or 1
         self._until_s: dict[int, float] = {}
         """By process id."""
 
