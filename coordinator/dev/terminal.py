@@ -54,6 +54,8 @@ class Terminal:
         self._requested_s = 0.0
         self._awaited: set[socket.socket] = set()
         self._errors: set[str] = set()
+        """Those shown since a reload last finished. A slow worker reads the next save, and reports its error twice."""
+        self._has_failed = False
         self._is_slow = False
         self._has_changed = threading.Event()
         self._closed = threading.Event()
@@ -116,6 +118,7 @@ class Terminal:
             if not self._watcher.ident:
                 self._watcher.start()
         if message["request"] == self._request:
+            self._has_failed |= "error" in message
             if "error" in message and message["error"] not in self._errors:
                 self._errors.add(message["error"])
                 _say(message["error"], "error: ")
@@ -127,7 +130,9 @@ class Terminal:
 
     def _reload(self) -> None:
         self._request, self._requested_s = self._request + 1, time.monotonic()
-        self._awaited, self._errors, self._is_slow = set(self._workers), set(), False
+        if not self._awaited:
+            self._errors.clear()
+        self._awaited, self._has_failed, self._is_slow = set(self._workers), False, False
         for worker in self._workers:
             with suppress(OSError):
                 worker.sendall(b"%d\n" % self._request)
@@ -138,7 +143,7 @@ class Terminal:
         if not is_last or not self._workers:
             return
         versions = " and ".join(sorted({each["version"] for each in self._workers.values()}))
-        if self._errors:
+        if self._has_failed:
             _say(f"still serving version {versions}; fix the error and save again")
             return
         removed = self._names.difference(*(each["names"] for each in self._workers.values()))
