@@ -121,6 +121,7 @@ async def test_the_end_of_the_lease_ends_the_run(tmp_path: Path, master: FakeMas
         process = await process_of(agent.grpc_address)
         await master.stop()
         assert await asyncio.to_thread(process.wait, WAIT_S) is None or not process.is_running()
+        await collect(agent.grpc_address)  # The agent lists the run until it has also looked for descendants.
         await master.start(master.address)
         again = await master.session()
         assert list(again.hello.launches) == []
