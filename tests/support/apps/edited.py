@@ -78,6 +78,8 @@ async def everything(ctx: Context) -> str:
             await ctx.cache.get_or_load("key", lambda: effect("loader"))
         case "connect":
             socket.create_connection(("127.0.0.1", 1))
+        case "write":
+            effect("outside a step")
         case "wait":
             await ctx.wait_for("more")
     raise ValueError(seen)

@@ -21,7 +21,7 @@ _NUMBERS = {
 """By AUDIT_ARCH: prlimit64, setpriority, ioprio_set, sched_setparam, sched_setscheduler and sched_setattr."""
 _SUPERVISED_MACHINES = {"x86_64": (0xC000003E, 0), "aarch64": (0xC00000B7, 1), "riscv64": (0xC00000F3, 1)}
 """The AUDIT_ARCH, and the position of the machine's numbers in the pairs below, where -1 means no such call."""
-_SECCOMP = (317, 277)
+_SECCOMP, _CONNECT, _SENDTO = (317, 277), (42, 203), (44, 206)
 _SUPERVISED = {
     "setsid": (112, 157),
     "setpgid": (109, 154),
@@ -75,7 +75,7 @@ _UNSUPPORTED = {
 _X32_BIT = 0x40000000
 _PRIO_PROCESS, _IOPRIO_WHO_PROCESS = 0, 1
 _LOAD, _AND, _JUMP_IF_EQUAL, _JUMP_IF_AT_LEAST, _RETURN = 0x20, 0x54, 0x15, 0x35, 0x06
-_NUMBER, _ARCHITECTURE, _FIRST, _SECOND, _THIRD = 0, 4, 16, 24, 32
+_NUMBER, _ARCHITECTURE, _FIRST, _SECOND, _THIRD, _SIXTH = 0, 4, 16, 24, 32, 56
 """Offsets in `struct seccomp_data`. That of an argument is that of its low 32 bits."""
 
 Program = list[tuple[int, int, int, int]]
@@ -116,9 +116,7 @@ def supervise(*, in_workspace: bool) -> int:
     def fail(number: int) -> Program:
         return [(_RETURN, 0, 0, 0x50000 | number)]
 
-    if os.uname().machine not in _SUPERVISED_MACHINES or struct.calcsize("P") != 8:
-        raise OSError(errno.ENOSYS, "needs 64-bit x86, ARM or RISC-V", "seccomp")
-    architecture, column = _SUPERVISED_MACHINES[os.uname().machine]
+    architecture, column = _machine()
     actions = {pair[column]: _NOTIFY for pair in _SUPERVISED.values()}
     actions |= {pair[column]: fail(number) for number, pairs in _UNSUPPORTED.items() for pair in pairs}
     actions[_SUPERVISED["sched_setaffinity"][column]] = _load(_FIRST) + _if(0, _ALLOW) + _NOTIFY
@@ -134,6 +132,14 @@ def supervise(*, in_workspace: bool) -> int:
     return kernel.add_seccomp_listener(_SECCOMP[column], [struct.pack("HBBI", *each) for each in program])
 
 
+def deny_network() -> None:
+    """Refuse to connect a socket, or to send to an address. Needs no_new_privs, and raises OSError."""
+    _, column = _machine()
+    program = _load(_NUMBER) + _if(_CONNECT[column], _DENY)
+    program += _if(_SENDTO[column], _load(_SIXTH) + _if(0, _ALLOW) + _DENY)
+    kernel.add_seccomp_filter([struct.pack("HBBI", *each) for each in program + _ALLOW])
+
+
 def supervised_call(number: int) -> str:
     """Return the name of a call that `supervise` has passed on."""
     _, column = _SUPERVISED_MACHINES[os.uname().machine]
@@ -143,6 +149,12 @@ def supervised_call(number: int) -> str:
 def call_number(name: str) -> int:
     """Return the number of a supervised call on this machine."""
     return _SUPERVISED[name][_SUPERVISED_MACHINES[os.uname().machine][1]]
+
+
+def _machine() -> tuple[int, int]:
+    if os.uname().machine not in _SUPERVISED_MACHINES or struct.calcsize("P") != 8:
+        raise OSError(errno.ENOSYS, "needs 64-bit x86, ARM or RISC-V", "seccomp")
+    return _SUPERVISED_MACHINES[os.uname().machine]
 
 
 def _load(offset: int) -> Program:

@@ -23,8 +23,9 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.tasks.cli.conversation import ReplyPrinter
 from coordinator.features.tasks.cli.run import Job
 from worker_agent.sdk.errors import Throttled
+from worker_agent.sdk.foreground.effects import EffectGuard
 from worker_agent.sdk.foreground.live import run_task
-from worker_agent.sdk.foreground.replayed import replay_task
+from worker_agent.sdk.foreground.replayed import replay_task, stop_replay
 from worker_agent.sdk.llm.intercept import meter_clients
 from worker_agent.sdk.loader import add_app_directory, app_frames, format_traceback, load_app
 from worker_agent.sdk.logs import LOG_FORMAT
@@ -43,9 +44,10 @@ def main(job: Job) -> int:
     config = replace(config, cache=CacheSettings())
     add_app_directory(job.app)
     meter_clients()
+    guard = EffectGuard(stop_replay) if job.replayed_id else None
     app, printer = load_app(job.app), ReplyPrinter()
     try:
-        asyncio.run((replay_task if job.replayed_id else run_task)(app, config, job, printer))
+        asyncio.run(replay_task(app, config, job, printer, guard) if guard else run_task(app, config, job, printer))
     except bdb.BdbQuit:
         return EXIT_FAILED
     except (Exception, Throttled) as error:

@@ -3,6 +3,8 @@
 The cluster is only read: the task's record, its journal, and the blobs that they refer to. `_Recording` answers the
 requests that it knows, and every other one stops the replay. Stopping ends the process at once, because a handler
 could catch an exception and go on in a way that the real task never did.
+
+An unfinished step that holds recorded calls, such as a graph's run, is entered. effects.py makes that safe.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ import tempfile
 import threading
 import traceback
 from collections import deque
+from collections.abc import Coroutine
 from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
@@ -35,10 +38,11 @@ from coordinator.features.tasks.history import FAILED_OUTCOMES, shorten
 from coordinator.features.tasks.router import TaskRouter
 from worker_agent.sdk import runtime as requests
 from worker_agent.sdk.app import App
+from worker_agent.sdk.foreground.effects import EffectGuard
 from worker_agent.sdk.in_memory.blobs import MemoryBlobs
 from worker_agent.sdk.loader import app_frames
 from worker_agent.sdk.replay.calls import Replay
-from worker_agent.sdk.replay.inbox import STEP_NAME
+from worker_agent.sdk.replay.inbox import GRAPH_RUN_PREFIX, STEP_NAME
 from worker_agent.sdk.replay.inputs import INPUT_BYTES_MAX, RECORDED, decode_inputs, question
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner
@@ -46,19 +50,30 @@ from worker_agent.sdk.runtime import Invocation, JournalEntry, R, Request
 from worker_agent.sdk.values import TaskBlobs
 
 VALUE_CHARS_MAX = 100
-_EFFECTS = {
-    **dict.fromkeys(("socket.connect", "socket.getaddrinfo", "socket.sendto"), "a network call outside a step"),
-    **dict.fromkeys(("subprocess.Popen", "os.system", "os.posix_spawn", "os.exec"), "a program outside a step"),
-}
-"""By audit event. They include the browser. gRPC, which fetches the blobs, raises none."""
 
 
-async def replay_task(app: App, config: ClusterConfig, job: Job, printer: ReplyPrinter) -> None:
+class _Reader(threading.Thread):
+    """Runs the cluster's client, because the handler's threads cannot connect."""
+
+    def __init__(self) -> None:
+        super().__init__(daemon=True)
+        self._loop = asyncio.new_event_loop()
+
+    def run(self) -> None:
+        self._loop.run_forever()
+
+    async def call(self, work: Coroutine[Any, Any, R]) -> R:
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+
+
+async def replay_task(app: App, config: ClusterConfig, job: Job, printer: ReplyPrinter, guard: EffectGuard) -> None:
     """Replay a task's last failed attempt, or else its last one. Raises the handler's exception or CoordinatorError."""
+    guard.disconnect()
     locator = job.locator
-    client = AsyncClusterClient(locator.masters()[0], timeout_s=job.timeout_s, credentials=locator.credentials())
-    async with client as cluster:
-        task = await cluster.task_router.get(job.replayed_id)
+    cluster = AsyncClusterClient(locator.masters()[0], timeout_s=job.timeout_s, credentials=locator.credentials())
+    (reader := _Reader()).start()
+    try:
+        task = await reader.call(cluster.task_router.get(job.replayed_id))
         if job.name not in ("", task.name) or job.user not in ("", task.user):
             raise InvalidRequest(f"task {task.id} is {task.name!r} of user {task.user!r}; omit TASK and --user")
         if task.name not in app.handlers:
@@ -66,21 +81,25 @@ async def replay_task(app: App, config: ClusterConfig, job: Job, printer: ReplyP
         if not task.attempts:
             raise InvalidRequest(f"task {task.id} has never run; see `clusterctl tasks show {task.id}`")
         attempt = max(task.attempts, key=lambda each: (each.outcome in FAILED_OUTCOMES, each.number))
-        await (recording := _Recording(cluster.task_router, task, attempt)).load()
+        await reader.call((recording := _Recording(reader, cluster.task_router, task, attempt)).load())
         printer.note(f"replaying attempt {attempt.number} of {task.name}, which ran version {attempt.app_version}")
         if attempt.error:
             printer.note(f"it ended with {attempt.error}")
         if app.startup_hooks:
             printer.note("the startup hooks are not run, because they may have effects")
+        guard.enforce(exempt=reader)
+        _ShownReplay.may_enter_steps = guard.covers_libraries
         runner = Runner(app, SdkSettings.from_config(config, Path(tempfile.mkdtemp())), _ShownReplay)
-        sys.addaudithook(lambda event, _: event in _EFFECTS and _stop(f"{_EFFECTS[event]} is never recorded"))
         key = f"{task.id}.{task.submitted_unix_ms}"
         invocation = Invocation(task.id, attempt.number, task.name, task.user, task.arguments, key, {})
         result, *_ = await runner.run(invocation, recording)
         printer.finish(json.loads(await load_value(TaskBlobs(recording), result)))
+    finally:
+        await reader.call(cluster.close())
 
 
-def _stop(reason: str) -> NoReturn:
+def stop_replay(reason: str) -> NoReturn:
+    """Print the reason and the app's current line, and end the process."""
     # A plain handler waits in a thread of its own.
     threads = {each.ident for each in threading.enumerate() if each.name.startswith("handler")}
     frames = [sys._getframe(), *(frame for ident, frame in sys._current_frames().items() if ident in threads)]
@@ -98,6 +117,8 @@ def _show(call: str, value: str) -> None:
 class _ShownReplay(Replay):
     """Prints each recorded call, and runs no new one."""
 
+    may_enter_steps = False
+
     async def _in_order(self, scope: Any, recorded: Any, result_type: Any) -> Any:
         value = await super()._in_order(scope, recorded, result_type)
         _show(f"{recorded.entry.kind} {recorded.entry.name}", recorded.entry.value)
@@ -108,8 +129,15 @@ class _ShownReplay(Replay):
         _show(end.name, end.value)
         return end
 
-    async def _execute(self, step: Any, *_: Any, **__: Any) -> NoReturn:
-        _stop(f"step {step.name!r} has no recorded result for these arguments")
+    async def _execute(self, step: Any, *arguments: Any, **options: Any) -> Any:
+        if not step.name.startswith(GRAPH_RUN_PREFIX) and not any(
+            path.startswith(f"{step.path}/") for path in self._unused
+        ):
+            stop_replay(f"step {step.name!r} has no recorded result for these arguments")
+        if not self.may_enter_steps:
+            stop_replay(f"step {step.name!r} did not finish, and entering it without effects needs Linux with Landlock")
+        _show(f"step {step.name}", "did not finish; entering it")
+        return await super()._execute(step, *arguments, **options)
 
     async def _verify_writes(self) -> None:
         """Check nothing, because nothing commits."""
@@ -118,7 +146,8 @@ class _ShownReplay(Replay):
 class _Recording:
     """The `Runtime` of a replay."""
 
-    def __init__(self, router: TaskRouter, task: task_pb2.Task, attempt: task_pb2.TaskAttempt) -> None:
+    def __init__(self, reader: _Reader, router: TaskRouter, task: task_pb2.Task, attempt: task_pb2.TaskAttempt) -> None:
+        self._reader = reader
         self._router = router
         self._task = task
         self._attempt = attempt
@@ -155,17 +184,17 @@ class _Recording:
                 if answers := self._inputs.get(asked := question(request)):
                     return answers.popleft()
                 rule = f"only a failed attempt records its last reads, up to {INPUT_BYTES_MAX >> 10} KiB"
-                _stop(f"{' '.join(map(str, asked[:2]))} was not recorded; {rule}")
+                stop_replay(f"{' '.join(map(str, asked[:2]))} was not recorded; {rule}")
             case requests.ReadJournal():
                 return list(self._entries), ""
             case requests.Append() | requests.DropSignals() | requests.ForgetReads() | requests.SettleTokens():
                 return None
-            case requests.Now():
+            case requests.Now() | requests.StartStep():
                 return self._attempt.started_unix_ms
             case requests.ReserveTokens(record=None):  # ctx.quota.reserve, around steps that may be recorded.
                 return "replay", 0, ""
             case requests.ReserveTokens():
-                _stop("a model call outside a step is never recorded")
+                stop_replay("this model call is not a step of its own, so it was not recorded")
             case requests.TakePending(recorded_ids):
                 messages: dict[str, str] = {}
                 for entry in self._entries:
@@ -179,17 +208,18 @@ class _Recording:
             case requests.Wait("running"):  # Another branch has not reached its end yet.
                 return await asyncio.Event().wait()
             case requests.Wait(signals=signals):
-                _stop(f"the end of the wait for {', '.join(signals) or 'a time'} was not recorded")
+                stop_replay(f"the end of the wait for {', '.join(signals) or 'a time'} was not recorded")
             case requests.Commit():
-                _stop("the handler begins a wait that was not recorded")
+                stop_replay("the handler begins a wait that was not recorded")
             case requests.CacheVersion() | requests.CacheInvalidate():
-                _stop("ctx.cache outside a step is never recorded")
-        _stop(f"{type(request).__name__} was not recorded")
+                stop_replay("ctx.cache is never recorded")
+        stop_replay(f"{type(request).__name__} was not recorded")
 
     async def _read_part(self, user: str | None, blob_id: str, index: int) -> bytes:
         with suppress(KeyError):
             return await self._uploads.read_part(blob_id, index)
         try:
-            return await self._router.blobs(self._task.user if user is None else user).read_part(blob_id, index)
+            blobs = self._router.blobs(self._task.user if user is None else user)
+            return await self._reader.call(blobs.read_part(blob_id, index))
         except CoordinatorError as error:
-            _stop(f"cannot fetch a large value: {error}")
+            stop_replay(f"cannot fetch a large value: {error}")

@@ -25,6 +25,9 @@ from worker_agent.sdk.metrics import note, record
 
 proxy_ports: set[int] = set()
 """The loopback ports of this process's proxies, which meter what they receive."""
+GRPC_EVENT = "worker_agent.grpc"
+"""The audit event of a gRPC call, at which a replay stops. gRPC raises none itself."""
+
 _log = logging.getLogger(__name__)
 
 
@@ -102,6 +105,7 @@ def _patch_grpc(module: Any) -> None:
         @wraps(call)
         def checked(self: Any, *arguments: Any, **options: Any) -> Any:
             _check_api(billed_rpc(self._method.decode()), "gRPC")
+            sys.audit(GRPC_EVENT)
             return call(self, *arguments, **options)
 
         return checked

@@ -27,6 +27,8 @@ from worker_agent.sdk.runtime import Invocation, Runtime, StopForMessage, TakePe
 from worker_agent.sdk.values import TaskBlobs
 
 STEP_NAME = "ctx.take_pending"
+GRAPH_RUN_PREFIX = "langgraph run "
+"""Begins the name of the step in which a graph runs."""
 GRAPH_STEP_NAME = "langgraph input"
 """A turn that has this step is never interrupted. It could not continue on a thread that another turn has changed."""
 START_GRACE_S = 1.0

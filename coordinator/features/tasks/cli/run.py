@@ -45,8 +45,8 @@ def run(session: Session, app: str, name: str, user: str, arguments: dict[str, A
     Steps and model calls are real. The state starts empty and is not kept, sleeps are skipped, and you are asked for
     signals. A child runs if the task awaits it.
 
-    With --replay, the handler gets the arguments, state and step results that a real task recorded. No step runs and
-    nothing changes. The replay stops at the first call that was not recorded.
+    With --replay, the handler gets the arguments, state and step results that a real task recorded. Nothing changes:
+    the replay stops at the first call that was not recorded, such as a new step, a network call or a write to a file.
 
     Exits with status 0 if the handler returns, and 1 if it raises or the replay stops.
 

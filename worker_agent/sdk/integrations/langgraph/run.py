@@ -30,6 +30,7 @@ from worker_agent.sdk.integrations.langgraph.storage import Stored, Threads
 from worker_agent.sdk.integrations.langgraph.thread import VALUE, Row, Thread, pack, unpack
 from worker_agent.sdk.replay.failures import restore_failure, store_failure
 from worker_agent.sdk.replay.files import FileChanges
+from worker_agent.sdk.replay.inbox import GRAPH_RUN_PREFIX
 
 current_run: ContextVar[Run | None] = ContextVar("graph run", default=None)
 
@@ -112,7 +113,7 @@ class Run:
         async def graph() -> None:
             await self._produce(source)
 
-        producer = asyncio.create_task(self._threads.ctx.step(f"langgraph run {self.id[:8]}", graph))
+        producer = asyncio.create_task(self._threads.ctx.step(GRAPH_RUN_PREFIX + self.id[:8], graph))
         producer.add_done_callback(lambda _: self._queue.put_nowait(None))
         try:
             while event := await self._queue.get():
