@@ -24,7 +24,7 @@ from coordinator.common.console.table import paragraph
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.extras import check_extra
 from coordinator.common.rpc.locator import quickstart_config, state_directory
-from coordinator.common.runtime.sources import TERMINAL_VARIABLE
+from coordinator.common.runtime.sources import DATA_FILES_VARIABLE, TERMINAL_VARIABLE
 from coordinator.dev import check, demo, quickstart
 from coordinator.dev.app import EXAMPLE_APP, Schemas, example_commands, has_loop_task, inspect_app
 from coordinator.dev.consul_agent import DEFAULT_PORTS, ConsulAgent
@@ -164,6 +164,7 @@ def _run_cluster(directory: Path, app: str | None, workers: int | None, use_cons
         os.environ["CLUSTER__WORKER__APP"] = app  # The masters need it for a pool that none of these workers serves.
         if not is_demo:
             os.environ[TERMINAL_VARIABLE] = terminal.endpoint
+            os.environ[DATA_FILES_VARIABLE] = terminal.data_files.endpoint
         try:
             cluster.start([*cluster.master_ids, *worker_ids])
             client = cluster.client(timeout_s=2.0)  # Short, so that the demo reports an outage instead of freezing.

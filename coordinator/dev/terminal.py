@@ -26,6 +26,7 @@ from typing import Any, NoReturn
 from coordinator.common.console.output import echo, multiline
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.sources import read_sources, version_of
+from coordinator.dev.data_files import DataFiles
 from coordinator.dev.local_cluster import LocalCluster
 
 EVENTS_MAX = 1_000
@@ -44,6 +45,7 @@ class Terminal:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._token = secrets.token_hex(16)
         self.endpoint = f"{self._listener.getsockname()[1]}:{self._token}"
+        self.data_files = DataFiles()
         self._events: Queue[Callable[[], None]] = Queue(EVENTS_MAX)
         self._workers: dict[socket.socket, dict[str, Any]] = {}
         """Each worker's latest report of what it serves."""
@@ -86,6 +88,7 @@ class Terminal:
         """Stop watching and listening."""
         self._closed.set()
         self._listener.close()
+        self.data_files.close()
         if self._watcher.is_alive():
             self._watcher.join()
 
@@ -156,6 +159,11 @@ class Terminal:
             _say(f"warning: {error}")
         _say(f"reloaded in {time.monotonic() - self._requested_s:.1f} s: version {versions}")
 
+    def _note_change(self) -> None:
+        self._has_changed.set()
+        with suppress(Full):
+            self._events.put_nowait(lambda: None)
+
     def _watch(self) -> None:
         """Watch each directory by itself, because a whole tree may contain environments and the cluster's data."""
         import watchfiles  # In the server extra, which `clusterctl dev --help` does not need.
@@ -178,17 +186,17 @@ class Terminal:
             )
             try:
                 for number, changes in enumerate(batches):
+                    if self.data_files.poll():
+                        self._note_change()
                     names = (os.path.basename(path).removesuffix(".py") for _, path in changes)
                     # The first look covers the time before the watch.
                     if any(map(str.isidentifier, names)) or not number or not directories:
                         modified_ns, tree = _modified_ns(main), read_sources(roots)
-                        # Saving the app's own module counts even without a change, to read a data file again.
+                        # Saving the app's own module counts even without a change, to use a new package.
                         found = version_of(tree.files, roots), modified_ns
                         if found != (known, saved_ns) and modified_ns == _modified_ns(main):
                             known, saved_ns = found
-                            self._has_changed.set()
-                            with suppress(Full):
-                                self._events.put_nowait(lambda: None)
+                            self._note_change()
                         if tree.directories != directories or any(path in directories for _, path in changes):
                             break
                     if roots != self._code["roots"]:

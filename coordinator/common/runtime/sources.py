@@ -12,6 +12,8 @@ from typing import NamedTuple
 
 TERMINAL_VARIABLE = "CLUSTERCTL_DEV_ENDPOINT"
 """Holds "PORT:TOKEN" in the workers of `clusterctl dev`. coordinator/dev/terminal.py describes the connection."""
+DATA_FILES_VARIABLE = "CLUSTERCTL_DEV_DATA_FILES"
+"""The same for their handler processes, and coordinator/dev/data_files.py."""
 FRAMEWORK = tuple(str(Path(__file__).parents[3] / name) for name in ("coordinator", "worker_agent"))
 DIRECTORIES_MAX = 2_000
 SOURCE_BYTES_MAX = 16 << 20

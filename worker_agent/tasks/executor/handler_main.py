@@ -62,6 +62,7 @@ from worker_agent.tasks.executor.commands import (
     TakeSnapshot,
     VerifyWebhook,
 )
+from worker_agent.tasks.executor.data_files import DataFileReporter
 from worker_agent.tasks.executor.log_pipe import LogWriter
 from worker_agent.tasks.executor.pinning import PinnedCode
 from worker_agent.tasks.executor.preload import Preload
@@ -94,6 +95,7 @@ class _Service:
         self,
         app: App | ConfigError,
         code: PinnedCode,
+        data_files: DataFileReporter,
         logs: LogWriter,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
@@ -101,6 +103,7 @@ class _Service:
         self.channel = Channel(reader, writer, self._dispatch)
         self._app = app
         self._code = code
+        self._data_files = data_files
         self._logs = logs
         self._collections = metrics.CollectionCounter()
         self._running: dict[int, tuple[asyncio.Task[Any], AttemptLog]] = {}
@@ -116,6 +119,7 @@ class _Service:
                 return command.respond(self._code.snapshot())
             case Start():
                 await self._start()
+                self._data_files.is_starting = False
                 return command.respond(None)
             case Run(number, invocation):
                 return command.respond(await self._run_logged(number, invocation))
@@ -291,8 +295,10 @@ def _stand_by(target: str, code: PinnedCode, connection: socket.socket) -> None:
         code.adopt(content)
 
 
-async def _serve(app: App | ConfigError, code: PinnedCode, logs: LogWriter, connection: socket.socket) -> None:
-    await _Service(app, code, logs, *await asyncio.open_connection(sock=connection)).channel.run()
+async def _serve(
+    app: App | ConfigError, code: PinnedCode, data_files: DataFileReporter, logs: LogWriter, connection: socket.socket
+) -> None:
+    await _Service(app, code, data_files, logs, *await asyncio.open_connection(sock=connection)).channel.run()
 
 
 def main(target: str) -> None:
@@ -322,6 +328,7 @@ def main(target: str) -> None:
         adapt_starters()  # Before the app can import one of them by name.
     is_handler_process.set()
     meter_clients()  # Before the import, which may call a model too.
+    data_files = DataFileReporter(code.is_library)
     app: App | ConfigError
     try:
         if is_spare:
@@ -335,7 +342,7 @@ def main(target: str) -> None:
         programs.protect_import_path()
         programs.guard_file_tools()
     gc.freeze()
-    run_to_end(loop, _serve(app, code, logs, connection))
+    run_to_end(loop, _serve(app, code, data_files, logs, connection))
 
 
 if __name__ == "__main__":

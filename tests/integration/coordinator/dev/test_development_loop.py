@@ -21,6 +21,7 @@ from tests.integration.coordinator.dev.test_quickstart import CLUSTERCTL, Runnin
 from tests.support.apps import edited
 from tests.support.cluster import with_relaxed_elections
 from tests.support.waiting import WAIT_S, wait_until
+from worker_agent.process.restrictions import kernel
 
 SOURCE = Path(edited.__file__).read_text()
 ADDITIONS = """
@@ -34,6 +35,29 @@ class Anyone(Verifier):
         return "event"
 
 app.webhook("/hook", verify=Anyone())(lambda request: Reply("hooked"))
+"""
+GRAPH = """
+from langgraph.graph import START, MessagesState, StateGraph
+from worker_agent import current_context
+from worker_agent.sdk.integrations.langgraph import durable
+
+def finished(state):
+    return {"messages": [("ai", effect("node"))]}
+
+async def outer(said):
+    said += await current_context().step("inner", effect, " inner")
+    if os.environ.get("THEN") != "return":
+        raise ValueError(said)
+    return said
+
+async def failing(state):
+    return {"messages": [("ai", await current_context().step("outer", outer, state["messages"][-1].content))]}
+
+graph = durable(StateGraph(MessagesState).add_sequence([finished, failing]).add_edge(START, "finished").compile())
+
+@app.task(attempts_max=1)
+async def think():
+    return (await graph.ainvoke({"messages": [("user", "hi")]}))["messages"][-1].content
 """
 
 
@@ -135,6 +159,7 @@ def test_a_replay_sees_what_the_failed_attempt_saw_and_changes_nothing(project: 
         "model": (1, "stopped: step"),
         "cache": (1, "stopped: ctx.cache"),
         "connect": (1, "stopped: a network call"),
+        "write": (1, "stopped: a change to effects"),
         "wait": (1, "stopped: the handler begins a wait"),
     }
     outcomes = {then: project.ctl("run", "mine:app", "--replay", task.id, THEN=then) for then in endings}
@@ -146,6 +171,28 @@ def test_a_replay_sees_what_the_failed_attempt_saw_and_changes_nothing(project: 
     assert not any("ReadState" in line.text for line in task.logs())
     client.users.erase("di")
     assert "not found" in project.ctl("run", "mine:app", "--replay", task.id)[1]
+
+
+@pytest.mark.full
+@pytest.mark.skipif(not kernel.landlock_abi(), reason="needs Landlock")
+def test_a_replay_enters_a_failed_graph_and_its_unfinished_step(project: Project) -> None:
+    """It reaches the line that failed, and a fix runs to the end. Repeating a finished call would stop it."""
+    project.save(SOURCE + GRAPH)
+    with pytest.raises(TaskFailed, match="node inner"):
+        (task := project.client.tasks.submit("think", user="gil")).result(WAIT_S)
+    (project.directory / "effects").unlink()
+    assert "raise ValueError(said)\nValueError: node inner" in project.ctl("run", "mine:app", "--replay", task.id)[1]
+    status, said = project.ctl("run", "mine:app", "--replay", task.id, THEN="return")
+    assert (status, said.splitlines()[-1]) == (0, "node inner"), said
+
+
+def test_editing_a_prompt_reloads(project: Project) -> None:
+    """So does creating one that the import has missed."""
+    reading = SOURCE.replace('"one"', 'Path("my-prompts/system.md").read_text()')
+    assert "FileNotFoundError" in project.save(reading, "still serving")
+    for count, word in enumerate(("kind", "brief"), 1):
+        project.save(word, name="my-prompts/system.md")
+        assert project.call("chat", "hal", message="hi") == f"{word} {count}"
 
 
 def test_an_edit_keeps_state_and_waiting_and_running_tasks(project: Project) -> None:
