@@ -330,6 +330,10 @@ class AppInstance(Record, proto="catalog.AppInstance"):
     """Set by the masters in response to a bottleneck."""
     restart_unix_ms: int = 0
     """Set by the masters: when they last asked this incarnation to replace its handler processes."""
+    definition_digests: Mapping[str, int] = field(default_factory=dict)
+    """A hash of each definition that it has registered, by name. GetCatalog omits them."""
+    orphaned_names: Sequence[str] = field(default_factory=list)
+    """Set by the masters: the names that it should register again, because their definitions' instances are gone."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -248,6 +248,26 @@ class AppInstance(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class DefinitionDigestsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
     APP_FIELD_NUMBER: _builtins.int
@@ -259,6 +279,8 @@ class AppInstance(_message.Message):
     WEIGHT_FIELD_NUMBER: _builtins.int
     CACHE_SWITCHES_FIELD_NUMBER: _builtins.int
     RESTART_UNIX_MS_FIELD_NUMBER: _builtins.int
+    DEFINITION_DIGESTS_FIELD_NUMBER: _builtins.int
+    ORPHANED_NAMES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The worker id."""
     incarnation: _builtins.str
@@ -285,6 +307,14 @@ class AppInstance(_message.Message):
     def cache_switches(self) -> Global___CacheSwitches:
         """Set by the masters in response to a bottleneck."""
 
+    @_builtins.property
+    def definition_digests(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """A hash of each definition that it has registered, by name. GetCatalog omits them."""
+
+    @_builtins.property
+    def orphaned_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Set by the masters: the names that it should register again, because their definitions' instances are gone."""
+
     def __init__(
         self,
         *,
@@ -299,10 +329,12 @@ class AppInstance(_message.Message):
         weight: _builtins.float = ...,
         cache_switches: Global___CacheSwitches | None = ...,
         restart_unix_ms: _builtins.int = ...,
+        definition_digests: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        orphaned_names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cache_switches", b"cache_switches"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "cache_switches", b"cache_switches", "gateway_address", b"gateway_address", "gateway_tls", b"gateway_tls", "id", b"id", "incarnation", b"incarnation", "is_alive", b"is_alive", "is_draining", b"is_draining", "restart_unix_ms", b"restart_unix_ms", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "cache_switches", b"cache_switches", "definition_digests", b"definition_digests", "gateway_address", b"gateway_address", "gateway_tls", b"gateway_tls", "id", b"id", "incarnation", b"incarnation", "is_alive", b"is_alive", "is_draining", b"is_draining", "orphaned_names", b"orphaned_names", "restart_unix_ms", b"restart_unix_ms", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,7 +1,8 @@
 """The replicated task catalog: its tables, its commands, and the view that callers get. Pure.
 
 The latest permitted registration of a name wins (ownership.py). Definitions outlive their instances, so a pool can
-scale to zero and two versions of an application can overlap. A pool's partition count never changes, because task ids
+scale to zero and two versions of an application can overlap. If the winner's instances are gone, as after a failed
+roll, those that still serve the name register it again. A pool's partition count never changes, because task ids
 depend on it.
 Rows are protobuf messages and must not be modified.
 """
@@ -33,7 +34,7 @@ from coordinator.core.machine.feature import MachinePart
 from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Table
 from coordinator.features.tasks.model import BROKER_LOSS_SHOWN_MS, CLASSES
-from coordinator.features.tasks.ownership import check_ownership, check_pool_sizes
+from coordinator.features.tasks.ownership import check_ownership, check_pool_sizes, mark_orphans
 
 REGISTRATION_BYTES_MAX = 512 << 10
 DEFINITIONS_BYTES_MAX = 8 << 20
@@ -72,6 +73,7 @@ def build_catalog(state: State) -> Catalog:
     for pool in POOLS.sorted_rows(state):
         for name in pool.former_names:
             catalog.former_pools[name].pools.append(pool.name)
+    mark_orphans(catalog)
     return catalog
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from coordinator.api.v1.catalog_pb2 import PipelineDefinition, RegisterAppRequest, TaskDefinition
+from coordinator.api.v1.catalog_pb2 import Catalog, PipelineDefinition, RegisterAppRequest, TaskDefinition
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.model.errors import Forbidden, RefusalReason, Refused
 from coordinator.common.tls.terms import allows_pool
@@ -129,7 +130,51 @@ def own_part(app: RegisterAppRequest, terms: WorkerTerms | None, known: Tasks) -
             if _pool_of(pipeline, merged) in app.instance.slots
             or not any(stage.cross_user for stage in stages_of(pipeline, merged))
         ]
-    return RegisterAppRequest(instance=app.instance, tasks=tasks.values(), pipelines=pipelines)
+    part = RegisterAppRequest(instance=app.instance, tasks=tasks.values(), pipelines=pipelines)
+    definitions: list[TaskDefinition | PipelineDefinition] = [*tasks.values(), *pipelines]
+    part.instance.definition_digests.update({each.name: _digest(each) for each in definitions})
+    return part
+
+
+def mark_orphans(catalog: Catalog) -> None:
+    """Replace the `definition_digests` of a catalog's instances by their `orphaned_names`."""
+    live = [each for each in catalog.instances.values() if each.is_alive and not each.is_draining]
+    for name in sorted((*catalog.tasks, *catalog.pipelines)):
+        definition = catalog.tasks.get(name) or catalog.pipelines[name]
+        digest, pool = _digest(definition), _pool_of(definition, catalog.tasks)
+        if any(each.definition_digests.get(name) == digest and pool in each.slots for each in live):
+            continue
+        # A name may have moved to a pool that has yet to scale up from zero.
+        is_wanted = any(each.definition_digests.get(name) == digest for each in live)
+        for each in live:
+            if name in each.definition_digests and (pool in each.slots or not is_wanted):
+                each.orphaned_names.append(name)
+    for each in catalog.instances.values():
+        each.ClearField("definition_digests")
+
+
+def restoration(registered: RegisterAppRequest, catalog: Catalog) -> RegisterAppRequest | None:
+    """Return the registration that restores an instance's orphaned names, if it serves any of them."""
+    if (listed := catalog.instances.get(registered.instance.id)) is None or not listed.orphaned_names:
+        return None
+    own = {task.name: task for task in registered.tasks}
+
+    def is_due(definition: TaskDefinition | PipelineDefinition) -> bool:
+        current = catalog.tasks.get(name := definition.name) or catalog.pipelines.get(name)
+        return name in listed.orphaned_names and _pool_of(definition, own) in listed.slots and definition != current
+
+    request = RegisterAppRequest(
+        instance=registered.instance,
+        tasks=filter(is_due, registered.tasks),
+        pipelines=filter(is_due, registered.pipelines),
+    )
+    request.instance.cache_switches.CopyFrom(listed.cache_switches)
+    request.instance.restart_unix_ms = listed.restart_unix_ms
+    return request if request.tasks or request.pipelines else None
+
+
+def _digest(definition: TaskDefinition | PipelineDefinition) -> int:
+    return int.from_bytes(hashlib.sha256(definition.SerializeToString(deterministic=True)).digest()[:8])
 
 
 def _pool_of(definition: TaskDefinition | PipelineDefinition | None, tasks: Tasks) -> str:

@@ -27,7 +27,7 @@ from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from coordinator.common.tls.terms import allows_pool
 from coordinator.features.tasks import model
-from coordinator.features.tasks.ownership import own_part
+from coordinator.features.tasks.ownership import own_part, restoration
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement, app_directory
 from worker_agent.quotas.instance import InstanceQuotas
 from worker_agent.sdk.cache.tuning import CacheTuning
@@ -45,6 +45,7 @@ from worker_agent.tasks.journal.store import Journals
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 CACHE_MEMORY_FACTOR = 4
+RESTORE_RETRY_S = 5.0
 ACK_TIMEOUT_S = 1.0
 """How long shutdown waits for the dispatchers to take back interrupted tasks."""
 WARM_UP_DELAY_S = 1.0
@@ -96,6 +97,8 @@ class Executor:
         self._registration = catalog_pb2.RegisterAppRequest()
         self._registered = catalog_pb2.RegisterAppRequest()
         """The part of the app that was last sent to the masters."""
+        self._registering = asyncio.Lock()
+        """Keeps a restoration of the old definitions from overtaking a reload."""
         self._registration_problem = "the app is not registered yet"
         self._instance = catalog_pb2.AppInstance()
         """This instance's entry in the catalog."""
@@ -177,12 +180,13 @@ class Executor:
         try:
             if (registration := self._registration_of(app)) != self._registration:
                 offered = own_part(registration, self._terms, self._catalog.current.tasks)
-                await self._cluster.internal.register_app(offered)
+                async with self._registering:
+                    await self._cluster.internal.register_app(offered)
+                    self._registered = offered
                 # This worker's dispatchers check arguments against its catalog.
                 catalog = await self._catalog.get(lambda _: False)
                 if not all(pool in catalog.partitions for pool in registration.instance.slots):
                     raise CoordinatorError("cannot fetch the catalog from the masters")
-                self._registered = offered
         except BaseException:
             process.retire()
             raise
@@ -312,7 +316,20 @@ class Executor:
             elif instance != self._instance:
                 self._adopt(instance)
                 self._send_status()
-            await self._catalog.wait_for_change(catalog)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(None if await self._restore_definitions() else RESTORE_RETRY_S):
+                    await self._catalog.wait_for_change(catalog)
+
+    async def _restore_definitions(self) -> bool:
+        """Take back the names that another version has left behind. Return False if that failed."""
+        try:
+            async with self._registering:
+                if not self._is_stopping and (request := restoration(self._registered, self._catalog.current)):
+                    await self._cluster.internal.register_app(request)
+        except CoordinatorError as error:
+            _log.warning("cannot restore the definitions of app %s: %s; retrying", self._settings.app, error)
+            return False
+        return True
 
     def _has_new_pipeline(self) -> bool:
         sent = len(self._registered.pipelines)

@@ -13,6 +13,7 @@ from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.cron.status import problems
 from coordinator.features.tasks.catalog import REGISTRATION_BYTES_MAX, build_catalog, loss_problems
 from coordinator.features.tasks.model import BROKER_LOSS_SHOWN_MS
+from coordinator.features.tasks.ownership import own_part, restoration
 from tests.support.drivers.machine import MachineDriver
 
 CHAT = {"name": "chat", "pool": "gpt"}
@@ -93,6 +94,38 @@ def test_an_instance_follows_its_worker_and_definitions_outlive_it(driver: Machi
     driver.accept(remove_node=command_pb2.RemoveNode(node_id="w1"))
     catalog = build_catalog(driver.state)
     assert (list(catalog.instances), list(catalog.tasks)) == ([], ["chat"])
+
+
+@pytest.mark.parametrize(
+    ("change", "old_pool", "new_pool", "while_live", "once_gone"),
+    [
+        ({"description": "new"}, "gpt", "gpt", False, True),
+        ({"description": "new"}, "gpt", "other", True, True),
+        ({"description": "new"}, "other", "gpt", False, False),
+        ({"pool": "empty"}, "gpt", "gpt", False, True),
+    ],
+)
+def test_an_instance_restores_what_only_it_serves(
+    driver: MachineDriver, change: dict[str, str], old_pool: str, new_pool: str, while_live: bool, once_gone: bool
+) -> None:
+    """A pool that has scaled to zero keeps its definitions, and two live versions do not take turns."""
+
+    def register(worker: str, pool: str, task: Any) -> RegisterAppRequest:
+        instance = AppInstance(id=worker, incarnation="1", slots={pool: 1})
+        app = own_part(RegisterAppRequest(instance=instance, tasks=[task]), None, {})
+        driver.accept(register_app=RegisterApp(app=app))
+        return app
+
+    driver.add_worker("w2")
+    old, _ = register("w1", old_pool, CHAT), register("w2", new_pool, CHAT | change)
+    assert bool(restoration(old, build_catalog(driver.state))) == while_live
+    driver.accept(leave_node=command_pb2.LeaveNode(node_id="w2"))
+    request = restoration(old, build_catalog(driver.state))
+    assert bool(request) == once_gone
+    if request:
+        driver.accept(register_app=RegisterApp(app=request))
+        catalog = build_catalog(driver.state)
+        assert (catalog.tasks["chat"], catalog.instances["w1"].orphaned_names) == (old.tasks[0], [])
 
 
 def test_a_second_process_cannot_displace_a_live_instance(driver: MachineDriver) -> None:

@@ -64,3 +64,25 @@ def test_a_roll_fails_no_request_and_stops_at_broken_code(tmp_path: Path, capsys
         assert {(each.result()[0], each.result()[-1]) for each in callers} == {(1, 2)}
         (version,) = set(versions().values())
         assert version not in before.values()
+
+
+@pytest.mark.campaign
+def test_a_failed_roll_leaves_the_old_parameters(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The new instance registers its definitions, but never passes its startup hook."""
+
+    def impatient(config: ClusterConfig) -> ClusterConfig:
+        return replace(configure(config), provisioner=replace(config.provisioner, start_timeout_s=25))
+
+    (module := tmp_path / "rolled.py").write_text(APP.format(1))
+    with app_cluster(tmp_path, "rolled:app", workers=1, change=impatient, pools=("default",)) as cluster:
+        client = cluster.client()
+
+        def is_new() -> bool:
+            return "question" in client.tasks.catalog().tasks["answer"].arguments_schema
+
+        wait_until(lambda: [row.phase for row in client.instances.list().instances] == ["ready"] * 2, "two serve")
+        module.write_text(APP.format(2).replace("answer()", "answer(question: str)") + "app.on_startup(lambda: 1 / 0)")
+        assert run(["--config", str(cluster.config_path), "instances", "roll", "gpt"]) == 1
+        assert "2 of 2 old instances still serve" in capsys.readouterr().err
+        wait_until(lambda: not is_new(), "the catalog has the old parameters")
+        assert wait_until(lambda: client.tasks.submit("answer"), "the call is accepted").result(WAIT_S) == 1
