@@ -4,12 +4,32 @@ name: Documentation
 on:
   push:
     branches: [main]
+  schedule:
+    - cron: "17 5 * * 1"
   workflow_dispatch:
 
 concurrency: pages
 
 jobs:
+  # The tests check relative links. Another site's outage must not hold up publishing, so nothing needs this job.
+  links:
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: lycheeverse/lychee-action@v2
+        with:
+          # Some sites, such as npm's, answer every robot with 403.
+          args: >-
+            --no-progress --scheme https --scheme http --exclude-all-private --accept 200..=299,403,429
+            './**/*.md' './.github/*.md'
+
   build:
+    if: github.event_name != 'schedule'
     runs-on: ubuntu-latest
     timeout-minutes: 15
     permissions:

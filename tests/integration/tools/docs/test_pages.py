@@ -17,7 +17,7 @@ from coordinator.common.config.loader import parse
 from tests.support.samples import FENCE, PAGES, RUNNABLE, Sample, page_name, read_samples
 from tools.dev.environment import ROOT
 from tools.docs.site.pages import LINK
-from tools.docs.site.references import PROGRAMS
+from tools.docs.site.references import PROGRAMS, commands
 
 DIRECTORIES = (".github", "coordinator", "proto", "tests", "tools", "worker_agent")
 MASTER = '[masters.m9]\ngrpc_address = "127.0.0.1:1"\npeer_address = "127.0.0.1:2"\nhttp_address = "127.0.0.1:3"\n'
@@ -83,6 +83,8 @@ def check_sample(sample: Sample) -> None:
     for script, _ in sample.commands():
         subprocess.run(["bash", "-n", "-c", script], check=True)
         check_script(script)
+    for path in re.findall(r"(?<![\w/])tools/[\w/.-]*\w", sample.code.replace("\\", "/")):
+        assert (ROOT / path).exists(), sample.place
     match sample.language:
         case "python":
             ast.parse(sample.code)
@@ -103,6 +105,19 @@ def test_commands_and_options_exist(page: Path) -> None:
         check_sample(sample)
     for command in re.findall(r"`((?:clusterctl|worker-agent) [^`]+)`", prose(page)):
         check_script(command)
+
+
+def test_the_examples_in_the_help_use_real_commands_and_options() -> None:
+    examples = re.findall(r"(?m)^ *Examples?:(.*\n(?: +\S.*\n)*)", "\n".join(commands()))
+    assert examples
+    for script in examples:
+        check_script(script)
+
+
+def test_the_extras_that_the_pages_install_exist() -> None:
+    text = "".join(page.read_text(encoding="utf-8") for page in PAGES)
+    named = ",".join(re.findall(r"(?:fleet-coordinator|['\"]\.)\[([a-z\d,-]+)\]", text)).split(",")
+    assert set(named) <= set(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"])
 
 
 @pytest.mark.parametrize("script", ["clusterctl task list", "X=$(clusterctl -o json tasks list --usr ann)"])

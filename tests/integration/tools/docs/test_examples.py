@@ -1,0 +1,60 @@
+"""The Python that no test can run fits the real API: the fragments in docstrings, and the guides' `not run` blocks."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+from textwrap import indent
+
+import pytest
+
+from tests.support.samples import PAGES, read_samples
+from tools.dev.environment import ROOT
+
+SURROUNDINGS = """
+import os
+from langgraph.graph import MessagesState, StateGraph
+from coordinator.api import records
+from coordinator.client import AsyncClusterClient, AsyncTaskHandle, TaskRequest, connect
+from worker_agent import App, Context
+from worker_agent.sdk.integrations.langgraph import durable
+from worker_agent.sdk.testing import AppTester
+from worker_agent.sdk.webhooks import StandardWebhooks, Submit, WebhookRequest
+
+app: App
+builder: StateGraph[MessagesState]
+cluster: AsyncClusterClient
+ctx: Context
+handle: AsyncTaskHandle[str]
+users: list[str]
+city = draft = message = order = ""
+
+async def chat(ctx: Context, message: str) -> str: return ""
+async def fetch_weather(city: str) -> str: return ""
+def charge_card(order: str, key: str) -> str: return ""
+def send_email(draft: str) -> None: ...
+
+answer = brief = check_in = research = speak = thank = transcribe = chat
+
+async def example() -> None:
+"""
+"""The names that a docstring may use without defining them."""
+LENIENT = "# mypy: allow-untyped-defs, allow-incomplete-defs, allow-untyped-calls, no-warn-return-any\n"
+
+
+@pytest.mark.full
+@pytest.mark.cpu_bound
+@pytest.mark.timeout(600)  # Without the cache of the static checks, mypy needs minutes.
+def test_the_examples_pass_the_type_checker(tmp_path: Path) -> None:
+    """One wrong example shows that a mistake would be noticed."""
+    sources = [path for package in ("coordinator", "worker_agent") for path in (ROOT / package).rglob("*.py")]
+    fragments = {each.place: each.code for path in sources for each in read_samples(path) if each.language == "python"}
+    assert fragments
+    fragments["wrong"] = 'await ctx.wait_for("approval", timeout=1)'
+    modules = {place: SURROUNDINGS + indent(code, "    ") for place, code in fragments.items()}
+    for page in PAGES:
+        modules |= {each.place: each.code for each in read_samples(page) if each.reason and each.language == "python"}
+    for place, code in modules.items():
+        (tmp_path / (re.sub(r"\W", "_", place) + ".py")).write_text(LENIENT + code)
+    done = subprocess.run([sys.executable, "-m", "mypy", tmp_path], cwd=ROOT, capture_output=True, text=True)
+    assert re.findall(r"(\w+)\.py:\d+: error", done.stdout) == ["wrong"], done.stdout + done.stderr
