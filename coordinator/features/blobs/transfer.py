@@ -16,9 +16,8 @@ from contextlib import aclosing, contextmanager
 from functools import partial
 from typing import IO, Any, Protocol, TypeAlias, TypeVar
 
-import zstandard
-
 from coordinator.common.model.errors import CorruptData, InvalidRequest
+from coordinator.common.runtime.compression import zstd
 from coordinator.features.blobs.reference import (
     PART_BYTES,
     ROW_INLINE_BYTES_MAX,
@@ -136,9 +135,11 @@ def decompress(reference: Reference, index: int, data: bytes) -> bytes:
     """Return the content of one part. Raises CorruptData, and never allocates more than a part."""
     size_bytes = min(PART_BYTES, reference.size_bytes - index * PART_BYTES)
     try:
-        if zstandard.frame_content_size(data) == size_bytes:
-            return zstandard.decompress(data)
-    except zstandard.ZstdError:
+        if zstd.get_frame_info(data).decompressed_size == size_bytes:
+            content = (frame := zstd.ZstdDecompressor()).decompress(data, size_bytes + 1)
+            if frame.eof:
+                return content
+    except zstd.ZstdError:
         pass
     raise CorruptData(f"part {index} of {reference} is corrupt; upload the blob again")
 
@@ -154,7 +155,8 @@ async def in_bulk_thread(function: Callable[..., T], *args: Any) -> T:
 
 
 def _compress(part: bytes) -> bytes:
-    return zstandard.ZstdCompressor(level=1, write_checksum=True).compress(part)
+    parameter = zstd.CompressionParameter
+    return zstd.compress(part, options={parameter.compression_level: 1, parameter.checksum_flag: 1})
 
 
 async def _parts(source: Source) -> AsyncGenerator[bytes, None]:

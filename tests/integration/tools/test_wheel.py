@@ -78,11 +78,11 @@ class Account:
         assert done.returncode == status, done.stdout + done.stderr
         return str(done.stderr if status else done.stdout)
 
-    def install(self, python: Path, name: str, requirement: str) -> Path:
+    def install(self, python: Path, name: str, requirement: str, bytecode: str = "--no-compile") -> Path:
         """Install into a new environment, and return the directory of its commands."""
         environment = self.home / name
         self.run(python, "-m", "venv", "--without-pip", environment)
-        self.run(python, "-m", "pip", "--python", environment, "install", "--no-compile", requirement)
+        self.run(python, "-m", "pip", "--python", environment, "install", bytecode, requirement)
         return environment / "bin"
 
     @contextmanager
@@ -129,7 +129,7 @@ def test_an_installation_works(wheel: Path, version: str, monkeypatch: pytest.Mo
     python = require_program(CondaPackage("python", version, "python", accepts_any_version=False))
     account = Account(wheel.parent / version)
 
-    caller = account.install(python, "caller", str(wheel))
+    caller = account.install(python, "caller", str(wheel), "--compile")
     size = sum(each.stat().st_size for each in (caller.parent / "lib").rglob("*") if each.is_file())
     assert size < CALLER_BYTES_MAX
     for extra, program, argument in [

@@ -23,8 +23,7 @@ from contextlib import suppress
 from importlib import machinery, util
 from types import CodeType, ModuleType
 
-import zstandard
-
+from coordinator.common.runtime.compression import zstd
 from coordinator.common.runtime.sources import FRAMEWORK, read_sources, version_of
 from worker_agent.sdk.loader import add_app_directory
 from worker_agent.tasks.executor.commands import Snapshot
@@ -63,7 +62,7 @@ class PinnedCode:
 
     def adopt(self, content: bytes) -> None:
         """Import from a `Snapshot.content` from now on."""
-        fields = marshal.loads(zstandard.decompress(base64.b64decode(content)))
+        fields = marshal.loads(zstd.decompress(base64.b64decode(content)))
         sys.path[:], self._roots, self._sealed_unix_ns, self.files = fields
         self._pin_directories()
 
@@ -87,7 +86,7 @@ class PinnedCode:
     def snapshot(self) -> Snapshot:
         """Return the sealed code."""
         packed = marshal.dumps((self._import_path, self._roots, self._sealed_unix_ns, self.files))
-        content = base64.b64encode(zstandard.compress(packed, 1)).decode()
+        content = base64.b64encode(zstd.compress(packed, 1)).decode()
         main = getattr(sys.modules.get(self._module), "__file__", None) or ""
         return Snapshot(version_of(self.files, self._roots), self._roots, main, content)
 

@@ -7,7 +7,6 @@ from typing import Any
 from unittest import mock
 
 import pytest
-import zstandard
 
 from coordinator.api.v1.blob_pb2 import BlobHolder
 from coordinator.api.v1.journal_pb2 import JournalHead
@@ -15,6 +14,7 @@ from coordinator.api.v1.state_pb2 import Mutation
 from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, Task
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import CorruptData, InvalidRequest, Overloaded, PayloadTooLarge, Refused
+from coordinator.common.runtime.compression import zstd
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import PART_BYTES, Reference
 from coordinator.features.blobs.settings import BlobSettings
@@ -156,7 +156,7 @@ async def test_the_bucket_keeps_its_objects_during_an_export_and_they_are_verifi
     world = World(has_bucket=True)
     reference = await transfer.upload(world, b"data")
     (name,) = world.bucket.objects
-    world.bucket.objects[name] = zstandard.compress(b"evil")
+    world.bucket.objects[name] = zstd.compress(b"evil")
     with pytest.raises(CorruptData):
         await transfer.download_value(world, reference)
     with world.rows.keeping_objects():
@@ -195,7 +195,12 @@ async def test_a_taken_message_holds_the_result_that_it_shares(is_collected: boo
 
 def test_a_part_cannot_expand_beyond_its_size() -> None:
     with pytest.raises(CorruptData):
-        transfer.decompress(Reference("", 2 * PART_BYTES), 0, zstandard.compress(bytes(PART_BYTES + 1)))
+        transfer.decompress(Reference("", 2 * PART_BYTES), 0, zstd.compress(bytes(PART_BYTES + 1)))
+
+
+def test_a_truncated_part_is_corrupt() -> None:
+    with pytest.raises(CorruptData):
+        transfer.decompress(Reference("", 4), 0, zstd.compress(b"four")[:-1])
 
 
 @pytest.mark.parametrize("source", ["text", ["text"], [1], 7])
