@@ -13,7 +13,8 @@ from tools.dev.environment import ROOT
 
 SURROUNDINGS = """
 import os
-from langgraph.graph import MessagesState, StateGraph
+from typing import Any
+from langgraph.graph import StateGraph
 from coordinator.api import records
 from coordinator.client import AsyncClusterClient, AsyncTaskHandle, TaskRequest, connect
 from worker_agent import App, Context
@@ -22,13 +23,14 @@ from worker_agent.sdk.testing import AppTester
 from worker_agent.sdk.webhooks import StandardWebhooks, Submit, WebhookRequest
 
 app: App
-builder: StateGraph[MessagesState]
+builder: StateGraph[Any]
 cluster: AsyncClusterClient
 ctx: Context
 handle: AsyncTaskHandle[str]
 users: list[str]
 city = draft = message = order = ""
 
+@app.task
 async def chat(ctx: Context, message: str) -> str: return ""
 async def fetch_weather(city: str) -> str: return ""
 def charge_card(order: str, key: str) -> str: return ""

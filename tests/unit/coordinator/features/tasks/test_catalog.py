@@ -125,7 +125,8 @@ def test_an_instance_restores_what_only_it_serves(
     if request:
         driver.accept(register_app=RegisterApp(app=request))
         catalog = build_catalog(driver.state)
-        assert (catalog.tasks["chat"], catalog.instances["w1"].orphaned_names) == (old.tasks[0], [])
+        assert catalog.tasks["chat"] == old.tasks[0]
+        assert not catalog.instances["w1"].orphaned_names
 
 
 def test_a_second_process_cannot_displace_a_live_instance(driver: MachineDriver) -> None:

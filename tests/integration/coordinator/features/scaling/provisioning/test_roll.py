@@ -82,7 +82,10 @@ def test_a_failed_roll_leaves_the_old_parameters(tmp_path: Path, capsys: pytest.
 
         wait_until(lambda: [row.phase for row in client.instances.list().instances] == ["ready"] * 2, "two serve")
         module.write_text(APP.format(2).replace("answer()", "answer(question: str)") + "app.on_startup(lambda: 1 / 0)")
-        assert run(["--config", str(cluster.config_path), "instances", "roll", "gpt"]) == 1
+        with ThreadPoolExecutor() as threads:
+            registered = threads.submit(wait_until, is_new, "the catalog has the new parameters")
+            assert run(["--config", str(cluster.config_path), "instances", "roll", "gpt"]) == 1
+            registered.result()
         assert "2 of 2 old instances still serve" in capsys.readouterr().err
         wait_until(lambda: not is_new(), "the catalog has the old parameters")
         assert wait_until(lambda: client.tasks.submit("answer"), "the call is accepted").result(WAIT_S) == 1
