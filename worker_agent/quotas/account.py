@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import NamedTuple
 
-from coordinator.features.quotas.model import CONSUMABLES, GAUGES, USD_DIGITS
+from coordinator.features.quotas.model import CONSUMABLES, GAUGES, MEASURED, USD_DIGITS, has_counter
 from coordinator.features.quotas.policy import Amounts, Subject
 
 DAY_MS = 86_400_000
@@ -23,6 +23,7 @@ HELD_RETRY_MS = 500
 _COUNTERS: dict[str, tuple[str, ...]] = {name: (name,) for name in GAUGES}
 """The limits that each resource counts against."""
 _COUNTERS |= {name: (f"{name}_burst", f"{name}_per_day", f"{name}_per_month") for name in CONSUMABLES}
+_COUNTERS |= {name: (f"{name}_per_day", f"{name}_per_month") for name in MEASURED}
 _RATES = {f"{name}_burst": f"{name}_per_min" for name in CONSUMABLES}
 _encode = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 
@@ -87,9 +88,9 @@ class Account:
         self.time_ms = now_ms
 
     def charge(self, amounts: Amounts) -> None:
-        """Count consumable resources as used, even beyond their limits. A negative amount corrects a charge."""
+        """Count resources as used, even beyond their limits. A negative amount corrects a charge."""
         for resource, amount in amounts.items():
-            if amount and resource in CONSUMABLES:
+            if amount and resource not in GAUGES:
                 for name in _COUNTERS[resource]:
                     if name not in _RATES or name in self.limits:
                         self.charged[name] = max(0, self.charged.get(name, 0) + amount)
@@ -108,7 +109,7 @@ class Account:
         """Yield each limit that the amounts would exceed."""
         for resource, amount in amounts.items():
             for name in _COUNTERS[resource]:
-                if name in self.limits:
+                if name in self.limits and has_counter(self.subject.scope, name):
                     limit, usage = self._capacity(name), self._usage(resource, name)
                     if (excess := rounded(resource, usage + amount - limit)) > 0:
                         delay_ms = math.inf if amount > limit else self._delay_ms(resource, name, excess)
@@ -120,6 +121,7 @@ class Account:
             name: value
             for resource, names in _COUNTERS.items()
             for name in names
+            if has_counter(self.subject.scope, name)
             if (value := self._usage(resource, name)) and (name not in _RATES or name in self.limits)
         }
 

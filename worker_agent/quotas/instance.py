@@ -17,6 +17,7 @@ from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import TASK_RESOURCES, TTL_S_MAX
 from coordinator.features.quotas.policy import Amounts, Subject
+from worker_agent.quotas.rates import UserRates
 
 TTL_LEASES = 3
 """A reservation lives for this many task leases, and is renewed once per lease."""
@@ -39,6 +40,7 @@ class InstanceQuotas:
     def __init__(
         self, client: AsyncQuotasClient, instance_id: str, clock: Clock, lease_s: float, on_change: Callable[[], None]
     ) -> None:
+        self.rates = UserRates(client, instance_id, clock)
         self._client = client
         self._id = instance_id
         self._clock = clock
@@ -97,6 +99,7 @@ class InstanceQuotas:
             CoordinatorError: InstanceFull, QuotaExceeded or QuotaTooSmall, or the ledger is unavailable.
         """
         policy = await self._client.policy_cache.get()
+        self.rates.admit(request.user)
         if not policy.is_limited(TASK_RESOURCES, request.user, self._id):
             return ""
         request.instance, request.ttl_s = self._id, self._ttl_s

@@ -14,6 +14,7 @@ and recovers a new one from storage.
     account/SCOPE/NAME     an Account
     state/open/ID          a Reservation
     state/top/USER         "DAY TOKENS" of one of the day's top users
+    state/top-NAME/USER    the same for a measured resource
 """
 
 from __future__ import annotations
@@ -44,7 +45,8 @@ from worker_agent.quotas.budgets import SharedBudgets
 from worker_agent.quotas.history import NOTHING, Changes, Counts, Labels, combine, day_of, read_counts
 
 ACCOUNTS, STATE = "account/", "state/"
-OPEN, TOP = f"{STATE}open/", f"{STATE}top/"
+OPEN = f"{STATE}open/"
+TOP = {"tokens": f"{STATE}top/", **{name: f"{STATE}top-{name}/" for name in model.MEASURED}}
 RESERVATIONS_MAX = 100_000
 EXPIRY_SCAN_MS = 250
 SLICE_SHARE = 0.25
@@ -88,9 +90,9 @@ class Ledger:
         self._open: dict[str, Reservation] = {}
         self._by_task: dict[str, set[str]] = {}
         """The ids in `_open`, by task id."""
-        self._top: dict[str, tuple[int, float]] = {}
-        """Day and tokens by user. These pairs only grow, so keeping the largest is exact."""
-        self._top_floor = (0, 0.0)
+        self._top: dict[str, dict[str, tuple[int, float]]] = {name: {} for name in TOP}
+        """Day and amount by resource and user. These pairs only grow, so keeping the largest is exact."""
+        self._top_floor = dict.fromkeys(TOP, (0, 0.0))
         self._scanned_at_ms = 0
         self._policy, self._now_ms = Policy(), 0
         self._needed: list[Subject] = []
@@ -108,9 +110,10 @@ class Ledger:
             stored = Reservation(*json.loads(row))
             subjects, labels = [Subject(*each) for each in stored.subjects], stored.labels and Labels(*stored.labels)
             self._remember(key.removeprefix(OPEN), stored._replace(subjects=subjects, labels=labels))
-        else:
-            day, tokens = row.split()
-            self._top[key.removeprefix(TOP)] = int(day), float(tokens)
+        for resource, prefix in TOP.items():
+            if key.startswith(prefix):
+                day, amount = row.split()
+                self._top[resource][key.removeprefix(prefix)] = int(day), float(amount)
 
     def begin(
         self, policy: Policy, now_ms: int, requests: Iterable[QuotaOperation | GetQuotaUsageRequest]
@@ -165,8 +168,9 @@ class Ledger:
         for subject in self._changed:
             account = self._accounts[subject]
             rows[account_key(subject)] = account.encode()
-            if subject.scope == "user" and (tokens := account.charged.get("tokens_per_day")):
-                self._rank(subject.name, (account.time_ms // DAY_MS, tokens))
+            for resource in TOP if subject.scope == "user" else ():
+                if amount := account.charged.get(f"{resource}_per_day"):
+                    self._rank(resource, subject.name, (account.time_ms // DAY_MS, amount))
         self._rows, self._accounts, self._changed = {}, {}, set()
         return rows
 
@@ -215,7 +219,8 @@ class Ledger:
     def _queried_subjects(self, request: GetQuotaUsageRequest) -> list[Subject]:
         if not request.top:
             return self._policy.subjects(request.user, request.instance)
-        today = sorted((-tokens, user) for user, (day, tokens) in self._top.items() if day >= self._now_ms // DAY_MS)
+        top = self._top[request.top_by or "tokens"]
+        today = sorted((-amount, user) for user, (day, amount) in top.items() if day >= self._now_ms // DAY_MS)
         return [Subject("user", user) for _, user in today[: request.top]]
 
     def _reserve(self, reservation_id: str, request: ReserveQuota) -> QuotaDecision:
@@ -273,7 +278,7 @@ class Ledger:
         self._store(reservation_id, reservation._replace(expires_ms=self._now_ms + reservation.ttl_ms, counts=counts))
 
     def _settle(self, reservation_id: str, request: quota_pb2.SettleQuota) -> None:
-        used, counts = _read_amounts(request.used, model.CONSUMABLES), read_counts(request.usage)
+        used, counts = _read_amounts(request.used, (*model.CONSUMABLES, *model.MEASURED)), read_counts(request.usage)
         reservation = self._find(reservation_id)
         if reservation.has_expired:
             counts = combine(counts, reservation.counts, -1)
@@ -338,13 +343,14 @@ class Ledger:
             self._by_task[reservation.task_id] = others
         self._rows[OPEN + reservation_id] = None
 
-    def _rank(self, user: str, score: tuple[int, float]) -> None:
-        if score <= self._top.get(user, self._top_floor):
+    def _rank(self, resource: str, user: str, score: tuple[int, float]) -> None:
+        top, prefix = self._top[resource], TOP[resource]
+        if score <= top.get(user, self._top_floor[resource]):
             return
-        self._top[user], self._rows[TOP + user] = score, b"%d %r" % score
-        if len(self._top) > model.TOP_USERS_MAX:
-            last = min(self._top, key=self._top.__getitem__)
-            self._top_floor, self._rows[TOP + last] = self._top.pop(last), None
+        top[user], self._rows[prefix + user] = score, b"%d %r" % score
+        if len(top) > model.TOP_USERS_MAX:
+            last = min(top, key=top.__getitem__)
+            self._top_floor[resource], self._rows[prefix + last] = top.pop(last), None
 
 
 def _charges(counts: Counts) -> dict[str, float]:

@@ -37,7 +37,7 @@ from coordinator.common.tls.interceptor import instance_of
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.monitoring.samples import Sample
 from coordinator.features.quotas.client import AsyncQuotasClient
-from coordinator.features.quotas.model import LEDGER_KEY, OPERATIONS_MAX
+from coordinator.features.quotas.model import LEDGER_KEY, OPERATIONS_MAX, RANKED, check_choice
 from worker_agent.quotas import history
 from worker_agent.quotas.budgets import SharedBudgets
 from worker_agent.quotas.ledger import ACCOUNTS, STATE, Ledger, account_key, read_account
@@ -142,6 +142,7 @@ class QuotaService(QuotaServiceServicer):
         return response
 
     async def GetQuotaUsage(self, request: GetQuotaUsageRequest, context: Context) -> GetQuotaUsageResponse:
+        check_choice("resource", request.top_by or "tokens", RANKED)
         response: GetQuotaUsageResponse
         if request.is_routed:
             with suppress(TimeoutError):

@@ -6,6 +6,7 @@ The handler can read more than its programs, so no link may lead it outside. Sup
 
 from __future__ import annotations
 
+import asyncio
 import builtins
 import contextlib
 import errno
@@ -24,6 +25,7 @@ from coordinator.common.runtime.files import remove_tree
 from coordinator.common.runtime.threads import in_thread
 from worker_agent.process.restrictions import kernel
 from worker_agent.process.supervision.links import Links, links_by_root
+from worker_agent.sdk.errors import PermanentError
 
 _SHARED_CALLERS = ("importlib._bootstrap", "multiprocessing.popen_", "multiprocessing.util", "joblib.externals.loky")
 """What these modules create outlives the task that happens to come first: a module's globals, or a pool of workers."""
@@ -31,7 +33,6 @@ _FOLLOWING = ("open", "os.listdir", "os.scandir", "os.chmod", "os.truncate", "sq
 _NOT_FOLLOWING = ("os.remove", "os.rmdir", "os.mkdir", "os.rename")
 """Audit events that follow links only in the directories of a path."""
 _O_PATH = getattr(os, "O_PATH", 0)
-_open = open
 _guarded: dict[str, tuple[str, ...]] = {}
 """Each private directory that is in use, and how the paths begin to which its links may not lead."""
 
@@ -44,6 +45,9 @@ class OpenWorkspace(Protocol):
     def stop(self) -> None:
         """Begin to kill its programs, and refuse new ones."""
 
+    def fail(self, problem: str) -> None:
+        """Like `stop`, because they broke a limit."""
+
 
 class PrivateFiles:
     """The files of the attempt, or the call of a batch handler, that runs in an `async with` block."""
@@ -53,17 +57,28 @@ class PrivateFiles:
         """The first is the directory. Appending needs no lock, which a fork could inherit in the locked state."""
         self.workspace: OpenWorkspace | None = None
         self.links = Links()
+        self.problem = ""
+        """The limit that its programs broke outside a workspace."""
 
     async def __aenter__(self) -> Self:
         self._token = current_files.set(self)
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, kind: object, *_: object) -> None:
         current_files.reset(self._token)
         if self.workspace:  # A thread, or an asyncio task that was left behind, is still in it.
             self.workspace.stop()
         if self._paths:
             await in_thread(_remove, self._paths[0])
+        if self.problem and kind is not asyncio.CancelledError:  # This explains any error about a killed program.
+            raise PermanentError(f"stopped the task's programs: {self.problem}")
+
+    def fail(self, problem: str) -> None:
+        """Have the programs killed because they broke a limit, and fail the open workspace or else the task."""
+        if workspace := self.workspace:
+            workspace.fail(problem)
+        else:
+            self.problem = self.problem or problem
 
     def directory(self, parent: str) -> str:
         """Return the temporary directory, and create it in `parent` if need be. Raises OSError."""
@@ -120,7 +135,7 @@ def redirect_tempfile(parent: str) -> None:
 
 def guard_open() -> None:
     """Make `open` safe from a running program that swaps a link in after the audit hook's check. Linux only."""
-    vars(builtins)["open"] = vars(io)["open"] = functools.update_wrapper(_GuardedOpen(), _open)
+    vars(builtins)["open"] = vars(io)["open"] = functools.update_wrapper(_GuardedOpen(), open)
     open.__module__ = "io"
 
 
@@ -155,7 +170,7 @@ class _GuardedOpen:
         is_plain = isinstance(file, str | bytes | os.PathLike) and len(arguments) < 7 and not options.get("opener")
         if _guarded and is_plain and os.fsdecode(file).startswith(tuple(_guarded)):
             options["opener"] = _open_checked
-        return _open(file, *arguments, **options)
+        return vars(self)["__wrapped__"](file, *arguments, **options)
 
     def __reduce__(self) -> str:
         return "open"

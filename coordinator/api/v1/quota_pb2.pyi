@@ -543,14 +543,17 @@ class GetQuotaUsageRequest(_message.Message):
     INSTANCE_FIELD_NUMBER: _builtins.int
     TOP_FIELD_NUMBER: _builtins.int
     IS_ROUTED_FIELD_NUMBER: _builtins.int
+    TOP_BY_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """Empty for the limits of a new user."""
     instance: _builtins.str
     """Empty for the limits of a new instance."""
     top: _builtins.int
-    """If positive, return only this many users, with the most tokens settled today first. At most 100."""
+    """If positive, return only this many users, with the most use today first. At most 100."""
     is_routed: _builtins.bool
     """See QuotaService."""
+    top_by: _builtins.str
+    """What `top` ranks by: tokens (default), disk_mb, network_mb or program_cpu_s."""
     def __init__(
         self,
         *,
@@ -558,10 +561,11 @@ class GetQuotaUsageRequest(_message.Message):
         instance: _builtins.str = ...,
         top: _builtins.int = ...,
         is_routed: _builtins.bool = ...,
+        top_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance", "is_routed", b"is_routed", "top", b"top", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance", "is_routed", b"is_routed", "top", b"top", "top_by", b"top_by", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

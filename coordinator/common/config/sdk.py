@@ -96,7 +96,7 @@ class WorkspaceSettings:
     cache_bytes_max: Annotated[int, Range(0, 1 << 44)] = 2_147_483_648
     """Size of the local copies that each handler process keeps between tasks. Each file counts 16 KiB more."""
     memory_bytes_max: Annotated[int, Range(1 << 20, 1 << 44)] = 4_294_967_296
-    """Total memory of the confined programs in one open workspace. Beyond it they are killed, and the task fails."""
+    """Total memory of the confined programs of one task, in a workspace or not. Beyond it, the task fails."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -104,18 +104,20 @@ class AsyncQuotasClient(Namespace):
             records.GetQuotaUsageResponse, await self._get_usage(GetQuotaUsageRequest(user=user, instance=instance))
         )
 
-    async def top(self, limit: int = 20) -> records.GetQuotaUsageResponse:
-        """Return the accounts of the users who have settled the most tokens today (UTC).
+    async def top(self, limit: int = 20, *, by: str = "tokens") -> records.GetQuotaUsageResponse:
+        """Return the accounts of the users who have used the most today (UTC).
 
         Args:
             limit: The most users to return.
+            by: The resource: "tokens", "disk_mb", "network_mb" or "program_cpu_s".
 
         Raises:
-            InvalidRequest: The limit is not from 1 to 100.
+            InvalidRequest: The limit is not from 1 to 100, or the resource is unknown.
         """
         if not 1 <= limit <= TOP_USERS_MAX:
             raise InvalidRequest(f"limit is {limit}; use 1 to {TOP_USERS_MAX}")
-        return from_proto(records.GetQuotaUsageResponse, await self._get_usage(GetQuotaUsageRequest(top=limit)))
+        request = GetQuotaUsageRequest(top=limit, top_by=by)
+        return from_proto(records.GetQuotaUsageResponse, await self._get_usage(request))
 
     async def history(
         self, by: str | Sequence[str] = (), *, since: date | str = "", until: date | str = "", user: str = ""

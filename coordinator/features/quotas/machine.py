@@ -57,6 +57,8 @@ def check_rule(rule: QuotaRule) -> None:
             raise InvalidRequest(f"scope {rule.scope} takes no name, got {rule.name!r}; write limits as LIMIT=VALUE")
     names = BASE_ALLOCATION if rule.scope == "task" else LIMITS
     check_amounts({**dict.fromkeys(rule.unlimited, 0), **rule.limits}, names, "limit")
+    if "program_cores" in rule.limits and rule.scope != "user":
+        raise InvalidRequest(f"scope {rule.scope} has no program_cores; use scope user, or the limit cpu_cores")
     for field, scope, choices in (("tier", "user", TIERS), ("profile", "cluster", PROFILES)):
         if value := getattr(rule, field):
             check_choice(field, value, choices)

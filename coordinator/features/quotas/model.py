@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from typing import NamedTuple
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import SYSTEM_PREFIX
@@ -10,6 +11,24 @@ from coordinator.common.model.keys import SYSTEM_PREFIX
 LEDGER_KEY = f"{SYSTEM_PREFIX}quotas"
 """The primary of this system key's shard hosts the ledger."""
 
+
+class Rate(NamedTuple):
+    """The limit of a measured resource."""
+
+    limit: str
+    amount_per_s: float
+    """What a limit of 1 allows."""
+
+
+MEASURED = {
+    "disk_mb": Rate("disk_mb_per_s", 1),
+    "network_mb": Rate("network_mbps", 1 / 8),
+    "program_cpu_s": Rate("program_cores", 1),
+}
+"""Resources that each worker measures, and throttles to a user's rate. The ledger keeps daily and monthly totals."""
+USER_RATES = tuple(rate.limit for rate in MEASURED.values())
+RANKED = ("tokens", *MEASURED)
+"""The resources whose top users are known."""
 CONSUMABLES = ("tokens", "usd", "requests", "submissions")
 """Resources that are used up. Each has a rate, a burst, and daily and monthly budgets."""
 TASK_RESOURCES = ("tasks", "cpu_cores", "memory_gb", "disk_mb_per_s", "network_mbps")
@@ -17,7 +36,13 @@ TASK_RESOURCES = ("tasks", "cpu_cores", "memory_gb", "disk_mb_per_s", "network_m
 GAUGES = ("concurrency", *TASK_RESOURCES)
 """Resources that are held and then returned. Each has one limit, of the same name."""
 RESOURCES = (*CONSUMABLES, *GAUGES)
-LIMITS = (*(f"{name}_{kind}" for name in CONSUMABLES for kind in ("per_min", "burst", "per_day", "per_month")), *GAUGES)
+LIMITS = (
+    *(f"{name}_{kind}" for name in CONSUMABLES for kind in ("per_min", "burst", "per_day", "per_month")),
+    *GAUGES,
+    "program_cores",
+)
+SHOWN = (*LIMITS, *(f"{name}_per_{period}" for name in MEASURED for period in ("day", "month")))
+"""The limits and counters of an account, in the order of display."""
 BUDGETS = tuple(name for name in LIMITS if name.endswith(("_per_day", "_per_month")))
 
 AMOUNT_MAX = 1e13
@@ -47,6 +72,11 @@ def check_amounts(amounts: Mapping[str, float], names: Collection[str], what: st
     for name in sorted(amounts):
         check_choice(what, name, names)
         check_amount(name, amounts[name])
+
+
+def has_counter(scope: str, limit: str) -> bool:
+    """Return whether the ledger knows the current use of a limit. It does not for a rate."""
+    return not limit.endswith("_per_min") and not (scope == "user" and limit in USER_RATES)
 
 
 def format_amount(amount: float) -> str:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from coordinator.api.v1.quota_types_pb2 import QuotaRule
-from coordinator.features.quotas.model import BUDGETS, CONSUMABLES, TASK_RESOURCES
+from coordinator.features.quotas.model import BUDGETS, CONSUMABLES, MEASURED, TASK_RESOURCES, USER_RATES
 
 Amounts = Mapping[str, float]
 
@@ -29,11 +29,19 @@ def _row(*values: float) -> dict[str, float]:
 
 BASE_ALLOCATION = _row(0.5, 1, 25, 25, 100)
 PROFILES: dict[str, dict[str, Amounts]] = {
-    "default": {"user": {"tokens_per_min": 200_000, "tokens_burst": 1_000_000}},
+    "default": {
+        "user": {
+            "tokens_per_min": 200_000,
+            "tokens_burst": 1_000_000,
+            "disk_mb_per_s": 20,
+            "network_mbps": 20,
+            "program_cores": 1,
+        }
+    },
     # Without the bursts, 200 tokens per minute would refuse almost every real prompt permanently.
     "reference": {
         "instance": _row(2, 4, 100, 100, 1_000, 160_000),
-        "user": _row(0.4, 0.8, 20, 20, 200, 32_000),
+        "user": _row(0.4, 0.8, 20, 20, 200, 32_000) | {"program_cores": 0.4},
         "reserve": _row(0.4, 2, 50, 50, 100, 16_000),
     },
     "unlimited": {},
@@ -98,7 +106,7 @@ class Policy:
         self._scopes = {scope: self._override(inherited.get(scope, {}), Subject(scope)) for scope in SCOPES}
         self._default_tier = self._rule(Subject("user")).tier or DEFAULT_TIER
         self._tiers = {tier: _scale(self._scopes["user"], multiplier) for tier, multiplier in TIERS.items()}
-        names = {name for limits in PROFILES[self.profile].values() for name in limits}
+        names = {name for scope, limits in PROFILES[self.profile].items() for name in limits if _admits(scope, name)}
         names.update(name for rule in self._rules.values() for name, _ in rule.limits)
         self._limited = frozenset(map(_resource, names))
         of_instances = (rule for rule in self._rules.values() if rule.subject.scope == "instance")
@@ -120,6 +128,11 @@ class Policy:
         inherited = self._tiers[self.tier(subject.name)] if subject.scope == "user" else self._scopes[subject.scope]
         return self._override(inherited, subject) if subject.name else inherited
 
+    def rates_per_s(self, user: str) -> dict[str, float]:
+        """Return how much a user may use on each worker, for those resources of `MEASURED` that are limited."""
+        limits = self.limits(Subject("user", user)) if user else {}
+        return {name: limits[limit] * amount for name, (limit, amount) in MEASURED.items() if limit in limits}
+
     def subjects(self, user: str | None, instance: str | None) -> list[Subject]:
         """Return the accounts that work is charged to. None means no user or instance, and "" a new one."""
         subjects = [CLUSTER] if user is None else [Subject("user", user), CLUSTER]
@@ -134,7 +147,11 @@ class Policy:
         if self._limited.isdisjoint(resources):
             return False
         subjects = self.subjects(user or None, instance or None)
-        return any(_resource(name) in resources for subject in subjects for name in self.limits(subject))
+        return any(
+            _resource(name) in resources and _admits(each.scope, name)
+            for each in subjects
+            for name in self.limits(each)
+        )
 
     def allocate(self, user: str | None, instance: str, priority: str) -> tuple[Amounts, Amounts]:
         """Return what a task of class "P0" to "P6" requests, and what the limits let it have."""
@@ -167,6 +184,11 @@ def _scale(amounts: Amounts, multiplier: float) -> Amounts:
         name: math.ceil(value * multiplier) if name in _WHOLE_LIMITS else round(value * multiplier, 6)
         for name, value in amounts.items()
     }
+
+
+def _admits(scope: str, limit_name: str) -> bool:
+    """A user's measured rates slow tasks down instead of admitting them."""
+    return scope != "user" or limit_name not in USER_RATES
 
 
 def _resource(limit_name: str) -> str:

@@ -268,6 +268,18 @@ def test_the_event_loop_does_not_wait_for_a_programs_lock(cluster: LocalCluster,
         task.result(WAIT_S)
 
 
+def test_the_event_loop_does_not_sleep_between_retries_of_a_wal(cluster: LocalCluster) -> None:
+    """Each read would sleep for 10 s while a program holds all the locks of the readers."""
+    script = python(
+        "import fcntl, sqlite3, time; database = sqlite3.connect('db')\n"
+        "database.executescript('pragma journal_mode=wal; create table t(b)')\n"
+        "fcntl.lockf(file := open('db-shm', 'r+'), 2, 5, 123); print(flush=True); time.sleep(1000)"
+    )
+    task = cluster.client().tasks.submit("lock_on_loop", {"script": script, "how": "wal"}, user=unique_name("ann"))
+    with pytest.raises(TaskFailed, match="locking protocol"):
+        task.result(WAIT_S)
+
+
 def test_a_program_has_a_lower_priority_than_the_handler(cluster: LocalCluster) -> None:
     own, handler = map(int, shell(cluster, "nice; cut -d ' ' -f 19 /proc/$PPID/stat").split())
     assert own == min(handler + 10, 19)

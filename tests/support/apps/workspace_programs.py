@@ -58,7 +58,10 @@ async def lock_on_loop(ctx: Context, script: str, how: str) -> None:
 
     def lock() -> None:
         with closing(sqlite3.connect(path / "db", timeout=1000)) as database, (path / "db").open("a") as file:
-            database.execute("create table a(b)") if how == "sqlite" else getattr(fcntl, how)(file, fcntl.LOCK_EX)
+            for _ in range(9 if how == "wal" else 0):
+                with suppress(sqlite3.OperationalError):
+                    database.execute("select * from t")
+            getattr(fcntl, how)(file, fcntl.LOCK_EX) if "lock" in how else database.execute("create table a(b)")
 
     async with ctx.workspace() as path:
         process = await asyncio.create_subprocess_shell(script, stdout=subprocess.PIPE)

@@ -50,6 +50,9 @@ _ONLY_IN_WORKSPACE = (
     *(_SUPERVISED[name] for name in ("setsid", "setpgid")),
     *(_FALLOCATE, _INOTIFY_ADD_WATCH, _FANOTIFY_INIT),
 )
+_SETRLIMIT, _PRLIMIT = (160, 164), (302, 261)
+RLIMIT_LOCKS = 10
+"""It marks a task's programs; see ../supervision/marks.py."""
 _SET_LOCK = (6, 7, 37, 38)
 """F_SETLK, F_SETLKW, F_OFD_SETLK and F_OFD_SETLKW."""
 _F_SETLEASE, _F_SETDELEG = 1024, 1040
@@ -95,8 +98,11 @@ def enforce() -> None:
     def only_own_process(kind: int) -> Program:  # The other kinds are a process group and a whole account.
         return _load(_FIRST) + _if(kind, only_own(_SECOND)) + _DENY
 
-    allow_reading = _load(_THIRD) + _if(0, _load(_THIRD + 4) + _if(0, _ALLOW))
-    checks = [allow_reading + only_own(_FIRST), only_own_process(_PRIO_PROCESS), only_own_process(_IOPRIO_WHO_PROCESS)]
+    checks = [
+        _allow_reading() + only_own(_FIRST),
+        only_own_process(_PRIO_PROCESS),
+        only_own_process(_IOPRIO_WHO_PROCESS),
+    ]
     checks += [only_own(_FIRST)] * 3
     program = _load(_ARCHITECTURE)
     for architecture, numbers in _NUMBERS.items():
@@ -124,6 +130,8 @@ def supervise(*, in_workspace: bool) -> int:
     locks = [] if in_workspace else [each for command in _SET_LOCK for each in _if(command, _NOTIFY)]
     leases = _if(_F_SETLEASE, _DENY) + _if(_F_SETDELEG, _DENY)
     actions[_SUPERVISED["fcntl"][column]] = _load(_SECOND) + leases + locks + _ALLOW
+    actions[_SETRLIMIT[column]] = _load(_FIRST) + _if(RLIMIT_LOCKS, _DENY) + _ALLOW
+    actions[_PRLIMIT[column]] = _load(_SECOND) + _if(RLIMIT_LOCKS, _allow_reading() + _DENY) + _ALLOW
     for pair in () if in_workspace else _ONLY_IN_WORKSPACE:
         del actions[pair[column]]
     calls = [*_load(_NUMBER), (_JUMP_IF_AT_LEAST, 0, 1, _X32_BIT), *fail(errno.ENOSYS)]
@@ -155,6 +163,11 @@ def _machine() -> tuple[int, int]:
     if os.uname().machine not in _SUPERVISED_MACHINES or struct.calcsize("P") != 8:
         raise OSError(errno.ENOSYS, "needs 64-bit x86, ARM or RISC-V", "seccomp")
     return _SUPERVISED_MACHINES[os.uname().machine]
+
+
+def _allow_reading() -> Program:
+    """Allow `prlimit64` without a new limit."""
+    return _load(_THIRD) + _if(0, _load(_THIRD + 4) + _if(0, _ALLOW))
 
 
 def _load(offset: int) -> Program:

@@ -1,8 +1,9 @@
-"""Tell whether a loopback connection comes from a given attempt's programs. Linux only.
+"""Find an attempt's programs, and tell whether a loopback connection comes from them. Linux only.
 
 A key cannot prove that, because every program can read the command lines of all others. So each program has a mark in
 two hard limits that Linux does not enforce. Their sum is the same for all attempts. Descendants inherit them and can
-only lower them, so taking on another attempt's mark would mean raising one.
+only lower them, so taking on another attempt's mark would mean raising one. Their seccomp filter keeps them from
+changing the first at all.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ import socket
 import sys
 from contextlib import suppress
 
+from worker_agent.process.restrictions.seccomp import RLIMIT_LOCKS
 from worker_agent.process.supervision.groups import read_status
 
-_RLIMIT_LOCKS = 10
 _UNLIMITED = (1 << 64) - 1
 
 Address = tuple[str, int]
@@ -26,6 +27,18 @@ def set_mark(directory: str) -> None:
     """Mark this process as a program of the attempt that has this temporary directory."""
     for kind, value in _mark(directory).items():
         resource.setrlimit(kind, (value, value))
+
+
+def find_marked(directories: list[str]) -> dict[str, list[int]]:
+    """Return the processes of the attempts that have these temporary directories. Blocks, and raises OSError."""
+    found: dict[str, list[int]] = {directory: [] for directory in directories}
+    by_mark = {_mark(directory)[RLIMIT_LOCKS]: found[directory] for directory in directories}
+    if by_mark.pop(_hard_limit(0, RLIMIT_LOCKS), None) is not None:
+        raise OSError("the worker has a hard limit on file locks (ulimit -Hx); remove it")
+    for process_id in map(int, filter(str.isdecimal, os.listdir("/proc") if by_mark else ())):
+        with suppress(OSError, KeyError):
+            by_mark[_hard_limit(process_id, RLIMIT_LOCKS)].append(process_id)
+    return found
 
 
 def is_own_connection(directory: str, client: Address, server: Address) -> bool:
@@ -45,7 +58,7 @@ def is_own_connection(directory: str, client: Address, server: Address) -> bool:
 
 def _mark(directory: str) -> dict[int, int]:
     number = int.from_bytes(hashlib.sha256(os.fsencode(directory)).digest()[:7])
-    wanted = {_RLIMIT_LOCKS: (1 << 62) + number, resource.RLIMIT_RSS: (1 << 62) - number}
+    wanted = {RLIMIT_LOCKS: (1 << 62) + number, resource.RLIMIT_RSS: (1 << 62) - number}
     return {kind: min(value, _hard_limit(0, kind)) for kind, value in wanted.items()}
 
 

@@ -1,4 +1,4 @@
-"""Limit what a workspace's programs send through pipes. `communicate` keeps it all, in memory that users share."""
+"""Limit what a task's programs send through pipes. `communicate` keeps it all, in memory that users share."""
 
 from __future__ import annotations
 
@@ -9,17 +9,16 @@ from contextlib import suppress
 from typing import Any
 
 from worker_agent.process.supervision.groups import close_held, held_descriptors
-from worker_agent.process.supervision.supervisor import Supervisor
 
 OUTPUT_BYTES_MAX = 64 << 20
 _READ_BYTES = 64 << 10
 
 
 class OutputLimit:
-    """The limit of one program. Beyond it, the output ends and the supervisor stops all programs."""
+    """The limit of one program. Beyond it, the output ends and `fail` is called with the reason."""
 
-    def __init__(self, supervisor: Supervisor) -> None:
-        self._supervisor = supervisor
+    def __init__(self, fail: Callable[[str], None]) -> None:
+        self._fail = fail
         self._size_bytes = 0
 
     def watch_pipe(self, descriptor: int) -> None:
@@ -47,5 +46,5 @@ class OutputLimit:
     def _admits(self, data: bytes) -> bool:
         self._size_bytes += len(data)
         if self._size_bytes > OUTPUT_BYTES_MAX:
-            self._supervisor.fail(f"a program wrote over {OUTPUT_BYTES_MAX} bytes to its pipes; give it a file instead")
+            self._fail(f"a program wrote over {OUTPUT_BYTES_MAX} bytes to its pipes; give it a file instead")
         return self._size_bytes <= OUTPUT_BYTES_MAX

@@ -48,7 +48,7 @@ class GuardedPage:
 
     def __init__(self, page: Page, proxy: Proxy) -> None:
         self.page = page
-        self._proxy = proxy
+        self.proxy = proxy
         self._unreported: dict[Frame, _Failure] = {}
         """Why each frame's last navigation failed, until the handler has been told."""
         for frame in page.frames:
@@ -72,7 +72,7 @@ class GuardedPage:
 
         async def goto(url: str, **options: Any) -> Response | None:
             if not is_web_url(url):
-                raise self._proxy.network.refusal(
+                raise self.proxy.network.refusal(
                     f"the browser may not open {url[:200]!r}; use an http:// or https:// URL"
                 )
             self._forget(frame)
@@ -102,5 +102,5 @@ class GuardedPage:
         if request.is_navigation_request() and request.failure == _PROXY_ERROR:
             url = urlsplit(request.url)  # After any redirects.
             target = (url.hostname or "", url.port or (443 if url.scheme == "https" else 80))
-            if error := self._proxy.failures.get(target):
+            if error := self.proxy.failures.get(target):
                 self._unreported[request.frame] = _Failure(error)

@@ -21,6 +21,7 @@ from worker_agent.sdk.browser.network import Network
 from worker_agent.sdk.browser.process import BrowserProcess
 from worker_agent.sdk.browser.sessions import Sessions
 from worker_agent.sdk.resources import SdkSettings
+from worker_agent.sdk.throttling.payers import current_payer
 
 if TYPE_CHECKING:
     from playwright.async_api import Page
@@ -94,6 +95,8 @@ class BrowserPool:
             try:
                 result = await asyncio.shield(opened)
                 if not isinstance(result, Exception):
+                    if payer := current_payer():
+                        result.proxy.account = payer.account
                     yield result.page
                     result.check()
                     return

@@ -17,6 +17,7 @@ from cachetools import LRUCache
 from coordinator.common.runtime.background import BackgroundTasks
 from worker_agent.sdk.browser.network import Network
 from worker_agent.sdk.errors import UrlRefused
+from worker_agent.sdk.throttling.payers import MB, Account
 
 if TYPE_CHECKING:
     from playwright.async_api import ProxySettings
@@ -39,6 +40,8 @@ class Proxy:
 
     def __init__(self, network: Network) -> None:
         self.network = network
+        self.account: Account | None = None
+        """The user who is charged for the traffic."""
         self.failures: LRUCache[tuple[str, int], UrlRefused | OSError] = LRUCache(CONNECTIONS_MAX)
         """Why the last connection to a host and port failed. Chromium reports the same error for every reason."""
         self._server: asyncio.Server | None = None
@@ -86,7 +89,9 @@ class Proxy:
                 self.failures.pop(target, None)
                 try:
                     writer.write(_reply(_SUCCEEDED))
-                    await asyncio.gather(_copy(reader, remote_writer), _copy(remote_reader, writer))
+                    await asyncio.gather(
+                        _copy(reader, remote_writer, self.account), _copy(remote_reader, writer, self.account)
+                    )
                 finally:
                     remote_writer.transport.abort()
         finally:
@@ -114,9 +119,12 @@ def _reply(status: int) -> bytes:
     return bytes([5, status, 0, _IPV4]) + bytes(6)
 
 
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, account: Account | None) -> None:
     """Copy until the end, and then close `writer`, which also ends the copy in the other direction."""
     with contextlib.closing(writer), contextlib.suppress(OSError):
         while (data := await reader.read(CHUNK_BYTES)) and not writer.is_closing():
             writer.write(data)
             await writer.drain()
+            if account:
+                account.charge("network_mb", len(data) / MB)
+                await account.wait("network_mb")

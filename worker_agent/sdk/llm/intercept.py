@@ -7,13 +7,11 @@ be metered is refused, unless the app allows it.
 from __future__ import annotations
 
 import logging
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import cache, partial, wraps
-from importlib.machinery import ModuleSpec
-from types import ModuleType
 from typing import Any
 
+from worker_agent.sdk.imports import patch_on_import
 from worker_agent.sdk.llm.endpoint import Endpoint
 from worker_agent.sdk.llm.exchange import Exchange
 from worker_agent.sdk.llm.formats import describe
@@ -36,10 +34,7 @@ def meter_clients() -> None:
     """Patch the libraries that are imported now or later."""
     attribution.watch_queues()
     attribution.watch_replies()
-    sys.meta_path.insert(0, _PatchingFinder())
-    for name, patch in _PATCHES.items():
-        if module := sys.modules.get(name):
-            patch(module)
+    patch_on_import(_PATCHES)
 
 
 def _patch_http(library: Any) -> None:
@@ -124,26 +119,6 @@ _PATCHES: dict[str, Callable[[Any], None]] = {
     "httpx2": _patch_http,
     "websockets.client": _patch_websockets,
 }
-
-
-class _PatchingFinder:
-    """Patches a library when the app imports it. Importing them all would slow the start of every process."""
-
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in _PATCHES:
-            return None
-        specs = (finder.find_spec(name, path, target) for finder in sys.meta_path if finder is not self)
-        if spec := next(filter(None, specs), None):
-            loader: Any = spec.loader
-            execute = loader.exec_module
-
-            def execute_and_patch(module: ModuleType) -> None:
-                execute(module)
-                if module.__name__ == name:
-                    _PATCHES[name](module)
-
-            loader.exec_module = execute_and_patch
-        return spec
 
 
 def _exchange(request: Any) -> Exchange | None:

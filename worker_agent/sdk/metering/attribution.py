@@ -118,6 +118,12 @@ def doubt(owner: Owner) -> str:
     return ""
 
 
+def may_serve_others(is_thorough: bool) -> bool:
+    """Return whether there is a sign that the current code works for other tasks. A thorough check reads its stack."""
+    owner = current_owner.get()
+    return bool(owner and (not owner.meter or doubt(owner) or (is_thorough and _holds_foreign_job(owner))))
+
+
 def is_app_code() -> bool:
     """Return whether the current code may belong to the app, and not to a test of it."""
     return bool(current_owner.get() or _attempts or is_handler_process.is_set())

@@ -59,6 +59,7 @@ from worker_agent.sdk.runtime import (
     Runtime,
     StartStep,
 )
+from worker_agent.sdk.throttling.payers import pay_owed
 from worker_agent.sdk.values import TaskBlobs, is_same_value, store_changes
 
 LEASE_CHECK_S = 0.005
@@ -659,6 +660,7 @@ class Replay:
 
         try:
             await self._append([])
+            await pay_owed("disk_mb", "network_mb")
             if asyncio.get_running_loop().time() >= self._lease_checked_until_s:
                 self.now_ms = await self._required(self._runtime.call(StartStep(self.changes.frees_space)))
             with self._enter(step):

@@ -84,6 +84,9 @@ class _Programs:
     def stop(self) -> None:
         self.supervisor.request_stop()
 
+    def fail(self, problem: str) -> None:
+        self.supervisor.fail(problem)
+
     def prepare(self, environment: Mapping[Any, Any] | None) -> dict[str, str]:
         """Get ready for a new process, and return its environment."""
         if not self._is_confined and not self.supervisor.is_used:
@@ -120,9 +123,14 @@ def _calling_programs() -> _Programs | None:
     return programs if isinstance(programs, _Programs) and not programs.is_in_fork else None
 
 
+def _output_limit() -> OutputLimit | None:
+    owner = _calling_programs() or (calling_files() if CONFINED_VARIABLE in os.environ else None)
+    return OutputLimit(owner.fail) if owner else None
+
+
 @functools.cache
 def adapt_starters() -> None:
-    """Wrap the functions that start a process. Outside a workspace they behave as before."""
+    """Wrap the functions that start a process. Outside a workspace, they only limit its output."""
     subprocess.Popen.__init__ = _adapt_popen(subprocess.Popen.__init__)  # type: ignore[method-assign]
     if uvloop := sys.modules.get("uvloop"):
         for name in ("subprocess_exec", "subprocess_shell"):
@@ -139,14 +147,13 @@ def _adapt_popen(start: Callable[..., None]) -> Any:
 
     @functools.wraps(start)
     def wrapper(process: subprocess.Popen[Any], *arguments: Any, **options: Any) -> None:
-        if not (programs := _calling_programs()):
-            start(process, *arguments, **options)
-            return
-        programs.adapt(options := dict(zip(names, arguments, strict=False), **options))
+        options = dict(zip(names, arguments, strict=False), **options)
+        if programs := _calling_programs():
+            programs.adapt(options)
         start(process, **options)
-        limit = OutputLimit(programs.supervisor)
-        for pipe in filter(None, (process.stdout, process.stderr)):
-            limit.watch_pipe(pipe.fileno())
+        if limit := _output_limit():
+            for pipe in filter(None, (process.stdout, process.stderr)):
+                limit.watch_pipe(pipe.fileno())
 
     return wrapper
 
@@ -156,7 +163,8 @@ def _adapt_uvloop(start: Callable[..., Any]) -> Any:
     def wrapper(loop: object, protocol_factory: Callable[[], Any], *arguments: Any, **options: Any) -> Any:
         if programs := _calling_programs():
             programs.adapt(options)
-            protocol_factory = functools.partial(OutputLimit(programs.supervisor).watch_protocol, protocol_factory)
+        if limit := _output_limit():
+            protocol_factory = functools.partial(limit.watch_protocol, protocol_factory)
         return start(loop, protocol_factory, *arguments, **options)
 
     return wrapper

@@ -23,6 +23,7 @@ from coordinator.common.model.errors import (
     TaskCancelled,
     VersionConflict,
 )
+from coordinator.features.quotas.model import MEASURED
 from coordinator.features.tasks import model
 from coordinator.features.tasks.history import FAILED_OUTCOMES
 from coordinator.features.tasks.router import TaskRouter, task_result
@@ -164,6 +165,7 @@ class Attempt:
         self._older_reads: dict[str, Item] = {}
         """Reads since the last commit point that are no longer answered from `_reads`."""
         self._inputs = InputRecorder()
+        self._slowed_by: set[str] = set()
         self._limit = TimeLimit(assignment, self._journals.clock, self._time_out)
         self.pause = Pause(assignment, self._journals.clock, self._on_pause)
         self._calls: set[asyncio.Task[Any]] = set()
@@ -223,6 +225,15 @@ class Attempt:
             self._timing.started_unix_ms = self._journals.clock.wall_ms() - round(1000 * ago_s)
             if is_running:  # Otherwise it goes with the result.
                 self._stream.send(self, self._timing)
+
+    def note_delays(self, delays_s: dict[str, float]) -> None:
+        """Take how long its user has lately been slowed, by resource. That is not running time, nor a hang."""
+        self._limit.extend(sum(delays_s.values()))
+        self._note_progress()
+        for resource in (delays_s.keys() & MEASURED.keys()) - self._slowed_by:
+            self._slowed_by.add(resource)
+            text = f"[this user is being slowed to the limit {MEASURED[resource].limit}; see `clusterctl quota show`]"
+            self.write_log(self._journals.clock.wall_ms(), text)
 
     def write_log(self, unix_ms: int, text: str) -> None:
         """Add a line to the task's log."""

@@ -78,9 +78,9 @@ class Executor:
         self._metrics = metrics
         sdk = replace(SdkSettings.from_config(config, app_directory(config, settings.id)), cache_key=cache_key)
         self.recorded = RecordedMetrics(clock.monotonic())
-        self._supervisor = Supervisor(settings, sdk, self.recorded, self._send_status, confinement)
-        self.cache = CacheVersions(cluster)
         self._quotas = InstanceQuotas(cluster.quotas, settings.id, clock, self._lease_s, self._send_status)
+        self._supervisor = Supervisor(settings, sdk, self.recorded, self._quotas.rates, self._send_status, confinement)
+        self.cache = CacheVersions(cluster)
         endpoint = os.environ.get(TERMINAL_VARIABLE)
         self._terminal = Terminal(endpoint, settings.id) if endpoint else None
         self._services = Services(

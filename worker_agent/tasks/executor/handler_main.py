@@ -16,6 +16,7 @@ import socket
 import sys
 import time
 import traceback
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
@@ -32,11 +33,14 @@ from worker_agent.sdk.llm import health
 from worker_agent.sdk.llm.intercept import meter_clients
 from worker_agent.sdk.loader import format_traceback, load_app, locate_error, skip_breakpoints
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
-from worker_agent.sdk.metering.attribution import is_handler_process
+from worker_agent.sdk.metering.attribution import is_handler_process, may_serve_others
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
 from worker_agent.sdk.runtime import Changes, Invocation, R, Request, Response, Result, Wait
-from worker_agent.sdk.temporary import guard_new_entries, guard_open, private_paths, redirect_tempfile
+from worker_agent.sdk.temporary import guard_new_entries, guard_open, redirect_tempfile
+from worker_agent.sdk.throttling.files import measure_files
+from worker_agent.sdk.throttling.network import measure_network
+from worker_agent.sdk.throttling.payers import Accounts, DefaultPool, Payer, charged_to, follow_threads
 from worker_agent.sdk.workspace.programs import adapt_starters
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, RequestDecoder
 from worker_agent.tasks.executor.commands import (
@@ -49,6 +53,7 @@ from worker_agent.tasks.executor.commands import (
     Close,
     CollectLatencies,
     CollectMetrics,
+    CollectUse,
     Command,
     ForgetUser,
     HandlerResult,
@@ -58,6 +63,7 @@ from worker_agent.tasks.executor.commands import (
     RouteWebhook,
     Run,
     RunResult,
+    SetAllowances,
     Start,
     TakeSnapshot,
     VerifyWebhook,
@@ -97,6 +103,7 @@ class _Service:
         code: PinnedCode,
         data_files: DataFileReporter,
         logs: LogWriter,
+        watch_programs: Callable[[int], None] | None,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> None:
@@ -105,8 +112,10 @@ class _Service:
         self._code = code
         self._data_files = data_files
         self._logs = logs
+        self._watch_programs = watch_programs
+        self._accounts = Accounts(may_serve_others)
         self._collections = metrics.CollectionCounter()
-        self._running: dict[int, tuple[asyncio.Task[Any], AttemptLog]] = {}
+        self._running: dict[int, tuple[asyncio.Task[Any], AttemptLog, Payer]] = {}
         self._starts: dict[int, float] = {}
         """When the running handlers were called, until that is collected. It needs no message of its own."""
 
@@ -121,8 +130,9 @@ class _Service:
                 await self._start()
                 self._data_files.is_starting = False
                 return command.respond(None)
-            case Run(number, invocation):
-                return command.respond(await self._run_logged(number, invocation))
+            case Run(number, invocation, allowance):
+                payer = Payer(self._accounts.update(invocation.user, allowance))
+                return command.respond(await self._run_logged(number, invocation, payer))
             case Cancel(number):
                 self._cancel(number)
                 return command.respond(None)
@@ -138,6 +148,12 @@ class _Service:
             case CollectLatencies():
                 starts, self._starts = self._starts, {}
                 return command.respond((metrics.drain_latencies(), list(starts.items())))
+            case CollectUse():
+                return command.respond(self._accounts.collect())
+            case SetAllowances(by_user):
+                for user, allowance in by_user.items():
+                    self._accounts.update(user, allowance)
+                return command.respond(None)
             case Ping():
                 return command.respond(None)
             case CheckDependencies(timeout_s):
@@ -161,6 +177,12 @@ class _Service:
         app = self._loaded_app()
         if memory.CONFINED_VARIABLE in os.environ:
             settings = replace(settings, private_directory=os.environ["TMPDIR"])
+        if self._watch_programs:
+            self._watch_programs(settings.workspace.memory_bytes_max)
+        else:
+            sys.stderr.write(
+                "the programs that tasks start are not measured or limited, because they are not confined\n"
+            )
         self._runner = Runner(app, settings)
         tasks = [handler.definition for handler in app.handlers.values()]
         self._pools = {task.name: task.pool for task in tasks}
@@ -178,13 +200,14 @@ class _Service:
             reason = locate_error(error).removesuffix(describe_error(error)) + type(error).__name__
             raise ConfigError([f"a startup hook failed: {reason}; see the worker's log"]) from None
 
-    async def _run_logged(self, number: int, invocation: Invocation) -> tuple[RunResult, bool]:
+    async def _run_logged(self, number: int, invocation: Invocation, payer: Payer) -> tuple[RunResult, bool]:
         task, log = asyncio.current_task(), AttemptLog(partial(self._logs.write, number))
         assert task is not None
-        self._running[number] = task, log
+        self._running[number] = task, log, payer
         current_logs.set((log,))
         try:
-            result, changes = await self._run(number, invocation, log)
+            with charged_to(payer), contextlib.closing(payer):
+                result, changes = await self._run(number, invocation, log)
             return (replace(result, started_s=self._starts.pop(number, 0)), changes), log.is_used
         finally:
             del self._running[number]
@@ -232,7 +255,8 @@ class _Service:
 
     def _cancel(self, number: int) -> None:
         if number in self._running:
-            task, log = self._running[number]
+            task, log, payer = self._running[number]
+            payer.is_cancelled = True
             task.cancel()
             self._runner.stop_model_calls(task)
             log.flush()  # The handler may never stop.
@@ -295,10 +319,8 @@ def _stand_by(target: str, code: PinnedCode, connection: socket.socket) -> None:
         code.adopt(content)
 
 
-async def _serve(
-    app: App | ConfigError, code: PinnedCode, data_files: DataFileReporter, logs: LogWriter, connection: socket.socket
-) -> None:
-    await _Service(app, code, data_files, logs, *await asyncio.open_connection(sock=connection)).channel.run()
+async def _serve(create: Callable[..., _Service], connection: socket.socket) -> None:
+    await create(*await asyncio.streams.open_connection(sock=connection)).channel.run()  # This name is not measured.
 
 
 def main(target: str) -> None:
@@ -313,16 +335,23 @@ def main(target: str) -> None:
     connection, is_spare = _connect(endpoint), SPARE_ARGUMENT in sys.argv
     code = PinnedCode(target, b"" if is_spare else _receive_code(connection))
     skip_breakpoints(_debugging_advice)
+    follow_threads()
+    loop.set_default_executor(DefaultPool())
+    measure_files()
+    measure_network()
+    watch_programs = None
     if is_confined:
         from worker_agent.process.confinement.locks import refuse_waits_on_loop  # Windows cannot import these.
         from worker_agent.process.confinement.programs import Programs
+        from worker_agent.sdk.throttling.programs import ProgramWatcher
 
         temporary = os.environ["TMPDIR"]
         redirect_tempfile(temporary)
         guard_open()
         guard_new_entries()
         refuse_waits_on_loop(temporary)
-        programs = Programs(temporary, partial(private_paths, temporary))
+        watcher = ProgramWatcher(temporary)
+        programs, watch_programs = Programs(temporary, watcher.expect_program), watcher.start
         programs.protect_import_path()
         programs.confine_children()
         adapt_starters()  # Before the app can import one of them by name.
@@ -342,7 +371,7 @@ def main(target: str) -> None:
         programs.protect_import_path()
         programs.guard_file_tools()
     gc.freeze()
-    run_to_end(loop, _serve(app, code, data_files, logs, connection))
+    run_to_end(loop, _serve(partial(_Service, app, code, data_files, logs, watch_programs), connection))
 
 
 if __name__ == "__main__":

@@ -23,6 +23,8 @@ CLOCK_CHECK_S = 60.0
 """The cluster's clock can jump."""
 CROWDED, FULL = 200, 2000
 """Idle attempts on one stream at which only long journals stay, and at which none does."""
+EXTENSION_S_MAX = 900.0
+"""Without a bound, an endless download would hold its slot for days."""
 
 
 def resident_s(request: Wait, entries: int, idle_attempts: int) -> float:
@@ -45,6 +47,7 @@ class TimeLimit:
         self._on_expiry = on_expiry
         self._loop = asyncio.get_running_loop()
         self._left_s = assignment.timeout_s
+        self._extension_left_s = EXTENSION_S_MAX
         self._running_since_s: float | None = None
         self._timer: asyncio.TimerHandle | None = None
 
@@ -67,6 +70,13 @@ class TimeLimit:
         deadline_ms = self._assignment.deadline_unix_ms or 10**14
         delay_s = min(math.inf if is_idle else self._left_s, (deadline_ms - self._clock.wall_ms()) / 1000)
         self._timer = self._loop.call_later(delay_s, self._on_expiry)
+
+    def extend(self, delay_s: float) -> None:
+        """Give back time for which the attempt was throttled."""
+        if self._running_since_s is not None:
+            self._left_s += (added_s := min(delay_s, self._extension_left_s))
+            self._extension_left_s -= added_s
+            self.update(is_idle=False)
 
     def close(self) -> None:
         """Stop for good."""

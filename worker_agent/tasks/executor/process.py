@@ -33,8 +33,10 @@ from worker_agent.process.environment import without_secrets
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.process.watchdog_main import RUN_ID_VARIABLE
 from worker_agent.quotas.process_limits import limit_process
+from worker_agent.quotas.rates import UserRates
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runtime import Invocation, R, Request, Response, RuntimeRequest
+from worker_agent.sdk.throttling.buckets import Use
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed, RequestDecoder
 from worker_agent.tasks.executor.commands import (
     SPARE_ARGUMENT,
@@ -42,11 +44,13 @@ from worker_agent.tasks.executor.commands import (
     Close,
     CollectLatencies,
     CollectMetrics,
+    CollectUse,
     ListWebhooks,
     Load,
     Ping,
     Run,
     RunResult,
+    SetAllowances,
     Snapshot,
     Start,
     TakeSnapshot,
@@ -98,6 +102,7 @@ class RunningAttempt(Protocol):
     """The part of `Attempt` that its process and the supervisor use."""
 
     user: str
+    grant: bytes
 
     @property
     def is_waiting(self) -> bool: ...
@@ -109,6 +114,9 @@ class RunningAttempt(Protocol):
 
     def note_start(self, started_s: float, *, is_running: bool) -> None:
         """Take the host's monotonic time at which the handler was called."""
+
+    def note_delays(self, delays_s: dict[str, float]) -> None:
+        """Take how long its user has lately been slowed, by resource."""
 
     def write_log(self, unix_ms: int, text: str) -> None:
         """Take one line of the handler's log: valid Unicode of limited length, without the newline."""
@@ -122,6 +130,7 @@ class HandlerProcess:
         settings: WorkerSettings,
         sdk: SdkSettings,
         recorded: RecordedMetrics,
+        rates: UserRates,
         watchdog: Watchdog,
         on_change: Callable[[], None],
         confinement: Confinement,
@@ -132,6 +141,9 @@ class HandlerProcess:
         self._sdk = sdk
         self._is_spare = is_spare
         self._recorded = recorded
+        self._rates = rates
+        self._grants: dict[str, bytes] = {}
+        """By user, of the attempts that have ended since use was last collected."""
         self._watchdog = watchdog
         self._on_change = on_change
         self._confinement = confinement
@@ -220,7 +232,7 @@ class HandlerProcess:
             ChannelClosed: The process died. See `exit_reason`.
         """
         number, output_start = next(self._numbers), self._output_chars
-        reply = self.call(Run(number, invocation))
+        reply = self.call(Run(number, invocation, self._rates.allowance(attempt.user)))
         self.attempts[number], self._log_ends[number] = attempt, self._loop.create_future()
         self.activity.note()
         self.has_worked = True
@@ -235,6 +247,7 @@ class HandlerProcess:
         finally:
             if reply.done() and not reply.exception() and (started_s := reply.result()[0][0].started_s):
                 attempt.note_start(started_s, is_running=False)
+            self._grants[attempt.user] = attempt.grant
             del self.attempts[number], self._log_ends[number]
             if not self.attempts and self.retired.is_set():
                 self._ending.set()
@@ -395,9 +408,12 @@ class HandlerProcess:
             self._recorded.set_gauges(self, [])
 
     async def _collect_metrics(self) -> None:
-        (events, gauges, notes), (latencies, starts) = await asyncio.gather(
-            self.call(CollectMetrics()), self.call(CollectLatencies())
+        grants, self._grants = self._grants, {}
+        (events, gauges, notes), (latencies, starts), used = await asyncio.gather(
+            self.call(CollectMetrics()), self.call(CollectLatencies()), self.call(CollectUse())
         )
+        if used:
+            self._add_use(used, grants | self._grants)
         self._recorded.add_latencies(latencies)
         for number, started_s in starts:
             if attempt := self.attempts.get(number):
@@ -405,6 +421,17 @@ class HandlerProcess:
         self._recorded.add(events)
         self._recorded.set_gauges(self, gauges)
         self._recorded.add_notes(notes)
+
+    def _add_use(self, used: dict[str, Use], grants: dict[str, bytes]) -> None:
+        for attempt in self.attempts.values():
+            grants[attempt.user] = attempt.grant
+            if (use := used.get(attempt.user)) and use.delays_s:
+                attempt.note_delays(use.delays_s)
+        for user, (amounts, delays_s) in used.items():
+            self._rates.add(user, amounts, grants.get(user))
+            self._recorded.add(("", f"task_{name}_per_min", amount, 1) for name, amount in amounts.items())
+            self._recorded.add([("", "user_slowed_s_per_min", sum(delays_s.values()), 1)])
+        self.call(SetAllowances({user: self._rates.allowance(user) for user in used})).cancel()
 
     async def _monitor(self) -> None:
         assert self._child is not None

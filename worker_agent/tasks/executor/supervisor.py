@@ -23,6 +23,7 @@ from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import Activity, next_tick
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.watchdog import Watchdog
+from worker_agent.quotas.rates import UserRates
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.tasks.executor.commands import SPARE_OUTDATED, ForgetUser, Snapshot
 from worker_agent.tasks.executor.process import HandlerProcess, LoadedApp
@@ -54,6 +55,7 @@ class Supervisor:
         settings: WorkerSettings,
         sdk: SdkSettings,
         recorded: RecordedMetrics,
+        rates: UserRates,
         on_change: Callable[[], None],
         confinement: Confinement,
     ) -> None:
@@ -61,6 +63,7 @@ class Supervisor:
         self._settings = settings
         self._sdk = sdk
         self._recorded = recorded
+        self._rates = rates
         self._on_change = on_change
         self._confinement = confinement
         self._watchdog = Watchdog(grace_s=0.5)
@@ -256,7 +259,14 @@ class Supervisor:
 
     def _spawn(self, is_spare: bool = False) -> HandlerProcess:
         process = HandlerProcess(
-            self._settings, self._sdk, self._recorded, self._watchdog, self._notify, self._confinement, is_spare
+            self._settings,
+            self._sdk,
+            self._recorded,
+            self._rates,
+            self._watchdog,
+            self._notify,
+            self._confinement,
+            is_spare,
         )
         self._processes.add(process)
         process.ended.add_done_callback(lambda _: self._processes.discard(process))

@@ -9,17 +9,24 @@ from coordinator.common.console.output import join_lines, join_sections
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.table import Column, table
 from coordinator.features.quotas.client import QuotasClient
-from coordinator.features.quotas.model import LIMITS, TOP_USERS_MAX, format_amount
+from coordinator.features.quotas.model import LIMITS, MEASURED, RANKED, SHOWN, TOP_USERS_MAX, format_amount, has_counter
 from coordinator.features.quotas.policy import BASE_ALLOCATION, PROFILES, SCOPES, TIERS
 
 USAGE_COLUMNS = (Column("SCOPE"), Column("LIMIT"), Column("USED", right=True), Column("ALLOWED", right=True))
 RULE_COLUMNS = (Column("SCOPE"), Column("NAME"), Column("SETTINGS", wrap=True))
-TOP_COUNTERS = {
-    "TOKENS TODAY": "tokens_per_day",
-    "THIS MONTH": "tokens_per_month",
-    "REQUESTS TODAY": "requests_per_day",
-    "OPEN CALLS": "concurrency",
+_MODEL_COUNTERS = {
+    "Tokens today": "tokens_per_day",
+    "This month": "tokens_per_month",
+    "Requests today": "requests_per_day",
+    "Open calls": "concurrency",
 }
+_MEASURED_COUNTERS = {
+    "Disk today (MB)": "disk_mb_per_day",
+    "Network today (MB)": "network_mb_per_day",
+    "Program CPU today (s)": "program_cpu_s_per_day",
+}
+TOP_COUNTERS = {"tokens": _MODEL_COUNTERS, **dict.fromkeys(MEASURED, _MEASURED_COUNTERS)}
+"""The columns of each ranking."""
 
 
 @click.group(cls=Group)
@@ -73,7 +80,8 @@ def set_quota(
     Limits (VALUE is a number or "unlimited"):
       tokens_per_min, tokens_burst, tokens_per_day, tokens_per_month,
       the same four for usd (money), requests (model calls) and submissions,
-      concurrency, tasks, cpu_cores, memory_gb, disk_mb_per_s, network_mbps
+      concurrency, tasks, cpu_cores, memory_gb, disk_mb_per_s, network_mbps,
+      program_cores
 
     \b
     Examples:
@@ -97,21 +105,23 @@ def set_quota(
 
 @quota.command()
 @click.option("--limit", type=click.IntRange(1, TOP_USERS_MAX), default=20, show_default=True, help="Users to list.")
+@click.option("--by", type=click.Choice(RANKED), default="tokens", show_default=True, help="The resource.")
 @pass_session
-def top(session: Session, limit: int) -> None:
-    """List the users who have used the most tokens today (UTC).
+def top(session: Session, limit: int, by: str) -> None:
+    """List the users who have used the most today (UTC).
 
     \b
     Examples:
       clusterctl quota top --limit 5
+      clusterctl quota top --by network_mb
     """
-    response = session.client(QuotasClient).top(limit)
-    columns = [Column("USER"), Column("TIER"), *(Column(title, right=True) for title in TOP_COUNTERS)]
+    response, counters = session.client(QuotasClient).top(limit, by=by), TOP_COUNTERS[by]
+    columns = [Column("USER"), Column("TIER"), *(Column(title.upper(), right=True) for title in counters)]
     rows = [
-        [account.name, account.tier, *(format_amount(account.usage.get(name, 0)) for name in TOP_COUNTERS.values())]
+        [account.name, account.tier, *(format_amount(account.usage.get(name, 0)) for name in counters.values())]
         for account in response.accounts
     ]
-    session.show(response, lambda: table(columns, rows) if rows else "No user has used tokens today.")
+    session.show(response, lambda: table(columns, rows) if rows else f"No user has used {by} today.")
 
 
 def _parse_limit(argument: str) -> tuple[str, float | None]:
@@ -154,10 +164,10 @@ def _usage_rows(account: QuotaAccount) -> list[list[str]]:
         [
             scope_label(account.scope, account.name),
             name,
-            format_amount(account.usage.get(name, 0)) if has_usage and not name.endswith("_per_min") else "-",
+            format_amount(account.usage.get(name, 0)) if has_usage and has_counter(account.scope, name) else "-",
             format_amount(account.limits[name]) if name in account.limits else "unlimited",
         ]
-        for name in LIMITS
+        for name in SHOWN
         if name in account.limits or name in account.usage
     ]
 

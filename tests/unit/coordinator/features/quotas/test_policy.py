@@ -65,7 +65,8 @@ def test_rules_merge_and_survive_a_snapshot(draft: Draft) -> None:
     change(draft, limits={"concurrency": 1, "tokens_per_day": 100})
     change(draft, name="ann", tier="free", unlimited=["tokens_per_min"])
     policy = change(draft, name="ann", limits={"tasks": 6})
-    assert policy.limits(Subject("user", "ann")) == {"concurrency": 1, "tokens_per_day": 50, "tasks": 6}
+    rates = {"disk_mb_per_s": 10, "network_mbps": 10, "program_cores": 0.5}
+    assert policy.limits(Subject("user", "ann")) == {"concurrency": 1, "tokens_per_day": 50, "tasks": 6, **rates}
     assert [policy.is_limited(TASK_RESOURCES, user, "w1") for user in ("ann", "bob", "")] == [True, False, False]
     assert RULES.of(decode_snapshot(encode_snapshot(draft.finish()))) == RULES.of(draft)
     change(draft, name="ann", reset=True)

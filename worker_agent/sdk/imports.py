@@ -1,0 +1,39 @@
+"""Patch a library when the app imports it. Importing them all would slow the start of every process."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+_patches: dict[str, Callable[[Any], None]] = {}
+
+
+def patch_on_import(patches: Mapping[str, Callable[[Any], None]]) -> None:
+    """Call each function with the module of that name, now or once it is imported. A module can have only one."""
+    if not _patches:
+        sys.meta_path.insert(0, _PatchingFinder())
+    _patches.update(patches)
+    for name, patch in patches.items():
+        if module := sys.modules.get(name):
+            patch(module)
+
+
+class _PatchingFinder:
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name not in _patches:
+            return None
+        specs = (finder.find_spec(name, path, target) for finder in sys.meta_path if finder is not self)
+        if spec := next(filter(None, specs), None):
+            loader: Any = spec.loader
+            execute = loader.exec_module
+
+            def execute_and_patch(module: ModuleType) -> None:
+                execute(module)
+                if module.__name__ == name:
+                    _patches[name](module)
+
+            loader.exec_module = execute_and_patch
+        return spec
