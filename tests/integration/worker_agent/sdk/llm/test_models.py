@@ -13,7 +13,7 @@ import pytest
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.servers.llm import EMAIL, app, smtp_server
-from tests.support.waiting import WAIT_S
+from tests.support.waiting import WAIT_S, wait_until
 from tools.dev import models
 from worker_agent.sdk import metrics
 from worker_agent.sdk.testing import AppTester
@@ -43,6 +43,25 @@ def test_chat_streams_and_remembers_each_user(tmp_path: Path) -> None:
         assert "".join(pieces) == task.result()
         assert "Biscuit" in run_example(cluster, "chat", "ann", "What is my dog called?")
         assert "Biscuit" not in run_example(cluster, "chat", "bob", "What is my dog called?")
+
+
+@pytest.mark.parametrize("example", ["langgraph_agent", "pydantic_ai_agent", "openai_agents_agent"])
+def test_a_frameworks_agent_streams_remembers_and_is_charged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, example: str
+) -> None:
+    """The model is too small to choose tools, so its memory shows in the size of the second request."""
+    monkeypatch.setenv("OPENAI_API_KEY", "unused")
+    monkeypatch.setenv("OPENAI_AGENTS_DISABLE_TRACING", "1")
+    with app_cluster(tmp_path, f"worker_agent.examples.{example}:app", workers=1) as cluster:
+        client, totals = cluster.client(), []
+        for message in ("What is the capital of France?", "What is the capital of Italy?"):
+            task = client.tasks.submit("chat", {"message": message}, user="ann")
+            assert len(pieces := list(task.stream(3 * WAIT_S))) > 1
+            assert task.result() in (None, "".join(pieces))
+            wait_until(lambda: not client.quotas.usage("ann").open_reservations, "the call is charged")
+            totals.append(client.quotas.usage("ann").accounts[0].usage["tokens_per_day"])
+        assert "Rome" in "".join(pieces)
+        assert totals[1] - totals[0] > totals[0] > 0
 
 
 def test_a_spoken_question_gets_a_spoken_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
