@@ -52,7 +52,7 @@ from worker_agent.cron.journal import Begin, CommitQueue, LaunchJournal
 from worker_agent.cron.output import LaunchKey, LaunchOutputs, RunOutput
 from worker_agent.cron.program_check import ProgramCheck, ProgramChecker
 from worker_agent.cron.results import NEVER_RAN, ResultReporter
-from worker_agent.cron.start_limit import StartLimit
+from worker_agent.cron.start_limit import StartLimit, lower_priority_after_start
 from worker_agent.cron.task_launch import TaskLaunch
 from worker_agent.process.child import OutOfResources, RunProcess
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement
@@ -514,8 +514,10 @@ class Launcher:
         """Wait for exit, timeout or a stop request, and record the outcome in `report`."""
         spec = run.dispatch.spec
         ended, stopped = asyncio.create_task(process.wait()), asyncio.create_task(run.stop.wait())
+        lowered = asyncio.create_task(lower_priority_after_start(process.process_id))
         try:
             await asyncio.wait({ended, stopped}, timeout=spec.timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            lowered.cancel()
             if process.has_ended:  # A child may briefly keep the output pipe open.
                 await asyncio.wait({ended})
             if ended.done() and not self._has_lease():
@@ -537,7 +539,7 @@ class Launcher:
                 report.state = types_pb2.LAUNCH_STATE_TIMED_OUT
                 report.reason = f"stopped after its timeout of {spec.timeout_s:g} s"
         finally:
-            for task in (ended, stopped):
+            for task in (ended, stopped, lowered):
                 task.cancel()
-            await asyncio.wait({ended, stopped})
+            await asyncio.wait({ended, stopped, lowered})
         report.output = run.output.tail

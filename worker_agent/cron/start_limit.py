@@ -1,4 +1,4 @@
-"""Limit how many runs load their programs at once.
+"""Limit how many runs compete with the daemons for a CPU: few start at once, and the others have a lower priority.
 
 A confined run begins with about 50 ms of CPU time. When 64 began together on two cores, a master on the same machine
 got too little of it to answer heartbeats for three seconds.
@@ -11,6 +11,8 @@ import os
 import time
 
 import psutil
+
+from coordinator.common.runtime.priority import lower_session_priority
 
 START_S_MAX = 0.5
 """A process counts as starting while it wants a CPU, for at most this long, so busy jobs cannot hold back others."""
@@ -38,6 +40,12 @@ class StartLimit:
             self._until_s = {each: end_s for each, end_s in self._until_s.items() if now_s < end_s and _is_busy(each)}
             if len(self._until_s) >= self._starts_max:
                 await asyncio.sleep(POLL_S)
+
+
+async def lower_priority_after_start(process_id: int) -> None:
+    """Lower a run's priority once it no longer counts as starting. Cancel this when it exits."""
+    await asyncio.sleep(START_S_MAX)
+    await lower_session_priority(process_id)
 
 
 def _is_busy(process_id: int) -> bool:

@@ -1,4 +1,4 @@
-"""The CPU scheduling priority of stateless workers.
+"""The CPU scheduling priority of stateless workers and cron runs.
 
 One machine can run hundreds of them. At equal priority they would starve its masters and its workers with shards, and
 then keep it saturated by reconnecting to them.
@@ -6,14 +6,18 @@ then keep it saturated by reconnecting to them.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 import psutil
 
 BACKGROUND_NICE = 10
 """A ninth of the normal share of CPU time. At 19 it is a seventieth, and a busy machine stalls a worker for a lease."""
+AUTOGROUP_RETRY_S = 0.1
+"""Without privileges, Linux accepts one change of an autogroup in this time, for the whole machine."""
 
 
 def lower_priority() -> None:
@@ -27,3 +31,17 @@ def lower_priority() -> None:
                 with suppress(OSError):
                     nice = max(BACKGROUND_NICE, os.getpriority(os.PRIO_PROCESS, thread.id))
                     os.setpriority(os.PRIO_PROCESS, thread.id, nice)
+
+
+async def lower_session_priority(leader_id: int) -> None:
+    """Give `BACKGROUND_NICE` to the session and the process group that a child leads. Cancel this when it exits."""
+    if sys.platform != "linux":
+        return
+    with suppress(OSError):
+        os.setpriority(os.PRIO_PGRP, leader_id, max(BACKGROUND_NICE, os.getpriority(os.PRIO_PGRP, leader_id)))
+        # Outside a CPU cgroup, Linux divides its time among sessions first, whatever their processes' nice values.
+        while True:
+            with suppress(BlockingIOError):
+                Path(f"/proc/{leader_id}/autogroup").write_text(str(BACKGROUND_NICE))  # noqa: ASYNC240
+                return
+            await asyncio.sleep(AUTOGROUP_RETRY_S)

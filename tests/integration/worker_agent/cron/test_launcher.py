@@ -119,6 +119,14 @@ def ack_of(report: session_pb2.LaunchReport) -> session_pb2.LaunchReportAck:
 # What runs, and how it ends
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="priorities are only lowered on Linux")
+async def test_a_long_run_gets_a_lower_priority(desk: Desk) -> None:
+    """So does its session, if the kernel has autogroups."""
+    is_normal = "[ $(nice) -lt 10 ] || grep -qs 'nice 0' /proc/self/autogroup"
+    await desk.launcher.launch(order := order_of("sh", "-c", f"while {is_normal}; do sleep 0.1; done"))
+    assert (await desk.final(order)).state == SUCCEEDED
+
+
 async def test_runs_a_command_and_reports_start_and_result(desk: Desk) -> None:
     """A command's start is reported, then its result with both outputs merged in order."""
     order = script("import os,sys; os.write(1,b'out '); os.write(2,b'err')")

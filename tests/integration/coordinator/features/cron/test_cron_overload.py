@@ -100,3 +100,25 @@ def test_a_burst_runs_once_and_keeps_the_sessions(tmp_path: Path) -> None:
         assert sorted(sink.read_text().split()) == names
         for worker_id in cluster.worker_ids:
             assert "session lost" not in (cluster.directory / "logs" / f"{worker_id}.log").read_text()
+
+
+def test_jobs_that_keep_computing_leave_the_cluster_working(tmp_path: Path) -> None:
+    """With a busy process in every slot, writes succeed and no worker reconnects."""
+    sink = tmp_path / "sink"
+    sink.touch()
+    script = f"echo $LAUNCH_JOB >> '{sink}'; while :; do :; done"
+    with Cluster(tmp_path / "cluster", masters=3, workers=3, tests_elections=True) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        client, leader = cluster.client(timeout_s=WAIT_S), cluster.wait_leader()
+        names = [f"job-{number}" for number in range(sum(worker.launches_max for worker in cluster.config.workers))]
+        client.cron.apply(
+            records.CronJobSpec(id=name, schedule="*/5 * * * * *", command=["sh", "-c", script]) for name in names
+        )
+        wait_until(lambda: len(sink.read_text().split()) >= len(names), "every slot is busy")
+        for number in range(200):
+            client.state.put(f"user-{number}", "key", b"value")
+        assert sorted(sink.read_text().split()) == sorted(names)
+        assert cluster.wait_leader() == leader
+        for worker_id in cluster.worker_ids:
+            assert "session lost" not in (cluster.directory / "logs" / f"{worker_id}.log").read_text()
