@@ -45,7 +45,9 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     save_directory(directory / "cluster", replace(config, placement=replace(config.placement, shards=4)))
     with open(directory / "output.log", "wb") as output:
         command = [CLUSTERCTL, "dev", "--dir", "cluster", "--app", "mine:app"]
-        dev = subprocess.Popen(command, stdout=output, stderr=output, cwd=directory, **jobs.start_options(CLUSTERCTL, os.environ))
+        dev = subprocess.Popen(
+            command, stdout=output, stderr=output, cwd=directory, **jobs.start_options(CLUSTERCTL, os.environ)
+        )
     (job := jobs.Job()).adopt(dev.pid)
     try:
         wait_until(lambda: dev.poll() or b"Ctrl-C" in (directory / "output.log").read_bytes(), "the start")

@@ -65,12 +65,12 @@ class UserRates:
         known.grant = known.grant if grant is None else grant
         if max(known.unreported.values(), default=0) >= 1 and known.grant is not None and not known.is_reporting:
             known.is_reporting = True
-            self._reports.spawn(self._report(user, known))
+            self._reports.spawn(self._report(user, known, known.grant))
 
-    async def _report(self, user: str, known: _User) -> None:
+    async def _report(self, user: str, known: _User, grant: bytes) -> None:
         """Settle an empty reservation, because that counts once however often it is sent."""
         try:
-            decision = await self._client.router.reserve(ReserveQuota(user=user, instance=self._id, grant=known.grant))
+            decision = await self._client.router.reserve(ReserveQuota(user=user, instance=self._id, grant=grant))
             self._client.router.settle_soon(decision.reservation_id, dict(known.unreported))
             known.unreported.clear()
         except CoordinatorError as error:  # The next report includes this one.

@@ -7,6 +7,7 @@ be metered is refused, unless the app allows it.
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable
 from functools import cache, partial, wraps
 from typing import Any
