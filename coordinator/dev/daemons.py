@@ -68,20 +68,22 @@ class Daemon:
     def start(self) -> None:
         """Start the daemon unless it is running.
 
-        It gets its own process group, so Ctrl-C at the terminal does not reach it. It does not get its own session:
-        Linux may divide CPU time among sessions first, and a worker's low-priority copy thread must also yield to
-        the other workers on this machine.
+        It gets its own process group, so Ctrl-C at the terminal does not reach it. Linux may divide CPU time among
+        sessions first. A master therefore gets its own, as handlers and jobs do. The workers share one, so that a
+        low-priority thread or worker also yields to the other workers on this machine.
         """
         if self.process_id is not None:
             return
         self.log.parent.mkdir(parents=True, exist_ok=True)
+        is_master = self._program_name == "coordinator"
         with open(self.log, "ab") as log:
             self._process = subprocess.Popen(
                 self.command,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                process_group=None if os.name == "nt" else 0,
+                start_new_session=is_master,
+                process_group=None if is_master or os.name == "nt" else 0,
                 creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
             )
 

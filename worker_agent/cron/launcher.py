@@ -52,7 +52,7 @@ from worker_agent.cron.journal import Begin, CommitQueue, LaunchJournal
 from worker_agent.cron.output import LaunchKey, LaunchOutputs, RunOutput
 from worker_agent.cron.program_check import ProgramCheck, ProgramChecker
 from worker_agent.cron.results import NEVER_RAN, ResultReporter
-from worker_agent.cron.start_limit import StartLimit, lower_priority_after_start
+from worker_agent.cron.start_limit import StartLimit, lower_priority_if_crowded
 from worker_agent.cron.task_launch import TaskLaunch
 from worker_agent.process.child import OutOfResources, RunProcess
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement
@@ -514,7 +514,7 @@ class Launcher:
         """Wait for exit, timeout or a stop request, and record the outcome in `report`."""
         spec = run.dispatch.spec
         ended, stopped = asyncio.create_task(process.wait()), asyncio.create_task(run.stop.wait())
-        lowered = asyncio.create_task(lower_priority_after_start(process.process_id))
+        lowered = asyncio.create_task(lower_priority_if_crowded(process.process_id, self._tasks))
         try:
             await asyncio.wait({ended, stopped}, timeout=spec.timeout_s, return_when=asyncio.FIRST_COMPLETED)
             lowered.cancel()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from collections.abc import Sized
 
 import psutil
 
@@ -42,9 +43,12 @@ class StartLimit:
                 await asyncio.sleep(POLL_S)
 
 
-async def lower_priority_after_start(process_id: int) -> None:
-    """Lower a run's priority once it no longer counts as starting. Cancel this when it exits."""
-    await asyncio.sleep(START_S_MAX)
+async def lower_priority_if_crowded(process_id: int, runs: Sized) -> None:
+    """Lower a run's priority once it has started and there are more `runs` than CPUs. Cancel this when it exits."""
+    while True:
+        await asyncio.sleep(START_S_MAX)
+        if len(runs) > (os.cpu_count() or 1):
+            break
     await lower_session_priority(process_id)
 
 
