@@ -6,7 +6,7 @@ import ssl
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -36,6 +36,13 @@ class Echo(BaseHTTPRequestHandler):
     def do_PUT(self) -> None:
         data = self.rfile.read(int(self.headers["Content-Length"]))
         self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(data) + data)
+
+    def do_GET(self) -> None:
+        """Answer /HEADERS/CHUNKS/CHUNK_BYTES. A header has 1 kB."""
+        headers, chunks, size_bytes = map(int, self.path.split("/")[1:])
+        head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n" + b"X: %b\r\n" % (b"x" * 999) * headers
+        with suppress(ConnectionError):
+            self.wfile.write(head + b"\r\n" + b"%x\r\n%b\r\n" % (size_bytes, bytes(size_bytes)) * chunks + b"0\r\n\r\n")
 
 
 @pytest.fixture(scope="module")
@@ -113,6 +120,29 @@ def test_a_transfer_waits_for_its_own_user_only(client: ClusterClient, urls: dic
     heavy.result(WAIT_S)
 
 
+@pytest.mark.parametrize("way", ["httpx", "httpx2", "blocking", "aiohttp", "urllib3"])
+def test_a_slowed_user_frees_a_shared_connection(client: ClusterClient, urls: dict[str, str], way: str) -> None:
+    user, arguments = limited_user(client, network_mbps=0.001), {"way": way, "url": f"{urls['http']}/0/1/5000000"}
+    wait_until_slowed(heavy := client.tasks.submit("download", arguments, user=user), "network_mbps")
+    client.tasks.submit("download", arguments, user=unique_name("light")).result(WAIT_S)
+    client.quotas.set("user", user, reset=True)
+    heavy.result(WAIT_S)
+
+
+@pytest.mark.parametrize(("way", "path"), [("httpx", "0/200/900"), ("httpx", "50/1/1000"), ("aiohttp", "50/1/1")])
+def test_small_chunks_and_headers_wait(client: ClusterClient, urls: dict[str, str], way: str, path: str) -> None:
+    user, arguments = limited_user(client, network_mbps=0.001), {"way": way, "url": f"{urls['http']}/{path}"}
+    wait_until_slowed(task := client.tasks.submit("download", arguments, user=user), "network_mbps")
+    task.cancel()
+
+
+def test_a_cancelled_tasks_thread_is_still_charged(client: ClusterClient) -> None:
+    task = client.tasks.submit("write_after_end", user=(user := unique_name("ann")))
+    wait_until(lambda: any("ready" in line.text for line in task.logs()), "the thread runs")
+    task.cancel()
+    wait_until(lambda: used(client, user, "disk_mb"), "it is charged")
+
+
 def test_waiting_threads_leave_threads_for_others(client: ClusterClient) -> None:
     heavy = client.tasks.submit("fill_threads", user=limited_user(client, disk_mb_per_s=0.001))
     wait_until_slowed(heavy, "disk_mb_per_s")
@@ -120,7 +150,7 @@ def test_waiting_threads_leave_threads_for_others(client: ClusterClient) -> None
     heavy.cancel()
 
 
-@pytest.mark.parametrize("way", ["loop", "pool"])
+@pytest.mark.parametrize("way", ["loop", "pool", "anyio"])
 def test_use_that_cannot_wait_delays_the_next_task(client: ClusterClient, way: str) -> None:
     user, arguments = limited_user(client, disk_mb_per_s=0.001), {"way": way, "size_bytes": SIZE_BYTES}
     client.tasks.submit("store", arguments, user=user).result(WAIT_S)

@@ -1,7 +1,9 @@
 """Tasks that use the disk, the network and programs in the ways that agents do."""
 
 import asyncio
+import functools
 import os
+import pickle
 import shutil
 import subprocess
 import sys
@@ -9,11 +11,14 @@ import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import aiohttp
+import anyio
 import httpx
 import httpx2
 import requests
+import urllib3
 
 from worker_agent import App, Context
 
@@ -26,7 +31,7 @@ ECHO = """import http.client, sys
 connection = http.client.HTTPConnection(sys.argv[1])
 connection.request("PUT", "/", bytes(int(sys.argv[2])))
 connection.getresponse().read()
-input()"""
+while True: pass  # Its CPU time causes another report, if one has split the traffic."""
 
 
 @app.task(attempts_max=1)
@@ -50,7 +55,7 @@ async def echo(way: str, url: str, size_bytes: int) -> None:
             writer.close()
         case "program":  # It runs until it is cancelled, so that the last sample misses nothing.
             command = sys.executable, "-c", ECHO, address.netloc, str(size_bytes)
-            process = await asyncio.create_subprocess_exec(*command, stdin=subprocess.PIPE)
+            process = await asyncio.create_subprocess_exec(*command)
             try:
                 await process.wait()
             finally:
@@ -70,7 +75,8 @@ async def store(ctx: Context, way: str, size_bytes: int) -> None:
                 assert list(text) == lines
         elif way == "raw":
             with path.open("wb+", buffering=0) as file:
-                os.write(file.fileno(), bytes(size_bytes))
+                holder = type("Holder", (), {"write": pickle.loads(pickle.dumps(os.write))})()
+                holder.write(file.fileno(), bytes(size_bytes))
                 file.seek(0)
                 assert len(file.read()) == size_bytes
         elif way == "copy":
@@ -86,6 +92,8 @@ async def store(ctx: Context, way: str, size_bytes: int) -> None:
             work()
         case "pool":
             await asyncio.get_running_loop().run_in_executor(shared_pool, work)
+        case "anyio":
+            await anyio.to_thread.run_sync(work)
         case "thread":
             (thread := threading.Thread(target=work)).start()
             await asyncio.to_thread(thread.join)
@@ -119,3 +127,43 @@ async def shell(ctx: Context, script: str) -> None:
 @app.task(attempts_max=1)
 async def shell_on_loop(script: str) -> int:
     return subprocess.run(script, shell=True, capture_output=True, check=False).returncode  # noqa: ASYNC221
+
+
+@functools.cache
+def narrow_client(way: str) -> Any:
+    if way == "aiohttp":
+        return aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=1))
+    if way == "urllib3":
+        return urllib3.PoolManager(maxsize=1, block=True)
+    library: Any = httpx2 if way == "httpx2" else httpx
+    create = library.Client if way == "blocking" else library.AsyncClient
+    return create(limits=library.Limits(max_connections=1), timeout=None, verify=False)
+
+
+@app.task(attempts_max=1)
+async def download(way: str, url: str) -> None:
+    """Use the one connection that all users share."""
+    request = narrow_client(way).request
+    if way in ("urllib3", "blocking"):
+        await asyncio.to_thread(request, "GET", url)
+    elif way == "aiohttp":
+        async with request("GET", url) as response:
+            async for _ in response.content.iter_any():
+                pass
+    else:
+        await request("GET", url)
+
+
+@app.task(attempts_max=1)
+async def write_after_end(ctx: Context) -> None:
+    ended, task = threading.Event(), asyncio.current_task()
+    assert task
+    task.add_done_callback(lambda _: ended.set())
+
+    def write() -> None:
+        with tempfile.TemporaryFile() as file:
+            ctx.log.info("ready")
+            ended.wait()
+            file.write(bytes(2_000_000))
+
+    await asyncio.to_thread(write)

@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
+import errno
 import functools
 import logging
 import os
 import re
 import socket
 import struct
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
+
+from cachetools import LRUCache
+
+from worker_agent.process.supervision.usage import DESCRIPTORS_MAX
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _PF_FORKNOEXEC = 0x40
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _DUMP_REQUEST, _INET_DIAG_INFO = 4, 20, 0x301, 2
 _CONNECTED_STATES = 0xFFF & ~(1 << 6 | 1 << 10)
 """All but TIME_WAIT and LISTEN."""
-_INODE_OFFSET, _ATTRIBUTES_OFFSET, _BYTES_ACKED_OFFSET = 84, 88, 124
-"""The first two are in a netlink message with an `inet_diag_msg`, and the last in an attribute with a `tcp_info`."""
+_TCP_DESTROY_GROUPS = 0b101
+"""The kernel tells these the final counters of each connection, for IPv4 and IPv6."""
+_NOTICES_MAX = 1024
+_COOKIE_OFFSET, _INODE_OFFSET, _ATTRIBUTES_OFFSET, _BYTES_ACKED_OFFSET = 60, 84, 88, 124
+"""The first three are in a netlink message with an `inet_diag_msg`, the last in an attribute with a `tcp_info`."""
 
 _log = logging.getLogger(__name__)
 
@@ -38,10 +47,19 @@ class Counters:
 
     def __init__(self) -> None:
         self._processes: dict[int, _Process] = {}
-        self._credits = [0, 0]
+        self._credits = [Counter[int](), Counter[int]()]
         """For a child that was reaped just after its parent was read. The parent's next sample repeats its use."""
-        self._sockets: dict[int, int] = {}
+        self._inodes: set[int] = set()
         self._inherited: set[int] = set()
+        self._counted_bytes: LRUCache[int, int] = LRUCache(DESCRIPTORS_MAX)
+        """By the cookie of a connection, since a closed one has no inode."""
+        self._notices: socket.socket | None = None
+
+    def close(self) -> None:
+        """Stop listening for closed connections."""
+        if self._notices:
+            self._notices.close()
+            self._notices = None
 
     @property
     def started(self) -> list[int]:
@@ -55,27 +73,47 @@ class Counters:
             with suppress(FileNotFoundError, ProcessLookupError, IndexError):
                 self._processes[process_id] = _read_process(process_id, before.get(process_id))
 
-        def is_still_counted(process_id: int) -> bool:
+        def survivor(process_id: int) -> int:
             while process_id in before and process_id not in self._processes:
                 process_id = before[process_id].parent
-            return process_id in self._processes
+            return process_id
 
-        counted, used = [each for process_id, each in before.items() if is_still_counted(process_id)], []
+        # Each process has its own balance. One that ignores SIGCHLD never gets the counters of its children, and in
+        # one sum, each that exits would cancel out the use of the others.
+        used = []
         for index, credit in enumerate(self._credits):
-            change = sum(each[index] for each in self._processes.values()) - sum(each[index] for each in counted)
-            used.append(max(0, change - credit))
-            self._credits[index] = max(0, -change)
+            changes = Counter({process_id: each[index] for process_id, each in self._processes.items()})
+            for process_id, each in before.items():
+                changes[survivor(process_id)] -= each[index]
+            self._credits[index] = -changes
+            for process_id in credit.keys() & before.keys():
+                changes[survivor(process_id)] -= credit[process_id]
+            used.append((+changes).total())
         return used[0] / _TICKS_PER_S, used[1], self._take_traffic()
 
     def _take_traffic(self) -> int:
         inodes = {inode for process_id in self._processes for inode in _socket_inodes(process_id)}
-        if inodes - self._sockets.keys() - self._inherited:  # A fork holds the connections of all users.
+        if inodes - self._inodes - self._inherited:  # A fork holds the connections of all users.
             self._inherited |= inodes.intersection(_socket_inodes(os.getpid()))
-        inodes -= self._inherited
-        totals = dict(_tcp_bytes()) if inodes else {}
-        before = self._sockets
-        self._sockets = {inode: max(totals.get(inode, 0), before.get(inode, 0)) for inode in inodes}
-        return sum(total - before.get(inode, 0) for inode, total in self._sockets.items())
+        self._inodes, used_bytes = inodes - self._inherited, 0
+        try:
+            if self._inodes and not self._notices:
+                self._notices = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG)
+                self._notices.setblocking(False)
+                self._notices.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 20)
+                self._notices.bind((0, _TCP_DESTROY_GROUPS))
+            for family in (socket.AF_INET, socket.AF_INET6) if self._inodes else ():
+                for cookie, inode, total in _tcp_bytes(_list_connections(family)):
+                    if inode in self._inodes:
+                        used_bytes += max(0, total - self._counted_bytes.get(cookie, 0))
+                        self._counted_bytes[cookie] = total
+            for cookie, _, total in _tcp_bytes(_read_notices(self._notices) if self._notices else ()):
+                used_bytes += max(0, total - self._counted_bytes.pop(cookie, total))
+        except OSError as error:
+            _warn_once(error.strerror)
+        if not self._inodes and not self._counted_bytes:
+            self.close()
+        return used_bytes
 
 
 def _read_process(process_id: int, before: _Process | None) -> _Process:
@@ -97,16 +135,25 @@ def _socket_inodes(process_id: int) -> Iterator[int]:
                     yield int(target[8:-1])
 
 
-def _tcp_bytes() -> Iterator[tuple[int, int]]:
-    """Yield the inode of each TCP connection, and the bytes that it has sent and received. See sock_diag(7)."""
-    try:
-        for message in (*_list_connections(socket.AF_INET), *_list_connections(socket.AF_INET6)):
-            for kind, attribute in _records(message[_ATTRIBUTES_OFFSET:], "HH"):
-                if kind == _INET_DIAG_INFO:
-                    (inode,) = struct.unpack_from("I", message, _INODE_OFFSET)
-                    yield inode, sum(struct.unpack_from("QQ", attribute, _BYTES_ACKED_OFFSET))
-    except OSError as error:
-        _warn_once(error.strerror)
+def _tcp_bytes(messages: Iterable[bytes]) -> Iterator[tuple[int, int, int]]:
+    """Yield each connection's cookie, its inode, and the bytes that it has sent and received. See sock_diag(7)."""
+    for message in messages:
+        for kind, attribute in _records(message[_ATTRIBUTES_OFFSET:], "HH"):
+            if kind == _INET_DIAG_INFO:
+                (cookie,) = struct.unpack_from("Q", message, _COOKIE_OFFSET)
+                (inode,) = struct.unpack_from("I", message, _INODE_OFFSET)
+                yield cookie, inode, sum(struct.unpack_from("QQ", attribute, _BYTES_ACKED_OFFSET))
+
+
+def _read_notices(kernel: socket.socket) -> Iterator[bytes]:
+    for _ in range(_NOTICES_MAX):
+        try:
+            yield kernel.recv(1 << 12)
+        except BlockingIOError:
+            return
+        except OSError as error:
+            if error.errno != errno.ENOBUFS:  # Some were dropped.
+                raise
 
 
 def _list_connections(family: int) -> Iterator[bytes]:

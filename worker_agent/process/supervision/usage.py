@@ -11,13 +11,15 @@ from worker_agent.process.supervision.groups import read_status
 
 PROCESSES_MAX = 256
 THREADS_MAX = 4096
+DESCRIPTORS_MAX = 16_384
+"""One thread reads those of all users' programs at each sample."""
 
 
 def find_excess(processes: list[int], memory_bytes_max: int) -> str:
     """Return which limit these processes exceed together, or "". Blocks."""
     if len(processes) > PROCESSES_MAX:
         return f"the programs had more than {PROCESSES_MAX} processes"
-    threads, used_bytes = 0, {}
+    threads, descriptors, used_bytes = 0, 0, {}
     for process_id in processes:
         with suppress(OSError, IndexError):
             status = read_status(process_id)
@@ -26,6 +28,9 @@ def find_excess(processes: list[int], memory_bytes_max: int) -> str:
             threads += int(status["Threads"])
             sizes = (status.get(name, "0").split()[0] for name in ("RssAnon", "RssShmem", "VmSwap"))
             used_bytes[status["Pid"]] = 1024 * sum(map(int, sizes))
+            descriptors += len(os.listdir(f"/proc/{status['Pid']}/fd"))
+        if descriptors > DESCRIPTORS_MAX:
+            return f"the programs had more than {DESCRIPTORS_MAX} open files"
     if threads > THREADS_MAX:
         return f"the programs had more than {THREADS_MAX} threads"
     # The first sum is cheap, but counts a page again for each fork that shares it.

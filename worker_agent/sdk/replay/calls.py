@@ -660,7 +660,7 @@ class Replay:
 
         try:
             await self._append([])
-            await pay_owed("disk_mb", "network_mb")
+            await pay_owed("disk_mb", "network_mb", is_in_transfer=False)
             if asyncio.get_running_loop().time() >= self._lease_checked_until_s:
                 self.now_ms = await self._required(self._runtime.call(StartStep(self.changes.frees_space)))
             with self._enter(step):

@@ -26,7 +26,7 @@ def measure_files() -> None:
     """Patch `open`, `os.read` and `os.write`. Call it once."""
     vars(builtins)["open"] = vars(io)["open"] = functools.update_wrapper(_MeasuredOpen(), _open)
     open.__module__ = "io"
-    vars(os).update(read=_measured_call(os.read), write=_measured_call(os.write))
+    vars(os).update(read=_MeasuredCall(os.read), write=_MeasuredCall(os.write))
     vars(shutil).update(_USE_CP_SENDFILE=False, _USE_CP_COPY_FILE_RANGE=False, _HAS_FCOPYFILE=False)
 
 
@@ -43,16 +43,21 @@ def _is_regular(descriptor: int) -> bool:
         return False
 
 
-def _measured_call(transfer: Any) -> Any:
-    @functools.wraps(transfer)
-    def measured(descriptor: int, argument: Any, /) -> Any:
-        result = transfer(descriptor, argument)
+class _MeasuredCall:
+    """Like a built-in function of `os`, it is pickled by name and does not bind as a method."""
+
+    def __init__(self, transfer: Any) -> None:
+        functools.update_wrapper(self, transfer)
+        self._transfer, self.__module__ = transfer, "os"
+
+    def __call__(self, descriptor: int, argument: Any, /) -> Any:
+        result = self._transfer(descriptor, argument)
         if size_of(result) >= SMALL_BYTES and _is_regular(descriptor):
             pay_blocking("disk_mb", size_of(result))
         return result
 
-    measured.__module__ = "os"  # For pickle.
-    return measured
+    def __reduce__(self) -> str:
+        return str(self._transfer.__name__)
 
 
 def _measured_type(base: Any, *methods: str) -> Any:

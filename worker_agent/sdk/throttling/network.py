@@ -7,15 +7,24 @@ is measured where the task takes or hands over data. A task that waits there fil
 from __future__ import annotations
 
 import asyncio
+import inspect
 import socket
 import ssl
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
-from functools import wraps
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
+from functools import partial, wraps
 from typing import Any
 
 from worker_agent.sdk.imports import patch_on_import
 from worker_agent.sdk.throttling.files import size_of
-from worker_agent.sdk.throttling.payers import CHUNK_BYTES, charge, current_payer, pay, pay_blocking, pay_owed
+from worker_agent.sdk.throttling.payers import (
+    CHUNK_BYTES,
+    asking_for_connection,
+    charge,
+    current_payer,
+    pay,
+    pay_blocking,
+    pay_owed,
+)
 
 NETWORK = "network_mb"
 
@@ -34,6 +43,9 @@ def measure_network() -> None:
             "httpcore2": _patch_httpcore,
             "aiohttp.streams": lambda module: _patch_reader(module.StreamReader, "readuntil", "readany", "readchunk"),
             "aiohttp.http_writer": lambda module: _wrap(module.StreamWriter, _sending, "write", "write_eof"),
+            "aiohttp.connector": _patch_connector,
+            "aiohttp": lambda module: _wrap(module.ClientResponse, _receiving_headers, "start"),
+            "urllib3.connectionpool": _patch_urllib3,
             "websockets.asyncio.connection": _patch_websockets,
         }
     )
@@ -158,6 +170,39 @@ class _Body:
         await self._stream.aclose()
 
 
+def _charge_headers(headers: Iterable[tuple[bytes, bytes]]) -> None:
+    charge(NETWORK, sum(len(name) + len(value) for name, value in headers))
+
+
+def _receiving_headers(start: Any) -> Any:
+    async def measured(self: Any, *arguments: Any, **options: Any) -> Any:
+        result = await start(self, *arguments, **options)
+        _charge_headers(self.raw_headers)
+        return result
+
+    return measured
+
+
+def _asking(is_exhausted: Callable[[Any], bool], take: Any) -> Any:
+    def ask(self: object, *arguments: Any, **options: Any) -> Any:
+        with asking_for_connection(self, is_exhausted):
+            return take(self, *arguments, **options)
+
+    async def ask_async(self: object, *arguments: Any, **options: Any) -> Any:
+        with asking_for_connection(self, is_exhausted):
+            return await take(self, *arguments, **options)
+
+    return ask_async if inspect.iscoroutinefunction(take) else ask
+
+
+def _patch_connector(module: Any) -> None:
+    _wrap(module.BaseConnector, partial(_asking, lambda pool: bool(pool._waiters)), "connect")
+
+
+def _patch_urllib3(module: Any) -> None:
+    _wrap(module.HTTPConnectionPool, partial(_asking, lambda pool: pool.block), "_get_conn")
+
+
 def _patch_httpcore(module: Any) -> None:
     def measuring(send: Any) -> Any:
         async def measured(self: object, request: Any) -> Any:
@@ -165,12 +210,16 @@ def _patch_httpcore(module: Any) -> None:
                 return await send(self, request)
             request.stream = _Body(request.stream)
             response = await send(self, request)
+            _charge_headers((*request.headers, *response.headers))
             response.stream = _Body(response.stream)
             return response
 
         return measured
 
     _wrap(module.AsyncConnectionPool, measuring, "handle_async_request")
+    asking = partial(_asking, lambda pool: any(each.connection is None for each in list(pool._requests)))
+    _wrap(module.AsyncConnectionPool, asking, "handle_async_request")
+    _wrap(module.ConnectionPool, asking, "handle_request")
 
 
 def _patch_websockets(module: Any) -> None:

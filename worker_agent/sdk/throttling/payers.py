@@ -6,6 +6,7 @@ Invariants:
 2. Nothing that users share is made to wait: no event loop, and no thread of a bounded pool. Use that cannot wait delays
    the attempt's next step, and then the user's next attempts (worker_agent/quotas/rates.py).
 3. Waiting threads and stopped programs continue while the event loop is stalled, because it may be waiting for them.
+4. An attempt's transfers continue while another user waits for a connection of a pool that it has used.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from coordinator.common.model.errors import TaskCancelled
 from worker_agent.sdk.throttling.buckets import Allowance, Buckets, Use
@@ -29,7 +30,7 @@ from worker_agent.sdk.throttling.buckets import Allowance, Buckets, Use
 MB = 1e6
 CHUNK_BYTES = 1 << 16
 SMALL_BYTES = 1_000
-"""A smaller transfer is charged but does not wait, so that a user's download does not hold up their chat."""
+"""Smaller transfers wait only once they add up to a chunk, so that a user's download does not hold up their chat."""
 RECHECK_S = 0.05
 STALL_S = 0.1
 
@@ -121,7 +122,16 @@ class Payer:
         self.owed: set[str] = set()
         """The resources that it has used without waiting."""
         self.pool: ThreadPoolExecutor | None = None
+        self.connection_pools: WeakKeyDictionary[Any, Callable[[Any], bool]] = WeakKeyDictionary()
+        """Those that it has used, each with a function that tells whether it is exhausted."""
+        self.small_bytes = 0
         self.is_cancelled = self.has_ended = False
+
+    def holds_up_others(self) -> bool:
+        """Return whether another user may be waiting for a connection that this attempt holds."""
+        with _lock:
+            pools = list(self.connection_pools.items())
+        return any(set(pool._asking_accounts) - {self.account} and is_exhausted(pool) for pool, is_exhausted in pools)
 
     def close(self) -> None:
         """Stop charging the code that it has left behind, which may serve other users now."""
@@ -138,11 +148,27 @@ def charged_to(payer: Payer | None) -> Iterator[None]:
         _current.reset(token)
 
 
+@contextmanager
+def asking_for_connection(pool: Any, is_exhausted: Callable[[Any], bool]) -> Iterator[None]:
+    """Note that the block takes a connection from a pool, and may wait for one."""
+    asking = vars(pool).setdefault("_asking_accounts", [])
+    if payer := current_payer():
+        with _lock:
+            payer.connection_pools[pool] = is_exhausted
+    asking.append(account := payer and payer.account)
+    try:
+        yield
+    finally:
+        asking.remove(account)
+
+
 def current_payer(*, is_thorough: bool = False) -> Payer | None:
     """Return the attempt that the current code works for. A fork has none, because it is measured as a program."""
     payer = _current.get()
-    if payer is None or payer.has_ended or os.getpid() != _process_id:
+    if payer is None or os.getpid() != _process_id:
         return None
+    if payer.has_ended:  # Cancelling a task must not set its downloads free.
+        return payer if payer.is_cancelled and getattr(_thread, "is_job", False) else None
     return None if payer.account.accounts.may_serve_others(is_thorough) else payer
 
 
@@ -153,7 +179,9 @@ def charge(resource: str, size_bytes: int) -> Payer | None:
         return None
     payer.account.charge(resource, size_bytes / MB)
     if not is_large:
-        return None
+        payer.small_bytes = (payer.small_bytes + size_bytes) % CHUNK_BYTES
+        if payer.small_bytes >= size_bytes or not current_payer(is_thorough=True):
+            return None
     payer.owed.add(resource)
     return payer
 
@@ -164,11 +192,14 @@ async def pay(resource: str, size_bytes: int) -> None:
         await pay_owed(resource)
 
 
-async def pay_owed(*resources: str) -> None:
+async def pay_owed(*resources: str, is_in_transfer: bool = True) -> None:
     """Wait for what the current attempt has used of these resources without waiting."""
     if (payer := _current.get()) and payer.owed and current_payer(is_thorough=True):
         for resource in payer.owed.intersection(resources):
-            await payer.account.wait(resource)
+            for pause_s in payer.account.pauses_s(resource):
+                if is_in_transfer and payer.holds_up_others():
+                    return
+                await asyncio.sleep(pause_s)
             payer.owed.discard(resource)
 
 
@@ -180,12 +211,13 @@ def pay_blocking(resource: str, size_bytes: int) -> None:
 
 def pay_owed_blocking(resource: str) -> None:
     """Like `pay_owed`, if this thread may wait. Raises TaskCancelled, because nothing else can stop a thread."""
-    may_wait = not asyncio._get_running_loop() and not getattr(_thread, "is_shared", False)
+    # A thread of unknown origin may belong to another kind of pool, such as that of anyio.
+    may_wait = not asyncio._get_running_loop() and not getattr(_thread, "is_shared", True)
     if may_wait and (payer := current_payer()) and resource in payer.owed:
         for pause_s in payer.account.pauses_s(resource):
             if payer.is_cancelled:
                 raise TaskCancelled("the attempt was stopped while it was throttled")
-            if payer.has_ended or payer.account.accounts.is_loop_stalled():
+            if payer.has_ended or payer.account.accounts.is_loop_stalled() or payer.holds_up_others():
                 return
             time.sleep(pause_s)
         payer.owed.discard(resource)
@@ -208,8 +240,9 @@ def follow_threads() -> None:
     start, create, submit = threading.Thread.start, pool.__init__, pool.submit
 
     def start_with_payer(self: threading.Thread) -> None:
-        if not self.daemon and (payer := current_payer()):
-            self.run = partial(_run_for, payer, False, self.run)  # type: ignore[method-assign]
+        is_pooled = type(self).__module__.startswith("anyio.")  # Its jobs bring their own contexts.
+        if not self.daemon and not is_pooled and (payer := current_payer()):
+            self.run = partial(_run_for, payer, self.run)  # type: ignore[method-assign]
         start(self)
 
     @wraps(create)
@@ -222,13 +255,13 @@ def follow_threads() -> None:
             self._sole_payer = None
         is_shared = not getattr(self, "_sole_payer", None) and self._max_workers < sys.maxsize
         with charged_to(None):  # It may start a thread, which outlives the job.
-            return submit(self, _run_for, payer, is_shared, partial(function, *args, **kwargs))
+            return submit(self, _run_for, payer, partial(function, *args, **kwargs), is_job=True, is_shared=is_shared)
 
     threading.Thread.start = start_with_payer  # type: ignore[method-assign]
     pool.__init__, pool.submit = create_with_payer, submit_with_payer
 
 
-def _run_for(payer: Payer | None, is_shared: bool, function: Callable[[], Any]) -> Any:
-    _thread.is_shared = is_shared
+def _run_for(payer: Payer | None, function: Callable[[], Any], *, is_job: bool = False, is_shared: bool = False) -> Any:
+    _thread.is_job, _thread.is_shared = is_job, is_shared
     with charged_to(payer):
         return function()

@@ -25,7 +25,7 @@ INTERVAL_SHARE = 0.2
 """What a program uses after its last sample is lost. So the interval is this share of the time since it began."""
 CPU_SHARE = 0.05
 """Sampling takes at most this share of a core."""
-START_S_MAX = 5.0
+UNSEEN_S_MAX = 5.0
 
 _log = logging.getLogger(__name__)
 
@@ -38,19 +38,27 @@ class _Watched:
         self.account: Account | None = None
         self.began_at_s = time.monotonic()
         """When one was last started or continued."""
-        self._counters = Counters()
+        self._seen_at_s = 0.0
+        self.counters = Counters()
         self._is_stopped = False
         self._owed: set[str] = set()
         """The resources that they have used while the user was over the rate."""
 
+    def have_ended(self, now_s: float) -> bool:
+        """One empty listing does not show that: it misses a program that forks and exits meanwhile."""
+        return not self.files.workspace and now_s - max(self.began_at_s, self._seen_at_s) > UNSEEN_S_MAX
+
     def check(self, processes: list[int], memory_bytes_max: int) -> None:
+        if processes:
+            self._seen_at_s = time.monotonic()
         if excess := find_excess(processes, memory_bytes_max):
             self.files.fail(excess)
         if excess or self.files.problem:
             _signal(processes, signal.SIGKILL)
+            return
         if not (account := self.account):
             return
-        cpu_s, disk_bytes, network_bytes = self._counters.take(processes)
+        cpu_s, disk_bytes, network_bytes = self.counters.take(processes)
         amounts = {"program_cpu_s": cpu_s, "disk_mb": disk_bytes / MB, "network_mb": network_bytes / MB}
         self._owed.update(used := [resource for resource, amount in amounts.items() if amount])
         for resource in used:
@@ -58,7 +66,7 @@ class _Watched:
         self._owed = {each for each in self._owed if processes and any(account.pauses_s(each, INTERVAL_S_MAX))}
         if self._owed and not account.accounts.is_loop_stalled():
             self._is_stopped = True
-            _signal(self._counters.started, signal.SIGSTOP)
+            _signal(self.counters.started, signal.SIGSTOP)
         elif self._is_stopped:
             self._is_stopped, self.began_at_s = False, time.monotonic()
             _signal(reversed(processes), signal.SIGCONT)  # Children first, so that no shell sees a stopped job.
@@ -100,9 +108,9 @@ class ProgramWatcher:
                     (watched := self._watched[directory]).check(processes, memory_bytes_max)
                     with self._lock:
                         ages_s.append(now_s - watched.began_at_s)
-                        if not processes and ages_s[-1] > START_S_MAX:
-                            del self._watched[directory]
-            except OSError as error:  # As when this process has no descriptors left.
+                        if watched.have_ended(now_s):
+                            self._watched.pop(directory).counters.close()
+            except Exception as error:  # As without descriptors. Only this thread continues stopped programs.
                 _log.warning("cannot measure the programs of tasks: %s", error)
                 time.sleep(1)
             time.sleep(pause_s := min(1, max(INTERVAL_S_MIN, (time.thread_time() - cpu_s) / CPU_SHARE)))
