@@ -120,7 +120,9 @@ def ack_of(report: session_pb2.LaunchReport) -> session_pb2.LaunchReportAck:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="priorities are only lowered on Linux")
-async def test_a_run_gets_a_lower_priority_when_runs_outnumber_cpus(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_run_gets_a_lower_priority_when_runs_outnumber_cpus(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """So does its session, if the kernel has autogroups."""
     monkeypatch.setattr("os.cpu_count", lambda: 1)
     await desk.launcher.launch(order_of("sleep", "600", at=1_767_268_700_000))
