@@ -467,6 +467,7 @@ class AttemptResult(_message.Message):
     CONSUMED_SIGNALS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     IS_JOURNALED_FIELD_NUMBER: _builtins.int
+    IS_CHILD_LATE_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
@@ -501,6 +502,8 @@ class AttemptResult(_message.Message):
     """That of the assignment. A new task can have the id and attempt number of an erased one."""
     is_journaled: _builtins.bool
     """On success: the journal has the outcome, so callers can be told before the record is stored."""
+    is_child_late: _builtins.bool
+    """Set with FAILED if the cause is a child that cannot meet this task's deadline. A retry would have even less time."""
     @_builtins.property
     def unused_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """See Task."""
@@ -536,10 +539,11 @@ class AttemptResult(_message.Message):
         consumed_signals: _abc.Iterable[_builtins.str] | None = ...,
         generation: _builtins.int | None = ...,
         is_journaled: _builtins.bool = ...,
+        is_child_late: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "attempt", b"attempt", "consumed_signals", b"consumed_signals", "cost_usd", b"cost_usd", "error", b"error", "generation", b"generation", "is_journaled", b"is_journaled", "isolate", b"isolate", "outcome", b"outcome", "output_tokens", b"output_tokens", "outputs", b"outputs", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls", "unused_steps", b"unused_steps", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "attempt", b"attempt", "consumed_signals", b"consumed_signals", "cost_usd", b"cost_usd", "error", b"error", "generation", b"generation", "is_child_late", b"is_child_late", "is_journaled", b"is_journaled", "isolate", b"isolate", "outcome", b"outcome", "output_tokens", b"output_tokens", "outputs", b"outputs", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls", "unused_steps", b"unused_steps", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015

@@ -593,7 +593,7 @@ class Dispatcher:
 
     def _perform(self, turn: Turn) -> None:
         for instance_id in turn.disconnects:
-            self._end_stream(instance_id, "the instance's lease expired")
+            self._end_stream(instance_id, "the instance was silent for too long")
         for instance_id, frame in turn.frames.items():
             if stream := self._attachments.get(instance_id):
                 self._add_grants(stream, frame)
@@ -614,6 +614,8 @@ class Dispatcher:
             self._tasks.spawn(self._forward(task))
         for task in turn.seals:
             self._tasks.spawn(self._seal(task))
+        for task in turn.overdue:
+            self._tasks.spawn(self._check_overdue(task))
         for task in turn.checks.values():
             self._tasks.spawn(self._check_taken(task))
         self._children.update(turn.parents)
@@ -680,6 +682,11 @@ class Dispatcher:
         if head.state == lifecycle.CANCELLED and (head.steps or task.pipeline.stage):
             await Descendants(self._next_stage, self.journals, self._grants.keys().task_id_key).cancel(task)
         self._post(_Event(partial(self._unless_erased, task, partial(self.machine.on_sealed, task.id, head))))
+
+    async def _check_overdue(self, task: Task) -> None:
+        head, _ = await self._call_journal(partial(self.journals.head, Address.of(task.id, task.user)))
+        if head.state == lifecycle.SUCCEEDED:
+            self._post(_Event(partial(self._unless_erased, task, partial(self.machine.on_committed, task.id))))
 
     def _unless_erased(self, task: Task, report: Callable[[], object]) -> bool:
         """Report on background work and return whether it is over. The task's id may be gone, or be another task's."""

@@ -27,14 +27,12 @@ from coordinator.common.model.errors import InvalidRequest, TooFewReplicas
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from worker_agent.tasks.backends.interface import RecordStore
-from worker_agent.tasks.dispatcher.decisions.machine import DispatchMachine, Instance
+from worker_agent.tasks.dispatcher.decisions.machine import OVERDUE_LEASES, DispatchMachine, Instance
 from worker_agent.tasks.dispatcher.records import scan_rows
 
 HOLDER = "holder/"
 CONNECT_TIMEOUT_S = 3.0
 """Windows takes 2 s to report a refusal."""
-OVERDUE_LEASES = 0.4
-"""A heartbeat is due after 0.25."""
 
 
 async def connect(address: str) -> str:

@@ -22,6 +22,7 @@ from coordinator.common.model.errors import (
     Refused,
     TaskCancelled,
     VersionConflict,
+    WouldMissDeadline,
 )
 from coordinator.features.quotas.model import MEASURED
 from coordinator.features.tasks import model
@@ -99,6 +100,9 @@ PROGRESS_REPORT_S = 5.0
 """Progress is reported at most this often, so a short task sends no report."""
 FLUSH_TIMEOUT_S = 2.0
 """How long an unsuccessful attempt waits for its last entries to be written."""
+DEADLINE_SLACK_MS = 1000
+"""A shared deadline travels as a duration, so a child's can differ a little from its parent's."""
+_LATE_CHILD_ERRORS = ("WouldMissDeadline:", "TaskExpired:", "ExceptionGroup:")
 
 _log = logging.getLogger(__name__)
 
@@ -159,7 +163,7 @@ class Attempt:
         self._stopped: AttemptResult | None = None
         self._process: HandlerProcess | None = None
         self._interruption: task_pb2.Interruption | None = None
-        self._is_interruptible = False
+        self._is_interruptible = self._has_late_child = False
         self._result: AttemptResult | None = None
         self._reads: dict[str, Item] = {}
         self._older_reads: dict[str, Item] = {}
@@ -328,6 +332,7 @@ class Attempt:
             self._limit.close()
         self._is_interruptible = False
         result = AttemptResult(**{name: value for name, value in vars(handled).items() if name != "started_s"})
+        result.is_child_late = self._has_late_child and result.error.startswith(_LATE_CHILD_ERRORS)
         if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
             self._cancel_calls()
             self._lines.close()
@@ -595,13 +600,23 @@ class Attempt:
         if submission.shares_deadline and (deadline_ms := self._assignment.deadline_unix_ms):
             left_s = max((deadline_ms - self._journals.clock.wall_ms()) / 1000, child.delay_s + 0.001)
             child.deadline_s = min(child.deadline_s or left_s, left_s)
-        return (await self._router.submit(child)).id
+        expires_ms = self._journals.clock.wall_ms() + 1000 * child.deadline_s
+        try:
+            return (await self._router.submit(child)).id
+        except WouldMissDeadline:
+            self._note_late_child(expires_ms)
+            raise
+
+    def _note_late_child(self, expires_ms: float) -> None:
+        self._has_late_child |= 0 < self._assignment.deadline_unix_ms <= expires_ms + DEADLINE_SLACK_MS
 
     async def _wait_for_child(self, task_id: str) -> tuple[str, str]:
         self.awaited_children += 1
         self._stream.send_status()
         try:
             task = await self.quotas.wait_unallocated(self._child_outcome(task_id))
+            if task.state == task_pb2.TASK_STATE_EXPIRED:
+                self._note_late_child(task.expires_unix_ms)
             return task_result(task), task.user
         finally:
             self.awaited_children -= 1

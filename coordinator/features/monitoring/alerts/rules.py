@@ -121,7 +121,8 @@ _SYMPTOMS = (
         "handler_error_rate > 50%",
         "pool",
         0.75,
-        "A handler keeps failing. See `clusterctl queues dead`, and roll back a recent deployment.",
+        "A handler keeps failing. See `clusterctl queues dead`, and roll back a recent deployment, "
+        "or add instances if its tasks expire.",
         pages=True,
         inhibited_by=["provider_failing", "provider_hanging", "handler_hanging"],
     ),

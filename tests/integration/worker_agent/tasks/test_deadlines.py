@@ -37,6 +37,10 @@ async def call_nap(ctx: Context) -> str:
     return "done"
 
 @app.task()
+async def need_nap(ctx: Context, deadline_s: float = 0) -> None:
+    await ctx.call("nap", {"seconds": 0}, deadline_s=deadline_s)
+
+@app.task()
 async def family(ctx: Context) -> None:
     await ctx.submit("nap", {"seconds": 0})
     await ctx.call("nap", {"seconds": 0.01}, detached=True)
@@ -76,6 +80,10 @@ def test_every_caller_is_refused_behind_a_long_line(cluster: LocalCluster) -> No
     asyncio.run(post())
     assert tasks.submit("call_nap", user="ann", deadline_s=100).result(WAIT_S) == "refused"
     assert tasks.submit("call_nap", user="bob", deadline_s=100).result(WAIT_S) == "done"
+    shared = tasks.submit("need_nap", user="ann", deadline_s=100).wait(WAIT_S)
+    assert (shared.state, len(shared.attempts)) == ("expired", 1)
+    own = tasks.submit("need_nap", {"deadline_s": 1}, user="ann", deadline_s=1000, attempts_max=1).wait(WAIT_S)
+    assert own.state == "failed"
 
 
 def test_only_an_awaited_child_shares_the_deadline(cluster: LocalCluster) -> None:

@@ -4,13 +4,14 @@ import random
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
-from coordinator.api.v1.task_pb2 import TASK_STATE_EXPIRED
+from coordinator.api.v1.task_pb2 import TASK_STATE_EXPIRED, TASK_STATE_RUNNING, TASK_STATE_SUCCEEDED
 from coordinator.common.model.errors import WouldMissDeadline
 from tests.support.drivers.dispatch_machine import MachineDriver
-from tests.support.drivers.dispatcher import CATALOG, PARTITION, result_frame, submission
+from tests.support.drivers.dispatcher import CATALOG, PARTITION, hello, result_frame, submission
 from worker_agent.tasks.dispatcher.decisions.admission import admit
 from worker_agent.tasks.dispatcher.decisions.deadlines import MEMORY_S
 
@@ -33,14 +34,7 @@ class Pool(MachineDriver):
         counts = Counter[str]()
         for _ in range(round(seconds / TICK_S)):
             self.wait(TICK_S)
-            now_ms = self.clock.wall_ms()
-            for each in list(self.assigned):
-                end_ms = self.ends_ms.setdefault(each.task_id, now_ms + 1000 * RUN_S * self.rng.uniform(0.7, 1.2))
-                if now_ms >= min(end_ms, each.deadline_unix_ms or end_ms):
-                    outcome = "SUCCEEDED" if end_ms <= (each.deadline_unix_ms or end_ms) else "TIMED_OUT"
-                    self.assigned.remove(each)
-                    self.send("w1", result_frame(each, outcome))
-                    counts[outcome] += 1
+            self.serve(counts)
             self.arrivals += per_s * TICK_S
             while self.arrivals >= 1:
                 self.arrivals -= 1
@@ -49,6 +43,17 @@ class Pool(MachineDriver):
                 except WouldMissDeadline:
                     counts["refused"] += 1
         return counts
+
+    def serve(self, counts: Counter[str]) -> None:
+        """End the attempts that are due."""
+        now_ms = self.clock.wall_ms()
+        for each in list(self.assigned):
+            end_ms = self.ends_ms.setdefault(each.task_id, now_ms + 1000 * RUN_S * self.rng.uniform(0.7, 1.2))
+            if now_ms >= min(end_ms, each.deadline_unix_ms or end_ms):
+                outcome = "SUCCEEDED" if end_ms <= (each.deadline_unix_ms or end_ms) else "TIMED_OUT"
+                self.assigned.remove(each)
+                self.send("w1", result_frame(each, outcome))
+                counts[outcome] += 1
 
     def teach(self, user: str, run_s: float, name: str = "work") -> None:
         """Run one task for so long."""
@@ -161,4 +166,109 @@ def test_missed_deadlines_do_not_count_against_an_instance() -> None:
         pool.submit(user=f"user{number}", deadline_s=0.01)
         pool.wait(0.01)
         pool.finish("TIMED_OUT")
+    assert pool.machine.routable_slots(pool.clock.monotonic()) == 2
+
+
+class Families(Pool):
+    """Each task `second` starts children, is suspended until they have ended, and then needs a slot to finish."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.width = width
+        self.children: dict[str, list[str]] = {}
+
+    def serve(self, counts: Counter[str]) -> None:
+        for parent_id in list(self.machine.table.parents):
+            if not self.machine.table.entries.keys() & self.children[parent_id]:
+                self.turn(partial(self.machine.wake, parent_id), parent_id)
+        while parent := next((each for each in self.assigned if each.name == "second"), None):
+            self.assigned.remove(parent)
+            children, frame = self.children.setdefault(parent.task_id, []), result_frame(parent, "REJECTED")
+            if not parent.is_resumed:
+                with suppress(WouldMissDeadline):
+                    for _ in range(self.width):
+                        children += [
+                            self.submit(user=parent.user, caller_id=parent.task_id, deadline_s=parent.timeout_s)
+                        ]
+                    frame = result_frame(parent, "SUSPENDED", wait={"children": children})
+            elif all(self.stored[each].state == TASK_STATE_SUCCEEDED for each in children):
+                frame = result_frame(parent)
+                counts["families"] += 1
+            self.send("w1", frame)
+        super().serve(counts)
+
+
+@pytest.mark.parametrize("users", [1, 30, 5000])
+@pytest.mark.parametrize("width", [1, 3])
+def test_a_pool_that_is_overloaded_with_parents_finishes_whole_families(width: int, users: int) -> None:
+    """The excess is refused on arrival, although a parent itself hardly uses a slot."""
+    pool, capacity_per_s = Families(width), CAPACITY_PER_S / width
+
+    def load(seconds: float, factor: float) -> Counter[str]:
+        return pool.load(seconds, factor * capacity_per_s, lambda: f"user{pool.rng.randrange(users)}", "second")
+
+    load(3, 3)
+    overloaded = load(10, 3)
+    assert overloaded["families"] >= 0.85 * 10 * capacity_per_s
+    assert overloaded["refused"] >= 0.5 * 20 * capacity_per_s
+    load(DEADLINE_S, 0.5)
+    assert set(load(5, 0.5)) == {"SUCCEEDED", "families"}
+
+
+def test_descendants_overtake_another_user_only_a_few_times() -> None:
+    """A whole chain shares one allowance."""
+    pool = Pool(slots=1)
+    last, other = pool.submit(user="hog", deadline_s=100), pool.submit(user="ann")
+    for _ in range(17):
+        assert pool.assigned[0].task_id == last
+        last = pool.submit(user="hog", deadline_s=100, caller_id=last)
+        pool.finish()
+    assert pool.assigned[0].task_id == other
+
+
+def test_a_failover_is_not_taken_for_run_time() -> None:
+    """The result of an adopted attempt may have waited for the new dispatcher."""
+    pool = Pool(slots=1)
+    first = hello("w1")
+    first.hello.held.add(task_id=pool.submit(user="ann"), attempt=1)
+    pool.clock.advance(5)
+    pool.restart()
+    pool.send("w1", first)
+    pool.finish()
+    for _ in range(4):
+        pool.submit(user="ann", deadline_s=6)
+
+
+@pytest.mark.parametrize("users", [1, 30, 5000])
+def test_a_new_dispatcher_learns_run_times_from_a_stale_backlog(users: int) -> None:
+    """Its first tasks are all stopped at their deadlines."""
+    pool = Pool(slots=0)
+
+    def user() -> str:
+        return f"user{pool.rng.randrange(users)}"
+
+    pool.load(DEADLINE_S, 3 * CAPACITY_PER_S, user)
+    pool.attach(slots=SLOTS)
+    pool.load(DEADLINE_S, 3 * CAPACITY_PER_S, user)
+    assert pool.load(4, 3 * CAPACITY_PER_S, user)["SUCCEEDED"] >= 0.8 * 4 * CAPACITY_PER_S
+
+
+def test_a_deadline_holds_on_a_silent_instance() -> None:
+    """The instance gets no new work, and its other tasks keep their lease."""
+    pool = Pool()
+    late, other = pool.submit(deadline_s=5), pool.submit(deadline_s=60)
+    pool.wait(4)
+    assert pool.machine.wake_at_s == pytest.approx(pool.clock.monotonic() + 1)
+    pool.wait(1)
+    assert (pool.stored[late].state, pool.stored[other].state) == (TASK_STATE_EXPIRED, TASK_STATE_RUNNING)
+    assert not pool.stored[pool.submit()].attempts
+
+
+def test_a_late_child_expires_its_parent_and_spares_the_instance() -> None:
+    """Ejecting instances would make the overload worse."""
+    pool = Pool(slots=1)
+    pool.attach("w2", slots=1, names=("second",))
+    for number in range(10):
+        pool.submit(user=f"user{number}", deadline_s=10)
+        assert pool.stored[pool.finish("FAILED", is_child_late=True)].state == TASK_STATE_EXPIRED
     assert pool.machine.routable_slots(pool.clock.monotonic()) == 2

@@ -9,7 +9,7 @@ import pytest
 
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame, ExecutorHello
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
-from coordinator.api.v1.task_pb2 import TASK_STATE_RUNNING, Task
+from coordinator.api.v1.task_pb2 import TASK_STATE_RUNNING, TASK_STATE_SUCCEEDED, Task
 from coordinator.common.model.clock import ManualClock
 from tests.support.drivers.dispatcher import LocalPool, hello, submission
 from worker_agent.tasks.dispatcher import holders
@@ -127,3 +127,19 @@ async def test_nothing_stays_stored_about_an_instance_that_is_gone(scene: Scene)
 def test_a_stateless_instance_cannot_have_another_host_probed(peer: str, probed: str) -> None:
     confine_address(first := ExecutorHello(address="vault.internal:22"), WorkerTerms(), peer)
     assert first.address == probed
+
+
+@pytest.mark.parametrize("does_dispatcher_move", [False, True])
+async def test_a_committed_task_does_not_wait_for_a_silent_holders_lease(
+    scene: Scene, does_dispatcher_move: bool
+) -> None:
+    await scene.attach()
+    task = await scene.after(0)
+    await scene.pool.journals.seal(Task(id=task.id, closing_state=TASK_STATE_SUCCEEDED, generation=task.generation))
+    if does_dispatcher_move:
+        await scene.pool.restart()
+        await scene.after(0)
+    assert await scene.is_held_after(3)
+    task = await scene.after(1)
+    assert "silent after its commit" in task.attempts[0].error
+    assert (len(task.attempts), task.due_unix_ms) == (1, scene.clock.wall_ms())

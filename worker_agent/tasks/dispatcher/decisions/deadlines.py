@@ -4,6 +4,9 @@ Under overload, a queue in arrival order starts every task just before its deadl
 finishes. The dispatcher prevents that twice. It refuses a submission whose predicted wait is too long, and it expires a
 task without starting it if too little time is left and another task can use the slot.
 
+A task that awaits children or is suspended needs a slot several times. If it queued each time, new tasks would take the
+slots and none would finish. So these *continuations* go first, and their slot time counts as that task's own.
+
 A prediction can be wrong, so these rules limit the harm:
 
 - A task that would not wait is never refused, and no slot is left free for a prediction. New run times keep arriving.
@@ -21,7 +24,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from coordinator.features.tasks.model import Priority
-from worker_agent.tasks.dispatcher.decisions.queues import Entry
+from worker_agent.tasks.dispatcher.decisions.queues import Entry, Run
 
 MARGIN = 0.25
 """Without a margin, accepted tasks would finish at their deadline on average, and half of them would miss it."""
@@ -30,12 +33,53 @@ USERS_KEPT = 64
 MEMORY_S = 30.0
 """A user's run times count for this long, or for twice their median if that is longer."""
 LINE_COUNTED_MAX = 256
+CONTINUATIONS_MAX = 16
+"""Per run, with all its descendants. Further ones queue as usual, so that a loop or a wide fan-out starves nobody."""
+
+
+def continue_run(entry: Entry) -> Run | None:
+    """Count one more continuation of a task, and return the run that it belongs to. Return None if it must queue."""
+    run = entry.continues or entry.run
+    if run is None or not entry.task.has_deadline or run.continuations == CONTINUATIONS_MAX:
+        return None
+    run.continuations += 1
+    return run
 
 
 class _Runs(NamedTuple):
     times_s: tuple[float, ...]
     median_s: float
     forget_at_s: float
+    were_stopped: bool
+
+
+class _Times:
+    """One measure of a handler's recent runs."""
+
+    def __init__(self) -> None:
+        self._users: dict[str, _Runs] = {}
+        """Oldest first."""
+
+    def add(self, user: str, time_s: float, now_s: float, was_stopped: bool) -> None:
+        times_s: tuple[float, ...] = (time_s,)
+        if (old := self._users.pop(user, None)) and now_s < old.forget_at_s:
+            times_s, was_stopped = (*old.times_s, time_s)[-RUNS_KEPT:], was_stopped and old.were_stopped
+        median_s = median_low(times_s)
+        self._users[user] = _Runs(times_s, median_s, now_s + max(MEMORY_S, 2 * median_s), was_stopped)
+        if len(self._users) > USERS_KEPT:
+            del self._users[next(iter(self._users))]
+
+    def predict_s(self, user: str, now_s: float) -> float:
+        own = self._users.get(user)
+        return own.median_s if own and now_s < own.forget_at_s else self.typical_s(now_s)
+
+    def typical_s(self, now_s: float) -> float:
+        runs = [each for each in self._users.values() if now_s < each.forget_at_s]
+        # Stopped runs are lower bounds. Older, shorter ones would keep the prediction too low for many rounds.
+        bounds_s = [each.median_s for each in runs if each.were_stopped]
+        votes = [each.median_s for each in runs if not each.were_stopped]
+        votes += [median_low(bounds_s[-RUNS_KEPT:])] * len(bounds_s) if bounds_s else []
+        return median_low(votes) if len(votes) > 1 else 0.0
 
 
 @dataclass(slots=True)
@@ -60,8 +104,8 @@ class Forecast:
     def __init__(self) -> None:
         self.merging: set[str] = set()
         """Handlers that take several messages in one turn, so that the length of a line says little."""
-        self._runs: defaultdict[str, dict[str, _Runs]] = defaultdict(dict)
-        """By handler and user, oldest first."""
+        self._slot_times: defaultdict[str, _Times] = defaultdict(_Times)
+        self._durations: defaultdict[str, _Times] = defaultdict(_Times)
         self._backlogs: defaultdict[tuple[Priority, str], _Backlog] = defaultdict(_Backlog)
 
     def count(self, entry: Entry, change: int) -> None:
@@ -78,17 +122,11 @@ class Forecast:
         else:
             del backlog.sizes[entry.user]
 
-    def record(self, entry: Entry, run_s: float, now_s: float, *, was_stopped: bool) -> None:
-        """Note for how long an attempt used a slot. One that was stopped only shows that it needed longer."""
-        if was_stopped and run_s <= self._run_s(entry.name, entry.user, now_s):
-            return
-        users = self._runs[entry.name]
-        old = users.pop(entry.user, None)
-        times_s = (*(old.times_s if old and now_s < old.forget_at_s else ()), run_s)[-RUNS_KEPT:]
-        median_s = median_low(times_s)
-        users[entry.user] = _Runs(times_s, median_s, now_s + max(MEMORY_S, 2 * median_s))
-        if len(users) > USERS_KEPT:
-            del users[next(iter(users))]
+    def record(self, entry: Entry, slot_s: float, duration_s: float, now_s: float, *, was_stopped: bool) -> None:
+        """Note for how long a run used slots, and how long it took. One that was stopped needed longer."""
+        for times, time_s in ((self._slot_times[entry.name], slot_s), (self._durations[entry.name], duration_s)):
+            if not was_stopped or time_s > times.predict_s(entry.user, now_s):
+                times.add(entry.user, time_s, now_s, was_stopped)
 
     def queue_wait_s(
         self, entry: Entry, names: Collection[str], slots: int, free: int, weight: float, now_s: float
@@ -100,28 +138,25 @@ class Forecast:
             if priority <= entry.priority and name in names and backlog.sizes:
                 own, others = backlog.sizes[entry.user], backlog.count_others(entry.user, turns)
                 ahead += own + others
-                work_s += own * self._run_s(name, entry.user, now_s) + others * self._typical_s(name, now_s)
+                times = self._slot_times[name]
+                work_s += own * times.predict_s(entry.user, now_s) + others * times.typical_s(now_s)
         return work_s * (ahead - free + 1) / (ahead + 1) / slots if ahead >= free and slots else 0.0
 
     def line_wait_s(self, line: Iterable[Entry], user: str, now_s: float) -> float:
         """Predict how long a user's serial tasks take."""
         names = Counter(each.name for each in line if each.name not in self.merging)
-        return sum(count * self._run_s(name, user, now_s) for name, count in names.items())
+        # Parallel children use more slot time than they take, and a task that sleeps leaves its line.
+        return sum(
+            count * min(times[name].predict_s(user, now_s) for times in (self._slot_times, self._durations))
+            for name, count in names.items()
+        )
 
     def needed_s(self, entry: Entry, now_s: float) -> float:
         """Predict a task's run time, or return 0. A caller who allows less than usual may know better."""
-        run_s = self._run_s(entry.name, entry.user, now_s)
+        run_s = self._durations[entry.name].predict_s(entry.user, now_s)
         return run_s if 1000 * run_s < entry.expires_ms - entry.due_ms else 0.0
 
     def is_too_late(self, entry: Entry, now_s: float, now_ms: int) -> bool:
         """Return whether a task has waited so long that it would probably be stopped at its deadline."""
         run_s, waited_s = self.needed_s(entry, now_s), (now_ms - entry.due_ms) / 1000
         return (entry.expires_ms - now_ms) / 1000 < run_s + MARGIN * min(run_s, waited_s)
-
-    def _run_s(self, name: str, user: str, now_s: float) -> float:
-        own = self._runs[name].get(user)
-        return own.median_s if own and now_s < own.forget_at_s else self._typical_s(name, now_s)
-
-    def _typical_s(self, name: str, now_s: float) -> float:
-        votes = [each.median_s for each in self._runs[name].values() if now_s < each.forget_at_s]
-        return median_low(votes) if len(votes) > 1 else 0.0

@@ -198,6 +198,8 @@ def end_attempt(
         begin_sealing(task, CANCELLED, CANCEL_REASON)
     elif task.has_deadline and now_ms >= task.expires_unix_ms:
         begin_sealing(task, EXPIRED, "the deadline passed while it was running")
+    elif task.has_deadline and result.is_child_late:
+        begin_sealing(task, EXPIRED, f"a child could not finish before the deadline: {attempt.error}")
     elif result.outcome == task_pb2.ATTEMPT_OUTCOME_REJECTED or task.failures >= task.attempts_max:
         begin_sealing(task, FAILED, attempt.error)
     elif result.retry_after_s > WAIT_S_MAX:

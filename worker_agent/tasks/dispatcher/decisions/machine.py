@@ -4,7 +4,8 @@ Invariants:
 - A task has at most one current attempt. A report about any other attempt changes nothing.
 - A task is claimed only for a free slot, so no instance holds work that a more urgent task would have to wait behind.
 - An attempt is given up only when its instance no longer holds it, is dead, or has been silent for a lease plus a
-  margin. See ../holders.py for what shows a death, and for leases across dispatchers.
+  margin. A shorter silence is enough if the attempt has committed or is past its deadline, since it cannot continue.
+  See ../holders.py for what shows a death, and for leases across dispatchers.
 - A task that may have a journal ends without success only after the journal is sealed. An outcome found there wins.
 
 One turn is `begin`, any events, `advance` until it needs no more records, and `table.take_turn`. The caller commits the
@@ -40,11 +41,15 @@ from coordinator.features.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Prio
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.tasks.dispatcher.decisions import deadlines, failures, latency, lifecycle, messages, waits
 from worker_agent.tasks.dispatcher.decisions.generations import Generations
-from worker_agent.tasks.dispatcher.decisions.queues import WAITING_PHASES, Entry, Lane, Phase
+from worker_agent.tasks.dispatcher.decisions.queues import WAITING_PHASES, Entry, Lane, Phase, Run
 from worker_agent.tasks.dispatcher.decisions.table import TaskTable
 from worker_agent.tasks.dispatcher.decisions.throttles import Gate
 
 LEASE_MARGIN = 1.25
+OVERDUE_LEASES = 0.4
+"""A heartbeat is due after 0.25."""
+SILENCE_S_MIN = 4.0
+"""However short the lease, a healthy instance may need this long to find a new dispatcher."""
 RECHECK_S = 0.5
 """How soon to try again when a slot is free but unusable, for example on an ejected instance."""
 READ_AHEAD = 32
@@ -82,6 +87,8 @@ class Instance:
     """The results that its attempts await, by task id and attempt."""
     heard_at_s: float = math.inf
     """When its lease was last renewed. Infinite until a recovered machine's first turn."""
+    checked_at_s: float = -math.inf
+    """When its silence last had the journals of its attempts read."""
 
     @property
     def may_be_dead(self) -> bool:
@@ -188,6 +195,8 @@ class DispatchMachine:
             raise BackendUnavailable(f"queue {entry.queue} is unavailable: {self.problems[entry.queue]}")
         table.holdings.check_task(task)
         self._check_room(entry)
+        if task.has_deadline and (parent := table.entries.get(task.caller_id)) and parent.phase is Phase.RUNNING:
+            entry.continues = deadlines.continue_run(parent)
         if task.has_deadline and not (is_promised or interrupts or task.pipeline.stage or entry.due_ms > self._now_ms):
             self._check_deadline(entry)
         table.add(entry, self._now_ms)
@@ -204,7 +213,9 @@ class DispatchMachine:
         names = frozenset.intersection(*{each.task_names for each in usable}) if usable else frozenset()
         slots = sum(each.status.slots - each.status.extra_slots for each in usable)
         weight = self._user_weight(entry.user)
-        wait_s = slot_wait_s = forecast.queue_wait_s(entry, names, slots, _free_slots(usable), weight, now_s)
+        wait_s = slot_wait_s = 0.0
+        if not entry.continues:
+            wait_s = slot_wait_s = forecast.queue_wait_s(entry, names, slots, _free_slots(usable), weight, now_s)
         if entry.is_serial:  # The first in line may be about to finish.
             line = islice(self.table.line(entry), 1, deadlines.LINE_COUNTED_MAX)
             wait_s += forecast.line_wait_s(line, entry.user, now_s)
@@ -454,6 +465,19 @@ class DispatchMachine:
             for entry in list(instance.running.values()) if instance.may_be_dead else ():
                 self._lose(instance, entry, "is dead: it refused a connection")
 
+    def on_committed(self, task_id: str) -> None:
+        """Take back an attempt whose journal has a success, unless its instance has returned to report that."""
+        if (entry := self.table.entries.get(task_id)) and entry.phase is Phase.RUNNING:
+            instance = self.instances[entry.task.attempts[-1].instance_id]
+            if instance.heard_at_s < instance.checked_at_s:
+                self._disconnect(instance)
+                self._lose(instance, entry, "fell silent after its commit")
+
+    def _disconnect(self, instance: Instance) -> None:
+        if instance.is_connected:
+            self.on_disconnect(instance.id)
+            self.table.turn.disconnects.append(instance.id)
+
     def _on_hello(self, hello: dispatch_pb2.ExecutorHello) -> None:
         instance = self.instances.setdefault(hello.instance_id, Instance(hello.instance_id))
         if instance.incarnation != hello.incarnation:
@@ -525,6 +549,13 @@ class DispatchMachine:
         if result.HasField("wait") and (refusal := self.table.holdings.wait_refusal(entry.user, result.wait)):
             result.outcome, result.error = task_pb2.ATTEMPT_OUTCOME_REJECTED, refusal
         succeeded = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
+        # The caller chose the deadline and the queue used it up, so it says nothing about the instance.
+        is_late = (
+            result.outcome == task_pb2.ATTEMPT_OUTCOME_TIMED_OUT
+            and entry.task.has_deadline
+            and entry.expires_ms < entry.task.attempts[-1].started_unix_ms + 1000 * entry.task.timeout_s
+        )
+        self._measure_run(entry, result, is_late)
         if succeeded or result.outcome in _ERROR_OUTCOMES:
             self._observe("error_rate", entry, 0 if succeeded else 100)
         if succeeded or result.outcome in failures.RETRIED_OUTCOMES:
@@ -538,16 +569,7 @@ class DispatchMachine:
                 self._observe("response_time", entry, latency.elapsed_ms(entry, self._now_ms))
             else:
                 totals.failed_total += 1
-            # The caller chose the deadline and the queue used it up, so it says nothing about the instance.
-            is_late = (
-                result.outcome == task_pb2.ATTEMPT_OUTCOME_TIMED_OUT
-                and entry.task.has_deadline
-                and entry.expires_ms < entry.task.attempts[-1].started_unix_ms + 1000 * entry.task.timeout_s
-            )
-            if succeeded or is_late:
-                run_s = latency.busy_ms(entry, self._now_ms) / 1000
-                self.table.forecast.record(entry, run_s, self._now_s, was_stopped=is_late)
-            if instance.is_connected and not is_late:
+            if instance.is_connected and not is_late and not result.is_child_late:
                 self._balancer.record(instance.id, duration_ms, succeeded, self._now_s, entry.user)
         latency.on_end(entry, result, self._now_ms)
         lifecycle.end_attempt(entry.task, result, self._now_ms, self._settings, self._rng, backs_off=backs_off)
@@ -560,6 +582,21 @@ class DispatchMachine:
         if succeeded and result.is_journaled and entry.task.state == lifecycle.SUCCEEDED:
             self.table.turn.journaled[entry.id] = entry.task
         self._apply_throttle(entry, result)
+
+    def _measure_run(self, entry: Entry, result: dispatch_pb2.AttemptResult, is_late: bool) -> None:
+        if (run := entry.run) is None:  # An adopted attempt's time includes the failover.
+            return
+        run.slot_ms += (busy_ms := latency.busy_ms(entry, self._now_ms))
+        if entry.continues and entry.continues is not run:
+            entry.continues.slot_ms += busy_ms
+        if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED and entry.task.has_deadline:
+            entry.continues = deadlines.continue_run(entry)
+            return
+        entry.run = entry.continues = None
+        if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED or is_late:
+            # Without a deadline, its waits may have been for the whole backlog.
+            duration_ms = max(0, self._now_ms - run.started_ms) if entry.task.has_deadline else busy_ms
+            self.table.forecast.record(entry, run.slot_ms / 1000, duration_ms / 1000, self._now_s, was_stopped=is_late)
 
     def _apply_throttle(self, entry: Entry, result: dispatch_pb2.AttemptResult) -> None:
         if not result.throttle:
@@ -622,11 +659,27 @@ class DispatchMachine:
             if instance.running and instance.heard_at_s + lease_s <= self._now_s:
                 for entry in list(instance.running.values()):
                     self._give_up(instance, entry, task_pb2.ATTEMPT_OUTCOME_LOST, "did not renew its lease")
-                if instance.is_connected:
-                    self.on_disconnect(instance.id)
-                    self.table.turn.disconnects.append(instance.id)
+                self._disconnect(instance)
+            elif instance.running:
+                self._check_silence(instance)
             if not instance.running and not instance.is_connected:
                 del self.instances[instance.id]
+
+    def _check_silence(self, instance: Instance) -> None:
+        """Spare callers the rest of an overdue instance's lease if their tasks have already ended."""
+        overdue_at_s = instance.heard_at_s + max(SILENCE_S_MIN, OVERDUE_LEASES * self._settings.lease_s)
+        if self._now_s < overdue_at_s:
+            self._wake(overdue_at_s)
+            return
+        for entry in [each for each in instance.running.values() if each.task.has_deadline]:
+            if entry.expires_ms <= self._now_ms:
+                self._disconnect(instance)
+                self._lose(instance, entry, "was silent at the deadline")
+            else:
+                self._wake(self._now_s + (entry.expires_ms - self._now_ms) / 1000)
+        if instance.checked_at_s <= instance.heard_at_s:
+            instance.checked_at_s = self._now_s
+            self.table.turn.overdue += [each.task for each in instance.running.values()]
 
     def _expire(self, entry: Entry, error: str = "") -> None:
         if self.table.postpone_expiry(entry, self._now_ms):
@@ -762,6 +815,7 @@ class DispatchMachine:
         if instance.status.is_stateless and entry.task.HasField("pipeline"):
             entry.task.pipeline.instance_pool = entry.task.pool
         instance.running[entry.id] = entry
+        entry.run = entry.run or Run(self._now_ms)
         latency.on_claim(entry)
         assignment = lifecycle.start_attempt(entry.task, instance.id, instance.incarnation, self._now_ms)
         entry.task.attempts[-1].app_version = instance.status.app_version[:VERSION_CHARS_MAX]

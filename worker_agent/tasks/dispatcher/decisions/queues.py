@@ -2,7 +2,8 @@
 
 Ready tasks are grouped into lanes by class, handler and pipeline stage, so that a task that cannot run never blocks one
 that can. The more urgent class goes first. Within a class users take turns, in proportion to their weight (deficit
-round robin), and a turn goes to the user's oldest task that can run. Tasks without a user count as one user.
+round robin), and a turn goes to the user's oldest task that can run. Tasks without a user count as one user. Tasks that
+continue work with a deadline have their own lanes, which go first in their class; see deadlines.py.
 
 Ageing: once a lane is past its SLA and has been passed over `AGEING_CLAIMS` times, it gets one claim ahead of the class
 that passed it. Nothing overtakes P0. A starved class thus gets a fixed share, and an old backlog never outranks all new
@@ -54,10 +55,21 @@ HELD_PHASES = (Phase.DELAYED, Phase.SERIAL, Phase.THROTTLED)
 """Those of them in which a free slot would not start it."""
 
 
+@dataclass(slots=True)
+class Run:
+    """An attempt that this dispatcher has started. Under a deadline, it includes the attempts that resume it."""
+
+    started_ms: int
+    slot_ms: int = 0
+    """Slot time of its ended attempts, and of the descendants that continued it."""
+    continuations: int = 0
+
+
 class Entry:
     """The fields of an unfinished task that scheduling needs."""
 
     __slots__ = (
+        "continues",
         "due_ms",
         "expires_ms",
         "has_output",
@@ -69,6 +81,7 @@ class Entry:
         "priority",
         "queue",
         "record",
+        "run",
         "sequence",
         "stage",
         "submitted_ms",
@@ -95,6 +108,9 @@ class Entry:
         self.holding: Holding | None = None
         self.timing: AttemptTiming | None = None
         """The last report of its running attempt."""
+        self.run: Run | None = None
+        self.continues: Run | None = None
+        """The run in whose turn it starts: an ancestor's, or its own after a wait. Fixed while it is ready."""
         self.phase: Phase | None = None
         self.record: Task | None = task
         """None only while the task is waiting and its stored record is current."""
@@ -104,6 +120,11 @@ class Entry:
         """The record, which must be in memory."""
         assert self.record is not None
         return self.record
+
+    @property
+    def lane_key(self) -> tuple[Priority, str, str, bool]:
+        """The first fields of its `Lane`."""
+        return self.priority, self.name, self.stage, self.continues is not None
 
 
 Place = tuple[int, int]
@@ -128,6 +149,7 @@ class Lane:
     priority: Priority
     name: str
     stage: str
+    goes_first: bool
     entries: OrderedDict[Entry, None] = field(default_factory=OrderedDict)
     """In the order in which they became ready."""
     users: dict[Place, _User] = field(default_factory=dict)
@@ -169,7 +191,7 @@ class Lane:
         """Return the sort key; the lowest lane goes first."""
         if self.passed_over >= AGEING_CLAIMS:
             return self.passed_by - 0.5, (self.last_claim, 0), 0
-        return self.priority, self.first_user.place, self.head.sequence
+        return self.priority - 0.25 * self.goes_first, self.first_user.place, self.head.sequence
 
     def add_user(self, user: _User) -> None:
         """Add a user at its current place."""
@@ -183,14 +205,14 @@ class ReadyQueues:
     """The ready tasks of all four queues."""
 
     def __init__(self) -> None:
-        self.lanes: dict[tuple[Priority, str, str], Lane] = {}
+        self.lanes: dict[tuple[Priority, str, str, bool], Lane] = {}
         self._users: dict[tuple[Priority, str], _User] = {}
         self._claims = 0
         self._ticks = itertools.count()
 
     def add(self, entry: Entry) -> None:
         """Append a task to those of its user."""
-        key = entry.priority, entry.name, entry.stage
+        key = entry.lane_key
         if (lane := self.lanes.get(key)) is None:
             lane = self.lanes[key] = Lane(*key, last_claim=self._claims)
         if (user := self._users.get((entry.priority, entry.user))) is None:
@@ -202,7 +224,7 @@ class ReadyQueues:
 
     def remove(self, entry: Entry) -> None:
         """Remove a task from anywhere in its lane."""
-        key = entry.priority, entry.name, entry.stage
+        key = entry.lane_key
         lane, user = self.lanes[key], self._users[entry.priority, entry.user]
         del user.lanes[lane][entry], lane.entries[entry]
         if not user.lanes[lane]:
@@ -214,7 +236,7 @@ class ReadyQueues:
 
     def move_to_front(self, entry: Entry) -> None:
         """Make a task the head of its lane."""
-        lane, user = self.lanes[entry.priority, entry.name, entry.stage], self._users[entry.priority, entry.user]
+        lane, user = self.lanes[entry.lane_key], self._users[entry.priority, entry.user]
         user.lanes[lane].move_to_end(entry, last=False)
         lane.entries.move_to_end(entry, last=False)
         _move(user, (-1, -next(self._ticks)))

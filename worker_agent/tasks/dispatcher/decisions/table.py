@@ -56,7 +56,9 @@ class Turn:
     frames: defaultdict[str, DispatcherFrame] = field(default_factory=lambda: defaultdict(DispatcherFrame))
     """By instance id."""
     disconnects: list[str] = field(default_factory=list)
-    """Instances whose lease has expired."""
+    """Instances that have lost attempts by their silence."""
+    overdue: list[Task] = field(default_factory=list)
+    """Running tasks whose journals must be read, because their instances are silent."""
     forwards: list[Task] = field(default_factory=list)
     seals: list[Task] = field(default_factory=list)
     checks: dict[str, Task] = field(default_factory=dict)
