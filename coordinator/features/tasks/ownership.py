@@ -136,6 +136,14 @@ def own_part(app: RegisterAppRequest, terms: WorkerTerms | None, known: Tasks) -
     return part
 
 
+def is_update(app: RegisterAppRequest, catalog: Catalog) -> bool:
+    """Return whether a registration adds or changes a definition, and one of its pools already has tasks."""
+    return any(task.pool in app.instance.slots for task in catalog.tasks.values()) and (
+        any(each != catalog.tasks.get(each.name) for each in app.tasks)
+        or any(each != catalog.pipelines.get(each.name) for each in app.pipelines)
+    )
+
+
 def mark_orphans(catalog: Catalog) -> None:
     """Replace the `definition_digests` of a catalog's instances by their `orphaned_names`."""
     live = [each for each in catalog.instances.values() if each.is_alive and not each.is_draining]

@@ -27,7 +27,7 @@ from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from coordinator.common.tls.terms import allows_pool
 from coordinator.features.tasks import model
-from coordinator.features.tasks.ownership import own_part, restoration
+from coordinator.features.tasks.ownership import is_update, own_part, restoration
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement, app_directory
 from worker_agent.quotas.instance import InstanceQuotas
 from worker_agent.sdk.cache.tuning import CacheTuning
@@ -353,7 +353,11 @@ class Executor:
         backoff, ours = Backoff(0.05, 2.0), self._registration.instance
         while True:
             try:
-                self._registered = own_part(self._registration, self._terms, (await self._catalog.get()).tasks)
+                catalog = await self._catalog.get()
+                self._registered = own_part(self._registration, self._terms, catalog.tasks)
+                # Code that cannot start must not change what callers may send. In development, a reload repairs it.
+                if is_update(self._registered, catalog) and not self._terminal:
+                    await self._supervisor.wait_until_started()
                 await self._cluster.internal.register_app(self._registered)
                 instance = (await self._catalog.refresh()).instances.get(ours.id)
                 if instance is not None and instance.incarnation == ours.incarnation:

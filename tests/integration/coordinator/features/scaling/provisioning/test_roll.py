@@ -68,7 +68,7 @@ def test_a_roll_fails_no_request_and_stops_at_broken_code(tmp_path: Path, capsys
 
 @pytest.mark.campaign
 def test_a_failed_roll_leaves_the_old_parameters(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The new instance registers its definitions, but never passes its startup hook."""
+    """Code that fails its startup hook never registers. Code that fails a health check does, until it is gone."""
 
     def impatient(config: ClusterConfig) -> ClusterConfig:
         return replace(configure(config), provisioner=replace(config.provisioner, start_timeout_s=25))
@@ -81,7 +81,17 @@ def test_a_failed_roll_leaves_the_old_parameters(tmp_path: Path, capsys: pytest.
             return "question" in client.tasks.catalog().tasks["answer"].arguments_schema
 
         wait_until(lambda: [row.phase for row in client.instances.list().instances] == ["ready"] * 2, "two serve")
-        module.write_text(APP.format(2).replace("answer()", "answer(question: str)") + "app.on_startup(lambda: 1 / 0)")
+        changed = APP.format(2).replace("answer()", "answer(question: str)")
+        module.write_text(changed + "app.on_startup(lambda: 1 / 0); app.task(lambda: 1, name='added', pool='gpt')")
+        with ThreadPoolExecutor() as threads:
+            roll = threads.submit(run, ["--config", str(cluster.config_path), "instances", "roll", "gpt"])
+            while not roll.done():
+                assert client.tasks.submit("answer").result(WAIT_S) == 1
+        assert roll.result() == 1
+        assert "2 of 2 old instances still serve" in capsys.readouterr().err
+        assert "added" not in client.tasks.catalog().tasks
+        wait_until(lambda: len(client.instances.list().instances) == 2, "the failed instance is gone")
+        module.write_text(changed + "app.health_check(lambda: False)")
         with ThreadPoolExecutor() as threads:
             registered = threads.submit(wait_until, is_new, "the catalog has the new parameters")
             assert run(["--config", str(cluster.config_path), "instances", "roll", "gpt"]) == 1
