@@ -21,6 +21,7 @@ from coordinator.common.model.errors import InvalidArguments
 from coordinator.features.tasks.functions import (
     declare,
 )
+from worker_agent.sdk.ambiguity import nodes, union_problem
 from worker_agent.sdk.argument_cost import is_cheap
 from worker_agent.sdk.context import BlockingContext, Context
 from worker_agent.sdk.payloads import decoder, task_result_decoder
@@ -48,15 +49,11 @@ def _is_predictable(schema: Any) -> bool:
 
 def _mixes_bytes_and_text(schema: Any) -> bool:
     """Return whether a JSON string can mean either."""
-    if type(schema) in (list, tuple):
-        return any(map(_mixes_bytes_and_text, schema))
-    if type(schema) is not dict:
-        return False
-    if schema.get("type") == "union":
-        kinds = {(each[0] if type(each) is tuple else each)["type"] for each in schema["choices"]}
-        if kinds >= {"bytes", "str"}:
-            return True
-    return _mixes_bytes_and_text([part for key, part in schema.items() if key != "default"])
+    return any(
+        {(each[0] if type(each) is tuple else each)["type"] for each in node["choices"]} >= {"bytes", "str"}
+        for node in nodes(schema)
+        if node["type"] == "union"
+    )
 
 
 def _without_errors(hint: Any) -> Any:
@@ -119,6 +116,8 @@ class Handler:
                 f"task {definition.name!r} has a parameter that takes both bytes and str, which look the same in JSON; "
                 "use one parameter or field for each"
             )
+        if problem := union_problem(model.__pydantic_core_schema__):
+            raise TypeError(f"task {definition.name!r} has a parameter in which {problem}")
         returned = _without_errors(hints.get("return", Any)) if batch_size else hints.get("return", Any)
         with contextlib.suppress(pydantic.PydanticUserError):  # The result's schema is only documentation.
             result = pydantic.TypeAdapter(returned)

@@ -15,7 +15,8 @@ from pydantic_core import CoreConfig, SchemaValidator, core_schema
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import check_value_size
 from coordinator.features.tasks.pacing import current_pace, loads
-from coordinator.features.tasks.payloads import to_json
+from coordinator.features.tasks.payloads import to_json, to_plain
+from worker_agent.sdk.ambiguity import check_renames, nodes, union_problem
 
 COMPARISONS_PER_ITEM = 150
 """Numbers in a set or as keys can be made to collide, and are then compared in pairs."""
@@ -37,12 +38,22 @@ def encode(value: object, what: str, bytes_max: int, *, converts_keys: bool = Fa
 
 
 @lru_cache(1024)
-def decoder(hint: Any) -> Callable[[str], Any]:
-    """Return a function that validates JSON as a type, and reads bytes as base64 at any depth."""
+def _schema(hint: Any) -> Any:
     adapter = pydantic.TypeAdapter(hint)
     adapter.rebuild()
+    return adapter.core_schema
+
+
+@lru_cache(1024)
+def _union_problem(hint: Any) -> str:
+    return union_problem(_schema(hint))
+
+
+@lru_cache(1024)
+def decoder(hint: Any) -> Callable[[str], Any]:
+    """Return a function that validates JSON as a type, and reads bytes as base64 at any depth."""
     # Without `_use_prebuilt=False`, a model's own validator would take the base64 text for the bytes.
-    schema, config = _with_base64(adapter.core_schema), CoreConfig(val_json_bytes="base64")
+    schema, config = _with_base64(_schema(hint)), CoreConfig(val_json_bytes="base64")
     validator = SchemaValidator(schema, config, _use_prebuilt=False)
     paced_validator = cache(lambda: SchemaValidator(_with_pauses(schema), config, _use_prebuilt=False))
 
@@ -55,6 +66,19 @@ def decoder(hint: Any) -> Callable[[str], Any]:
         return paced_validator().validate_json(text)
 
     return decode
+
+
+@lru_cache(1024)
+def _result_decoder(hint: Any) -> Callable[[str], Any]:
+    """Like `decoder`, for JSON that another version may have written. A renamed field must not take its default."""
+    decode = decoder(hint)
+
+    def decode_checked(text: str) -> Any:
+        value = decode(text)
+        check_renames(loads(text), to_plain(value, converts_keys=True, unknown=lambda _: None))
+        return value
+
+    return decode_checked if any(each["type"] == "default" for each in nodes(_schema(hint))) else decode
 
 
 def _with_pauses(schema: Any) -> Any:
@@ -102,7 +126,7 @@ class ResultType(NamedTuple):
         """Return the annotated return type of a function, or plain JSON if it has none."""
         try:
             hint = _return_hint(function)
-            return cls() if hint is Any else cls(decoder(hint), is_annotated=True)
+            return cls() if hint is Any else cls(_result_decoder(hint), is_annotated=True)
         except (NameError, AttributeError, TypeError, SyntaxError, pydantic.PydanticUserError):
             return cls(is_annotated=True)  # The type is unusable, so only plain JSON passes `store`.
 
@@ -114,10 +138,8 @@ class ResultType(NamedTuple):
             if not self.is_annotated or _is_same(restored, value):
                 return text, restored
             problem = "it comes back as another value"
-        except pydantic.ValidationError as error:
-            problem = _first_problem(error)
         except ValueError as error:
-            problem = str(error)
+            problem = first_problem(error)
         raise InvalidRequest(f"{what} cannot be restored as the function's return type: {problem}; fix the annotation")
 
 
@@ -125,24 +147,29 @@ def task_result_decoder(name: str, hint: Any) -> Callable[[str], Any]:
     """Return a function that restores a task's result as its return type. Both raise InvalidRequest."""
     advice = "fix the annotation, or pass the task's name to get plain JSON"
     try:
-        decode = loads if hint is Any else decoder(hint)
+        decode = loads if hint is Any else _result_decoder(hint)
     except (NameError, TypeError, pydantic.PydanticUserError) as error:
         reason = str(error).splitlines()[0].partition(". ")[0]
         raise InvalidRequest(f"cannot restore the return type of task {name!r} ({reason}); {advice}") from None
+    if problem := _union_problem(hint):
+        raise InvalidRequest(f"cannot restore the return type of task {name!r}: {problem}")
 
     def restore(text: str) -> Any:
         try:
             return decode(text)
-        except pydantic.ValidationError as error:
+        except ValueError as error:
             raise InvalidRequest(
                 f"task {name!r} has succeeded, but its result does not fit the function's return type "
-                f"({_first_problem(error)}); {advice}"
+                f"({first_problem(error)}); {advice}"
             ) from None
 
     return restore
 
 
-def _first_problem(error: pydantic.ValidationError) -> str:
+def first_problem(error: ValueError) -> str:
+    """Describe why a value could not be decoded, without quoting it."""
+    if not isinstance(error, pydantic.ValidationError):
+        return str(error)
     count = error.error_count()
     return error.errors()[0]["msg"] if count <= LISTED_ERRORS_MAX else f"{count} items do not fit"
 

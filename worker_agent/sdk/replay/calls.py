@@ -33,8 +33,8 @@ from worker_agent.sdk.errors import (
     current_throttles,
 )
 from worker_agent.sdk.invoke import current_caller
-from worker_agent.sdk.logs import current_logs
-from worker_agent.sdk.payloads import ResultType
+from worker_agent.sdk.logs import current_logs, unmuted
+from worker_agent.sdk.payloads import ResultType, first_problem
 from worker_agent.sdk.replay.codec import Codec
 from worker_agent.sdk.replay.committed import Committed, outline
 from worker_agent.sdk.replay.failures import restore_failure, store_failure
@@ -663,7 +663,8 @@ class Replay:
             await pay_owed("disk_mb", "network_mb", is_in_transfer=False)
             if asyncio.get_running_loop().time() >= self._lease_checked_until_s:
                 self.now_ms = await self._required(self._runtime.call(StartStep(self.changes.frees_space)))
-            with self._enter(step):
+            # A step that a deployment has added before a wait runs during the replay, but is not in the log yet.
+            with self._enter(step), unmuted(self._logs) if self.reads.is_behind else nullcontext():
                 try:
                     async with self.files.step(files) if may_change_files else nullcontext():
                         value = await function()
@@ -726,16 +727,20 @@ class Replay:
             self._fail(
                 NonDeterministic(
                     f"step {name!r} has another function or other arguments than in an earlier attempt; take times and "
-                    "random values from ctx.now(), ctx.uuid() or a step, and rename a step when you change its call"
+                    "random values from ctx.now(), ctx.uuid() or a step. If you changed the call or an argument's "
+                    "fields, restore the code and replay the task: under a new name, the step would run again"
                 )
             )
 
     async def _decode(self, entry: JournalEntry, result_type: ResultType) -> Any:
         try:
             return await self.codec.read(result_type.decode, entry.value)
-        except ValueError:
+        except ValueError as error:
             self._fail(
-                NonDeterministic(f"the recorded result of step {entry.name!r} does not fit its return type; rename it")
+                NonDeterministic(
+                    f"the recorded result of step {entry.name!r} does not fit its return type "
+                    f"({first_problem(error)}); restore the type and replay the task"
+                )
             )
 
     def _fail(self, error: BaseException) -> NoReturn:

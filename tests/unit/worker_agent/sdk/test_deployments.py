@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from typing import Any
 
 import pytest
 
 from coordinator.common.model.errors import TaskFailed
 from worker_agent import App, Context
+from worker_agent.sdk.logs import AttemptLog
 from worker_agent.sdk.testing import AppTester
 
 Part = Callable[[Context], Awaitable[Any]]
@@ -116,3 +118,17 @@ async def test_a_longer_tail_ends_where_the_log_did() -> None:
 
     _, seen = await deploy((read(1), nothing), (read(5), nothing))
     assert seen == ["a", "b"]
+
+
+async def test_a_new_step_before_the_wait_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A replay is silent, except for a step that really runs."""
+    lines: list[str] = []
+    log = AttemptLog(lines.append)
+
+    async def pay(ctx: Context) -> None:
+        await ctx.step("pay", log.write, "paying\n")
+        log.write("replayed\n")
+
+    monkeypatch.setattr("worker_agent.sdk.replay.calls.current_logs", ContextVar("logs", default=(log,)))
+    await deploy((nothing, nothing), (pay, nothing))
+    assert lines == ["paying"]
