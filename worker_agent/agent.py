@@ -531,7 +531,7 @@ class WorkerAgent:
         metrics.rejected_per_s = self._state.core.admission.rejected.per_s(asyncio.get_running_loop().time())
         metrics.running_launches = self._launcher.running
         if self._executor is not None:
-            metrics.running_tasks, metrics.accepts_tasks = self._executor.running, not self._executor.is_draining
+            metrics.running_tasks, metrics.accepts_tasks = self._executor.running, self._executor.accepts_tasks
         metrics.certificate_expires_unix_ms = self._certificate_expires_ms
         metrics.confinement_gaps.extend(self._confinement.gaps)
         metrics.unwritable_shards = sum(bool(shard.problem) for shard in self._shards.shards)

@@ -262,6 +262,11 @@ class Executor:
         return self._is_stopping or self._instance.is_draining
 
     @property
+    def accepts_tasks(self) -> bool:
+        """Whether a drain must wait for this instance. One that registers later learns of the drain as it does so."""
+        return self._has_attached.is_set() and not self.is_draining
+
+    @property
     def problem(self) -> str:
         """Why some of the app's tasks cannot run here; empty if all can."""
         # A dispatcher's failover detaches every instance briefly. That is not a fault of this one.
