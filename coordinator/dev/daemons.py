@@ -47,6 +47,7 @@ class Daemon:
         self.log = log
         self.arguments: tuple[str, ...] = ()
         """Extra arguments for the next start."""
+        self.has_own_session = program_name == "coordinator"
         self._program_name = program_name
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -75,15 +76,14 @@ class Daemon:
         if self.process_id is not None:
             return
         self.log.parent.mkdir(parents=True, exist_ok=True)
-        is_master = self._program_name == "coordinator"
         with open(self.log, "ab") as log:
             self._process = subprocess.Popen(
                 self.command,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                start_new_session=is_master,
-                process_group=None if is_master or os.name == "nt" else 0,
+                start_new_session=self.has_own_session,
+                process_group=None if self.has_own_session or os.name == "nt" else 0,
                 creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
             )
 

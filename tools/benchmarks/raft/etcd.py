@@ -71,6 +71,7 @@ class _Process(Daemon):
 
     def __init__(self, member_id: str, arguments: list[str], log: Path) -> None:
         super().__init__("etcd", member_id, log, log)
+        self.has_own_session = True  # As our masters do.
         self._arguments = arguments
 
     @property
