@@ -111,7 +111,12 @@ POWER = Plan(seconds=2.0, fault_every_s=0.2, kinds=("power", "power_all", "power
 WITHOUT = {
     "sync_of_the_log": Row(Mutation(lies_about=("journal-*",)), POWER, 10, "journal-"),
     "sync_of_the_vote": Row(Mutation(lies_about=("vote*",)), POWER, 10, "vote.json"),
-    "sync_of_the_snapshot": Row(Mutation(lies_about=("snapshot*",)), POWER, 20, "disk/snapshot"),
+    "sync_of_the_snapshot": Row(
+        Mutation(lies_about=("snapshot*",)),
+        Plan(seconds=5.0, fault_every_s=1.0, kinds=("power_all",), think_s=0.02),
+        20,
+        "disk/snapshot",
+    ),
     "sync_of_the_names": Row(Mutation(lies_about=("/",)), POWER, 10, "durable and committed"),
     "sync_before_answering": Row(
         Mutation(Protections(sync_before_response=False)), POWER, 20, "without the committed entry"
@@ -154,7 +159,7 @@ WITHOUT = {
     ),
     "one_look_at_the_clock": Row(
         Mutation(consensus_type=StandsWhenDue),
-        Plan(seconds=4.0, fault_every_s=0.25, kinds=("lose_disk",), think_s=0.5, preempted_share=0.02),
+        Plan(seconds=4.0, fault_every_s=0.25, kinds=("lose_disk", "cut_off"), think_s=0.5, preempted_share=0.2),
         60,
         "stood for election with a disk",
     ),

@@ -15,6 +15,7 @@ from typing import Any, cast
 from unittest import mock
 
 from coordinator.api.v1 import catalog_pb2, schedule_pb2
+from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.keys import TIMER_PREFIX
@@ -30,6 +31,7 @@ from worker_agent import Context
 from worker_agent.tasks.dispatcher import records
 from worker_agent.tasks.dispatcher.decisions.lifecycle import SUCCEEDED
 from worker_agent.tasks.dispatcher.rpc import queries
+from worker_agent.tasks.journal.layout import HEAD
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.tasks.schedule_service import ScheduleService
 from worker_agent.tasks.timers.host import Timers
@@ -79,7 +81,7 @@ class OutboxWorld(World):
 
     async def _scheduled_run(self, ctx: Context) -> None:
         self._started_runs.add(ctx.task_id)
-        if sum(records.OPEN + each in self.records for each in self._started_runs) > 1:
+        if sum(map(self._is_unfinished, self._started_runs)) > 1:
             self.network.errors.append("two runs overlap")
         await asyncio.sleep(RUN_S)
         await ctx.state.put("ticks", ticks := await ctx.state.get("ticks", 0) + 1)
@@ -87,6 +89,11 @@ class OutboxWorld(World):
             await ctx.unschedule("beat")
 
     # Checks
+
+    def _is_unfinished(self, task_id: str) -> bool:
+        """A run ends with the outcome in its journal. Its record may follow later."""
+        head = JournalHead.FromString(b"".join(self._rows(HEAD + task_id)))
+        return records.OPEN + task_id in self.records and head.state != SUCCEEDED
 
     def _has_ended(self) -> bool:
         is_queued = any(key.startswith(records.OPEN) for key in self.records)
