@@ -4,9 +4,9 @@ Our cluster uses the default settings: three masters commit the launch, and a wo
 APScheduler (one process, in memory) and Celery beat with a worker and Redis. Their jobs call a function in an existing
 process; ours start a minimal process (ours.py). Every run records its own start time.
 
-- `lateness_ms`: time from the due time to the run's first instruction, with 100 jobs. `spread`: due times are spread
-  over the second (`jitter_s` = 1). `burst`: all are at the start of the second. `killed`: the leader gets kill -9
-  halfway through; the peers have no standby scheduler.
+- `lateness_ms`: time from the due time to the run's first instruction, with 10 jobs, or 100 with `--full`.
+  `spread`: due times are spread over the second (`jitter_s` = 1). `burst`: all are at the start of the second.
+  `killed`: the leader gets kill -9 halfway through; the peers have no standby scheduler.
 - `recorded_lateness_ms`: the same according to the launch history, which excludes process startup.
 - `missed`, `doubled`: due times in these windows with no start, and duplicate starts.
 - `launches_per_s`: the peak start rate, adding jobs until the system falls behind. `played`: fake workers only report,
@@ -60,11 +60,12 @@ class Size:
     kills: int = 10
 
 
-QUICK = Size(seconds=8, rates=(100, 400, 1_600), rate_s=4.0, kills=2)
+QUICK = Size(jobs=10, seconds=6, rates=(100, 400, 1_600), rate_s=3.0, kills=1)
+"""Two cores cannot start 100 confined processes a second, and lateness would only measure the growing backlog."""
 
 
 def run(emit: Emit, size: Size | None = None) -> None:
-    """Run the full benchmark (about fourteen minutes)."""
+    """Run the full benchmark, which needs about eight cores."""
     size = size or Size()
     _ours(emit, size)
     _apscheduler(emit, size)
