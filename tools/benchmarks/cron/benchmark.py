@@ -65,7 +65,7 @@ QUICK = Size(jobs=10, seconds=6, rates=(100, 400, 1_600), rate_s=3.0, kills=1)
 
 
 def run(emit: Emit, size: Size | None = None) -> None:
-    """Run the full benchmark, which needs about eight cores."""
+    """Run the full benchmark. It overloads a machine with two cores."""
     size = size or Size()
     _ours(emit, size)
     _apscheduler(emit, size)
@@ -202,7 +202,7 @@ def _our_rate(emit: Emit, size: Size, directory: Path) -> None:
             time.sleep(size.rate_s)
             return per_s(system.runs(0), from_ns, time.time_ns())
 
-        emit(OURS, "launches_per_s", most_per_s(size.rates, rate_of), "1/s", {"workers": "real"})
+        emit(OURS, "launches_per_s", most_per_s((25, 50, *size.rates), rate_of), "1/s", {"workers": "real"})
 
 
 async def _played_rate(emit: Emit, size: Size, directory: Path) -> None:
