@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from itertools import combinations
 from typing import Any
 
-from coordinator.features.tasks.payloads import to_json
-
 
 def nodes(schema: Any) -> Iterator[dict[str, Any]]:
     """Yield a core schema and all those inside it."""
@@ -73,9 +71,13 @@ def check_renames(stored: Any, restored: Any) -> None:
         for pair in zip(stored, restored, strict=False):
             check_renames(*pair)
     elif isinstance(stored, dict) and isinstance(restored, dict):
-        gained = {to_json(value): key for key, value in restored.items() if key not in stored}
-        for key, value in stored.items():
-            if key in restored:
-                check_renames(value, restored[key])
-            elif gained and to_json(value) not in gained:  # An alias may have carried it over.
-                raise ValueError(f"it has the field {key!r:.100} instead of {min(gained.values())!r:.100}")
+        gained, lost = {key: value for key, value in restored.items() if key not in stored}, []
+        for key in sorted(stored.keys() - restored.keys()):
+            if aliases := [name for name, value in gained.items() if value == stored[key]]:
+                del gained[aliases[0]]
+            else:
+                lost.append(key)
+        if lost and gained:
+            raise ValueError(f"it has the field {lost[0]!r:.100} instead of {min(gained)!r:.100}")
+        for key in stored.keys() & restored.keys():
+            check_renames(stored[key], restored[key])

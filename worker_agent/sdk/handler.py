@@ -21,9 +21,11 @@ from coordinator.common.model.errors import InvalidArguments
 from coordinator.features.tasks.functions import (
     declare,
 )
-from worker_agent.sdk.ambiguity import nodes, union_problem
+from coordinator.features.tasks.payloads import to_plain
+from worker_agent.sdk.ambiguity import check_renames, nodes, union_problem
 from worker_agent.sdk.argument_cost import is_cheap
 from worker_agent.sdk.context import BlockingContext, Context
+from worker_agent.sdk.errors import NonDeterministic
 from worker_agent.sdk.payloads import decoder, task_result_decoder
 
 PROBLEMS_MAX = 20
@@ -111,6 +113,9 @@ class Handler:
         except pydantic.PydanticUserError as error:
             reason = error.message.partition(". ")[0]
             raise TypeError(f"task {definition.name!r} has a parameter with no JSON form: {reason}") from None
+        models = json.loads(definition.arguments_schema).get("$defs", {})
+        self.model_fields = "\n".join(f"{name}.{key}" for name in models for key in models[name].get("properties", ()))
+        """The fields of the classes in its parameters, one on each line."""
         if _mixes_bytes_and_text(model.__pydantic_core_schema__):
             raise TypeError(
                 f"task {definition.name!r} has a parameter that takes both bytes and str, which look the same in JSON; "
@@ -140,6 +145,18 @@ class Handler:
             problems = (f"{'.'.join(map(str, each['loc'])) or 'arguments'}: {each['msg']}" for each in errors)
             raise InvalidArguments(f"invalid arguments for {self.definition.name}: {'; '.join(problems)}") from None
         return {name: getattr(values, f"argument_{name}") for name in self.parameters}
+
+    def check_renames(self, earlier_fields: str, arguments: str, decoded: dict[str, Any]) -> None:
+        """Raise NonDeterministic if a default replaces a value that a version with other `model_fields` has read."""
+        if set(earlier_fields.splitlines()) <= set(self.model_fields.splitlines()):
+            return
+        try:
+            check_renames(json.loads(arguments or "{}"), to_plain(decoded, converts_keys=True, unknown=lambda _: None))
+        except ValueError as error:
+            raise NonDeterministic(
+                f"an argument no longer fits its class ({error}); accept both names with pydantic's AliasChoices, "
+                "and replay the task"
+            ) from None
 
     def bind(self, context: Context, arguments: dict[str, Any]) -> dict[str, Any]:
         """Add the context to decoded arguments, if the function takes it."""

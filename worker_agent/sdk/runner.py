@@ -131,7 +131,10 @@ class Runner:
             if invocation.may_resume and invocation.attempt > 1:
                 await replay.load()  # Before the handler logs what it has logged before.
             text = await load_value(blobs := TaskBlobs(runtime), invocation.arguments)
-            arguments = handler.bind(context, await decode(text, invocation.user))
+            arguments = await decode(text, invocation.user)
+            if handler.model_fields:
+                handler.check_renames(replay.reads.first_answer(" fields", handler.model_fields), text, arguments)
+            arguments = handler.bind(context, arguments)
             try:
                 if handler.batch_size:
                     replay.note_effect()  # Moving would end the other tasks of the batch too.

@@ -6,9 +6,10 @@ from typing import Any, Literal
 import pytest
 from pydantic import AliasChoices, Field, create_model
 
-from coordinator.client import InvalidRequest
-from worker_agent import App
+from coordinator.client import InvalidRequest, TaskFailed
+from worker_agent import App, Context
 from worker_agent.sdk.payloads import ResultType, task_result_decoder
+from worker_agent.sdk.testing import AppTester
 
 
 def model(**fields: Any) -> Any:
@@ -63,3 +64,31 @@ def test_fields_may_be_added_removed_or_aliased(text: str) -> None:
     """None of these loses a value that the new code wants."""
     hint = model(amount=(int, Field(0, validation_alias=AliasChoices("amount", "cents"))), note=(str, ""))
     assert task_result_decoder("quote", hint)(text).amount == 5
+
+
+async def resume_with(new: Any) -> Any:
+    """Start a task whose argument has `cents` and an unknown field, and change the class while it waits."""
+
+    def app_of(hint: Any) -> App:
+        async def pay(ctx: Context, quote: Any) -> Any:
+            await ctx.wait_for("approval")
+            return quote.model_dump()
+
+        pay.__annotations__["quote"] = hint
+        (app := App()).task(pay)
+        return app
+
+    async with AppTester(app := app_of(model(cents=int))) as tester:
+        task_id = await tester.start("pay", {"quote": {"cents": 500, "unknown": 1}}, user="ann")
+        app.handlers.update(app_of(new).handlers)
+        await tester.signal(task_id, "approval")
+        return await tester.result(task_id)
+
+
+async def test_a_waiting_task_does_not_lose_a_renamed_argument_field() -> None:
+    """Adding a field or an alias still works."""
+    with pytest.raises(TaskFailed, match="'cents' instead of 'amount'"):
+        await resume_with(model(amount=(int, 0)))
+    assert await resume_with(model(cents=int, note=(str, ""))) == {"cents": 500, "note": ""}
+    aliased = model(amount=(int, Field(0, validation_alias=AliasChoices("amount", "cents"))))
+    assert await resume_with(aliased) == {"amount": 500}
