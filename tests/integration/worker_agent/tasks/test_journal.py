@@ -193,14 +193,15 @@ def test_a_last_attempt_that_dies_after_its_commit_has_succeeded(tmp_path: Path,
         dispatcher = client.pools.list()[0].dispatchers[0]
         places = client.shards.locate(map(str, range(100))).locations
         user = next(place.key for place in places if place.primary != dispatcher)
-        handle = client.tasks.submit("count", effects.arguments, user=user, attempts_max=1)
+        # It must pause after its last step, because no step starts without a dispatcher.
+        handle = client.tasks.submit("remember", effects.arguments, user=user, attempts_max=1)
         effects.wait_paused()
         cluster.kill(dispatcher)
         effects.resume()
-        wait_until(lambda: stored(client, user) == {"count": 1}, "the attempt commits")
+        wait_until(lambda: stored(client, user) == {"history": ["[]"]}, "the attempt commits")
         cluster.kill("w3")
         cluster.start([dispatcher])
-        assert handle.result(2 * WAIT_S) == 1
+        assert handle.result(2 * WAIT_S) == "[]"
         assert [attempt.outcome for attempt in handle.get().attempts] == ["lost"]
 
 
