@@ -41,7 +41,7 @@ from coordinator.common.rpc.workers import LocalWorker
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.endpoints import local_address, worker_endpoints
 from coordinator.common.runtime.files import read_if_exists
-from coordinator.common.runtime.http import HttpServer
+from coordinator.common.runtime.http.server import HttpServer
 from coordinator.common.runtime.lock import DirectoryLock
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import Activity, next_tick

@@ -39,8 +39,8 @@ from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.channels import server_options
 from coordinator.common.rpc.local import LocalServer
-from coordinator.common.runtime.grpc_errors import ErrorInterceptor
-from coordinator.common.runtime.grpc_handlers import Continuation, generic_handlers_only, wrap_handler
+from coordinator.common.runtime.grpc.errors import ErrorInterceptor
+from coordinator.common.runtime.grpc.handlers import Continuation, generic_handlers_only, wrap_handler
 from coordinator.common.tls.credentials import Credentials, add_port
 from coordinator.features.auth.access.guard import SERVICE_NAME, Guard
 from worker_agent.tasks.dispatcher.rpc.service import TaskService

@@ -34,9 +34,9 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.channels import server_options
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.endpoints import check_master
-from coordinator.common.runtime.grpc_errors import ErrorInterceptor
-from coordinator.common.runtime.grpc_handlers import generic_handlers_only
-from coordinator.common.runtime.http import HttpServer
+from coordinator.common.runtime.grpc.errors import ErrorInterceptor
+from coordinator.common.runtime.grpc.handlers import generic_handlers_only
+from coordinator.common.runtime.http.server import HttpServer
 from coordinator.common.runtime.lock import DirectoryLock
 from coordinator.common.runtime.stalls import StallMonitor
 from coordinator.common.runtime.threads import in_thread

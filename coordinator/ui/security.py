@@ -14,7 +14,7 @@ from aiohttp import web
 from cachetools import TTLCache
 
 from coordinator.common.model.errors import Forbidden, Unauthenticated
-from coordinator.common.runtime.http_listener import admit_caller
+from coordinator.common.runtime.http.listener import admit_caller
 from coordinator.common.tls.authorization import is_allowed
 from coordinator.common.tls.certificates import Role
 from coordinator.features.auth.tokens.client import AsyncTokensClient

@@ -19,8 +19,8 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model import SystemClock
 from coordinator.common.model.errors import CoordinatorError, TaskNotFound, Unauthenticated
-from coordinator.common.runtime.http import STOP_TIMEOUT_S
-from coordinator.common.runtime.http_listener import PUBLIC_PORT, HttpListener
+from coordinator.common.runtime.http.listener import PUBLIC_PORT, HttpListener
+from coordinator.common.runtime.http.server import STOP_TIMEOUT_S
 from coordinator.common.tls import attribution, audit
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.ui.cache import ReadCache, is_outage

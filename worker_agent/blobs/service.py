@@ -16,7 +16,7 @@ from coordinator.api.v1.task_pb2 import TaskCredential
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Overloaded
 from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.fair_lock import FairLock
-from coordinator.common.runtime.grpc_handlers import Context
+from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls.certificates import Identity
 from coordinator.common.tls.interceptor import caller_of, terms_of_caller
 from coordinator.features.blobs.layout import HEAD, USAGE, owner_of

@@ -35,7 +35,7 @@ from coordinator.common.model.errors import (
     RefusalReason,
     Refused,
 )
-from coordinator.common.runtime.grpc_errors import encode_error
+from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.quotas import model
 from coordinator.features.quotas.model import format_amount
 from coordinator.features.quotas.policy import PRIORITY_MULTIPLIERS, Amounts, Policy, Subject

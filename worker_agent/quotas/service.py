@@ -30,8 +30,8 @@ from coordinator.api.v1.quota_pb2 import (
 from coordinator.api.v1.quota_pb2_grpc import QuotaServiceServicer
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, OutcomeUnknown, Overloaded
-from coordinator.common.runtime.grpc_errors import encode_error, log_internal_error
-from coordinator.common.runtime.grpc_handlers import Context
+from coordinator.common.runtime.grpc.errors import encode_error, log_internal_error
+from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls import audit
 from coordinator.common.tls.interceptor import instance_of
 from coordinator.features.auth.keys.grants import Grants

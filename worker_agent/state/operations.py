@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 
 from coordinator.api.v1 import state_pb2
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
-from coordinator.common.runtime.grpc_errors import encode_error
+from coordinator.common.runtime.grpc.errors import encode_error
 from worker_agent.state.core import StateCore, Submitted
 from worker_agent.state.routing import Scope, ShardHint
 

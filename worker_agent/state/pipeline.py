@@ -16,7 +16,7 @@ from coordinator.api.v1 import state_pb2
 from coordinator.common.model.errors import NotPrimary, OutcomeUnknown
 from coordinator.common.rpc.outbox import Outbox
 from coordinator.common.runtime.background import BackgroundTasks, ignore_error
-from coordinator.common.runtime.grpc_errors import log_internal_error
+from coordinator.common.runtime.grpc.errors import log_internal_error
 from worker_agent.state.core import Submitted
 from worker_agent.state.operations import Operations, Outcome, Started, failed, request_deadline_s
 from worker_agent.state.routing import ShardHint

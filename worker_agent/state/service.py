@@ -28,7 +28,7 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.rpc.state.types import Response, response_of
 from coordinator.common.rpc.workers import SHARD_METADATA, WorkerLinks
-from coordinator.common.runtime.grpc_handlers import generic_handlers_only
+from coordinator.common.runtime.grpc.handlers import generic_handlers_only
 from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials

@@ -12,7 +12,7 @@ from coordinator.api.v1.task_pb2 import TaskCredential
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, VersionConflict
 from coordinator.common.model.keys import JOURNAL_PREFIX
 from coordinator.common.model.scope import Scope
-from coordinator.common.runtime.grpc_handlers import Context
+from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls.interceptor import caller_of
 from coordinator.features.schedules import model
 from coordinator.features.schedules import status as decide

@@ -24,7 +24,7 @@ from prometheus_client.registry import Collector
 
 from coordinator.api.v1 import session_pb2
 from coordinator.common.model import WallMs
-from coordinator.common.runtime.http import Health
+from coordinator.common.runtime.http.server import Health
 from coordinator.features.tasks.balancing.health import Verdict, combine, verdict_for
 from worker_agent.replication.interface import ReplicaRole
 from worker_agent.session.interface import Phase

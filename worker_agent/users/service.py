@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from coordinator.api.v1 import user_pb2, user_pb2_grpc
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, TimedOut
 from coordinator.common.model.keys import key_hash
-from coordinator.common.runtime.grpc_handlers import Context
+from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.features.blobs.layout import TRASH
 from worker_agent.blobs.store import BlobRows
 from worker_agent.sdk.cache.private import erase_entries

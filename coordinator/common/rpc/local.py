@@ -16,7 +16,7 @@ import grpc
 from grpc import aio
 
 from coordinator.common.model.errors import CoordinatorError, OutcomeUnknown, TimedOut
-from coordinator.common.runtime.grpc_errors import log_internal_error
+from coordinator.common.runtime.grpc.errors import log_internal_error
 
 Metadata = Sequence[tuple[str, str]]
 

@@ -20,7 +20,7 @@ from grpc import aio
 
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.model.errors import Forbidden, OutcomeUnknown, Unauthenticated
-from coordinator.common.runtime.grpc_handlers import Context, Continuation, RpcFunction, method_name, wrap_handler
+from coordinator.common.runtime.grpc.handlers import Context, Continuation, RpcFunction, method_name, wrap_handler
 from coordinator.common.tls import attribution, audit
 from coordinator.common.tls.authorization import check, check_served, is_audited
 from coordinator.common.tls.certificates import Identity, Role

@@ -19,7 +19,7 @@ import grpc
 from grpc import aio
 
 from coordinator.common.model.errors import Expired, Overloaded
-from coordinator.common.runtime.grpc_handlers import Context, Continuation, RpcFunction, method_name, wrap_handler
+from coordinator.common.runtime.grpc.handlers import Context, Continuation, RpcFunction, method_name, wrap_handler
 from coordinator.common.runtime.rates import RecentRate
 from coordinator.server.rpc.context import RESPONSE_RESERVE_S
 

@@ -18,9 +18,9 @@ from grpc import aio
 from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
 from coordinator.common.rpc.call_batcher import BATCH_CALLS_MAX, REQUEST_BYTES_MAX
-from coordinator.common.runtime.grpc_errors import Observer, encode_error, log_internal_error
-from coordinator.common.runtime.grpc_handlers import Continuation
-from coordinator.common.runtime.grpc_requests import reject_malformed
+from coordinator.common.runtime.grpc.errors import Observer, encode_error, log_internal_error
+from coordinator.common.runtime.grpc.handlers import Continuation
+from coordinator.common.runtime.grpc.requests import reject_malformed
 from coordinator.core.serving import Call
 from coordinator.server.rpc.context import MasterContext
 

@@ -12,7 +12,7 @@ from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2
 from coordinator.common.rpc.channels import server_options
-from coordinator.common.runtime.grpc_errors import ErrorInterceptor
+from coordinator.common.runtime.grpc.errors import ErrorInterceptor
 
 Answer = Any
 Script = Callable[[Any], Answer]

@@ -16,7 +16,7 @@ from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import HASH_SPACE, key_hash
 from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPrimary
 from coordinator.common.rpc.channels import server_options
-from coordinator.common.runtime.grpc_errors import ErrorInterceptor
+from coordinator.common.runtime.grpc.errors import ErrorInterceptor
 from tests.support.waiting import WAIT_S
 from worker_agent.state.interface import Elsewhere, Endpoint, HostedShard
 from worker_agent.state.operations import NO_HINT, Started

@@ -46,7 +46,7 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
-from coordinator.common.runtime.grpc_errors import encode_error, log_internal_error
+from coordinator.common.runtime.grpc.errors import encode_error, log_internal_error
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.tasks import model
 from worker_agent.tasks.backends import brokers

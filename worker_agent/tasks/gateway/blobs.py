@@ -9,7 +9,7 @@ from contextlib import aclosing
 from aiohttp import web
 
 from coordinator.common.model.errors import CoordinatorError, InvalidArguments, InvalidRequest, PayloadTooLarge
-from coordinator.common.runtime.http_listener import stream_body
+from coordinator.common.runtime.http.listener import stream_body
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, Reference, split_reference
 from coordinator.features.blobs.transfer import BlobStore

@@ -10,7 +10,7 @@ from grpc import StatusCode
 
 from coordinator.api.v1.task_pb2 import TaskOutput
 from coordinator.common.model.errors import CoordinatorError, PayloadTooLarge, QuotaExceeded
-from coordinator.common.runtime.grpc_errors import error_status, log_internal_error
+from coordinator.common.runtime.grpc.errors import error_status, log_internal_error
 from worker_agent.tasks.gateway import schema
 
 _HTTP_STATUS = {

@@ -31,7 +31,7 @@ from coordinator.common.model.errors import (
     UnknownTask,
 )
 from coordinator.common.model.scope import Scope
-from coordinator.common.runtime.http_listener import admit_caller
+from coordinator.common.runtime.http.listener import admit_caller
 from coordinator.common.tls import audit
 from coordinator.features.auth.tokens.model import SECRET_PREFIX, Token
 from coordinator.features.auth.tokens.user_tokens import mint_user_token

@@ -17,8 +17,8 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import ConfigError, CoordinatorError
-from coordinator.common.runtime.http import STOP_TIMEOUT_S
-from coordinator.common.runtime.http_listener import PUBLIC_PORT, HttpListener
+from coordinator.common.runtime.http.listener import PUBLIC_PORT, HttpListener
+from coordinator.common.runtime.http.server import STOP_TIMEOUT_S
 from coordinator.common.tls import audit
 from coordinator.common.tls.credentials import Credentials
 from coordinator.features.auth.tokens.verifier import TokenVerifier

@@ -28,7 +28,7 @@ from coordinator.common.model.errors import (
     TaskNotFound,
     Unreachable,
 )
-from coordinator.common.runtime.http_listener import admit_caller, read_anonymous_body
+from coordinator.common.runtime.http.listener import admit_caller, read_anonymous_body
 from coordinator.common.tls import audit
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import load_value, store_value

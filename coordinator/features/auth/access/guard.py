@@ -28,7 +28,7 @@ from coordinator.common.rpc.table_cache import TableCache
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.files import read_if_exists, write_durably
-from coordinator.common.runtime.grpc_handlers import Context
+from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import IDLE_INTERVAL_S, until_tick_s
 from coordinator.common.tls import certificates

@@ -9,7 +9,7 @@ import pytest
 from coordinator.api.v1 import cluster_pb2, session_pb2
 from coordinator.common.model.errors import Expired, Overloaded
 from coordinator.common.rpc.errors import error_of_detail
-from coordinator.common.runtime.grpc_errors import encode_error
+from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.runtime.rates import WINDOW_S
 from coordinator.server.rpc.admission import (
     CALLS_MAX,

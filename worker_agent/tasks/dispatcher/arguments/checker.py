@@ -16,7 +16,7 @@ from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.task_pb2 import SubmitOutcome, TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, InvalidArguments, Overloaded, PayloadTooLarge
 from coordinator.common.runtime.fair_lock import FairLock
-from coordinator.common.runtime.grpc_errors import encode_error
+from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.tls import audit
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, split_reference

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Mapping
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.api.v1.task_pb2 import SubmitOutcome, SubmitTasksRequest, TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, Forbidden, OutcomeUnknown, Overloaded, QuotaExceeded
-from coordinator.common.runtime.grpc_errors import encode_error
+from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.tls.certificates import Identity
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.tasks import model

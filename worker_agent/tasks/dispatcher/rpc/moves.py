@@ -19,7 +19,7 @@ from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.dispatch_pb2 import GetLineRequest, GetLineResponse, MovedTask
 from coordinator.api.v1.task_pb2 import SubmitOutcome, TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, Overloaded, QueueFull
-from coordinator.common.runtime.grpc_errors import encode_error
+from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter
 from worker_agent.tasks.dispatcher.decisions.queues import Phase

@@ -17,7 +17,7 @@ from coordinator.api.v1.task_pb2 import ListTasksRequest, Task, TaskOutput
 from coordinator.common.model.clock import check_period
 from coordinator.common.model.errors import Forbidden, InvalidRequest
 from coordinator.common.model.scope import Scope
-from coordinator.common.runtime.grpc_errors import encode_error
+from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.tls import audit
 from coordinator.features.tasks import model
 from coordinator.features.tasks.children import ENTRY_PREFIX, Child

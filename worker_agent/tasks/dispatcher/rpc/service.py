@@ -12,8 +12,8 @@ from coordinator.api.v1 import dispatch_pb2, dispatch_pb2_grpc, task_pb2, task_p
 from coordinator.api.v1.cluster_pb2 import ErrorDetail
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, OutcomeUnknown
-from coordinator.common.runtime.grpc_errors import encode_error
-from coordinator.common.runtime.grpc_handlers import Context
+from coordinator.common.runtime.grpc.errors import encode_error
+from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls.authorization import STATE_CONTENTS
 from coordinator.common.tls.certificates import Identity
 from coordinator.common.tls.interceptor import caller_of, terms_of_caller

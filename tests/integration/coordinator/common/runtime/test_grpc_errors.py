@@ -17,7 +17,7 @@ from coordinator.common.model import errors
 from coordinator.common.model.errors import CoordinatorError, NotLeader, RefusalReason, Refused
 from coordinator.common.rpc.channels import MESSAGE_BYTES_MAX, channel_options, server_options
 from coordinator.common.rpc.errors import detail_of, error_of, error_of_detail
-from coordinator.common.runtime.grpc_errors import ErrorInterceptor, abort, encode_error
+from coordinator.common.runtime.grpc.errors import ErrorInterceptor, abort, encode_error
 
 SECRET = "password=hunter2"
 Ended = list[tuple[str, str]]

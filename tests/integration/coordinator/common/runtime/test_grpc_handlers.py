@@ -9,7 +9,7 @@ import grpc
 import pytest
 from grpc import aio
 
-from coordinator.common.runtime.grpc_handlers import (
+from coordinator.common.runtime.grpc.handlers import (
     Context,
     Continuation,
     HandlerCache,

@@ -19,7 +19,7 @@ from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.config.settings import LoggingSettings
 from coordinator.common.model.errors import ConfigError, CoordinatorError, InvalidRequest
 from coordinator.common.runtime import logs
-from coordinator.common.runtime.http import Health, HttpServer
+from coordinator.common.runtime.http.server import Health, HttpServer
 from tests.support.waiting import WAIT_S
 
 

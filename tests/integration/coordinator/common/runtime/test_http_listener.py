@@ -18,8 +18,9 @@ from aiohttp import web
 
 from coordinator.common.config.addresses import split_address
 from coordinator.common.model.errors import Overloaded
-from coordinator.common.runtime import http_connection, http_listener
-from coordinator.common.runtime.http_listener import PUBLIC_PORT, HttpListener, admit_caller
+from coordinator.common.runtime.http import connection as http_connection
+from coordinator.common.runtime.http import listener as http_listener
+from coordinator.common.runtime.http.listener import PUBLIC_PORT, HttpListener, admit_caller
 from tests.support.waiting import WAIT_S, eventually
 
 CONNECTIONS_MAX = 16

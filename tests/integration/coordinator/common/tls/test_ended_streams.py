@@ -12,7 +12,7 @@ import grpc
 import pytest
 from grpc import aio
 
-from coordinator.common.runtime.grpc_errors import ErrorInterceptor
+from coordinator.common.runtime.grpc.errors import ErrorInterceptor
 from coordinator.common.tls import interceptor
 from tests.support.waiting import WAIT_S
 

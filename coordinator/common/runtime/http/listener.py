@@ -20,7 +20,7 @@ from aiohttp.typedefs import Handler
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import InvalidRequest, Overloaded, PayloadTooLarge
 from coordinator.common.runtime.background import BackgroundTasks
-from coordinator.common.runtime.http_connection import PROGRESS_BYTES, HttpConnection
+from coordinator.common.runtime.http.connection import PROGRESS_BYTES, HttpConnection
 from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.runtime.open_files import open_file_limit
 from coordinator.common.runtime.sockets import accept_forever, listen

@@ -28,8 +28,8 @@ from coordinator.common.model.errors import (
     QuotaExceeded,
     VersionConflict,
 )
-from coordinator.common.runtime.grpc_handlers import Context, Continuation, HandlerCache, method_name
-from coordinator.common.runtime.grpc_requests import reject_malformed
+from coordinator.common.runtime.grpc.handlers import Context, Continuation, HandlerCache, method_name
+from coordinator.common.runtime.grpc.requests import reject_malformed
 
 ERROR_METADATA = "coordinator-error-bin"
 """Name of the trailing metadata that carries an ErrorDetail."""

@@ -14,7 +14,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.runtime.grpc_handlers import Context, RpcFunction, wrap_handler
+from coordinator.common.runtime.grpc.handlers import Context, RpcFunction, wrap_handler
 
 
 def reject_malformed(handler: grpc.RpcMethodHandler[Any, Any], method: str) -> grpc.RpcMethodHandler[Any, Any]:

@@ -19,8 +19,8 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from coordinator.common.model.clock import TIME_HEADER
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.common.runtime.http_connection import ANONYMOUS_BODY_BYTES_MAX
-from coordinator.common.runtime.http_listener import PRIVATE_PORT, HttpListener, OnRefusal
+from coordinator.common.runtime.http.connection import ANONYMOUS_BODY_BYTES_MAX
+from coordinator.common.runtime.http.listener import PRIVATE_PORT, HttpListener, OnRefusal
 
 METRICS_TIME_SHARE = 0.1
 METRICS_PAUSE_S_MAX = 3.0

@@ -1,0 +1,1 @@
+"""What every gRPC server does around its handlers: checking requests and converting errors."""

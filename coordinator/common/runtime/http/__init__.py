@@ -1,0 +1,1 @@
+"""HTTP servers that untrusted callers can reach."""
