@@ -2,9 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from itertools import combinations
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
+from dataclasses import dataclass, field, fields, is_dataclass
+from itertools import combinations, product, starmap
 from typing import Any
+
+from pydantic import BaseModel
+from pydantic_core import PydanticCustomError, core_schema
+
+CLASS_KINDS = ("model", "dataclass", "typed-dict")
+_WRITTEN_AS = {
+    "str": ("bytes", "date", "datetime", "decimal", "time", "timedelta", "uuid"),
+    "list": ("frozenset", "set", "tuple"),
+    "dict": (),
+    "int": (),
+    "float": (),
+    "bool": (),
+}
+_DEPTH_MAX = 3
+_COLLECTIONS = (list, tuple, set, frozenset)
 
 
 def nodes(schema: Any) -> Iterator[dict[str, Any]]:
@@ -18,50 +35,98 @@ def nodes(schema: Any) -> Iterator[dict[str, Any]]:
         yield from nodes([each for key, each in schema.items() if not kind == key == "default"])
 
 
+def has_classes(schema: Any) -> bool:
+    """Return whether a core schema has a model or a dataclass."""
+    return any(each["type"] in ("model", "dataclass") for each in nodes(schema))
+
+
 def union_problem(schema: Any) -> str:
-    """Describe a union in a core schema in which one class takes the JSON of a later one. Return "" if none does."""
-    definitions = {each["ref"]: each for each in nodes(schema) if "ref" in each}
-
-    def choices(node: Any, seen: tuple[str, ...] = ()) -> list[Any]:
-        match node:
-            case (inner, _) | {"type": "default", "schema": inner}:
-                return choices(inner, seen)
-            case {"type": "definition-ref", "schema_ref": name}:
-                return [] if name in seen else choices(definitions[name], (*seen, name))
-            case {"type": "nullable", "schema": inner}:
-                return [{"type": "none"}, *choices(inner, seen)]
-            case {"type": "union", "choices": members}:
-                return [each for member in members for each in choices(member, seen)]
-            case {"type": "literal", "expected": values}:
-                return [{"type": "literal", "expected": [each]} for each in values]
-        return [{key: each for key, each in node.items() if key != "metadata"}]
-
-    def takes(first: dict[str, Any], second: dict[str, Any]) -> bool:
-        return second.keys() <= first.keys() and all(
-            any(each in choices(field) for each in choices(second[name]))
-            if name in second
-            else field["type"] == "default"
-            for name, field in first.items()
-        )
-
+    """Describe a union in a core schema in which one class can take the JSON of another. Return "" if there is none."""
+    unions = _Unions({each["ref"]: each for each in nodes(schema) if "ref" in each})
     for union in (each for each in nodes(schema) if each["type"] == "union"):
-        classes = {each["cls"]: fields for each in choices(union) if (fields := _fields(each)) is not None}
+        if problem := unions.problem(unions.choices(union)):
+            return problem
+    return ""
+
+
+@dataclass
+class _Unions:
+    definitions: dict[str, Any]
+    _overlaps: dict[tuple[type, type], bool] = field(default_factory=dict)
+
+    def problem(self, members: list[Any], depth: int = 0) -> str:
+        if {each["type"] for each in members} >= {"bytes", "str"}:
+            return "a value can be both bytes and str, which look the same in JSON; use one parameter or field for each"
+        classes = {each["cls"]: each for each in members if _fields(each) is not None}
         for first, second in combinations(classes, 2):
-            if takes(classes[first], classes[second]):
+            # An author cannot change a library's union, such as one deep inside OpenAI's `Response`.
+            if not all(map(_is_installed, (first, second))) and self._overlap(classes[first], classes[second]):
                 return (
-                    f"{second.__name__} would be read as {first.__name__}, because they look the same in JSON; "
+                    f"{second.__name__} and {first.__name__} can look the same in JSON; "
                     f'give each a field such as `kind: Literal["{second.__name__.lower()}"]`'
                 )
-    return ""
+        for key in ("items_schema", "values_schema"):  # As in `list[Approved] | list[Denied]`.
+            inner = [each[key] for each in members if type(each.get(key)) is dict]
+            items = [each for item in inner for each in self.choices(item)]
+            if len(inner) > 1 and depth < _DEPTH_MAX and (problem := self.problem(items, depth + 1)):
+                return problem
+        return ""
+
+    def choices(self, node: Any, seen: tuple[str, ...] = ()) -> list[Any]:
+        match node:
+            case (inner, _) | {"type": "default", "schema": inner} | {"type": "json-or-python", "json_schema": inner}:
+                return self.choices(inner, seen)
+            case {"type": "definition-ref", "schema_ref": name}:
+                return [] if name in seen else self.choices(self.definitions[name], (*seen, name))
+            case {"type": "nullable", "schema": inner}:
+                return [{"type": "none"}, *self.choices(inner, seen)]
+            case {"type": "union", "choices": members}:
+                return [each for member in members for each in self.choices(member, seen)]
+            case {"type": "literal", "expected": values} | {"type": "enum", "members": values}:
+                return [{"type": "literal", "value": getattr(each, "value", each)} for each in values]
+        return [{key: each for key, each in node.items() if key != "metadata"}]
+
+    def _overlap(self, first: Any, second: Any) -> bool:
+        """Return whether some value of `second` has JSON that `first` takes whole, and as it is."""
+        if first == second or "any" in (first["type"], second["type"]):
+            return True
+        taken, given = _fields(first), _fields(second)
+        if taken is None or given is None:
+            kinds = _json_kind(first), _json_kind(second)
+            # Constraints and validators may tell two types apart. `check_round_trip` finds out when they do not.
+            return kinds[0] == kinds[1] != "" and (_is_open(first) or (_is_open(second) and "value" not in first))
+        if (pair := (first["cls"], second["cls"])) not in self._overlaps:
+            self._overlaps[pair] = False  # Ends a recursion.
+            self._overlaps[pair] = given.keys() <= taken.keys() and all(
+                any(starmap(self._overlap, product(self.choices(each), self.choices(given[name]))))
+                if name in given
+                else each["type"] == "default"
+                for name, each in taken.items()
+            )
+        return self._overlaps[pair]
+
+
+def _is_installed(kind: type) -> bool:
+    return "-packages" in (getattr(sys.modules.get(kind.__module__), "__file__", None) or "")
+
+
+def _json_kind(node: dict[str, Any]) -> str:
+    kind = type(node["value"]).__name__ if node["type"] == "literal" else node["type"]
+    return next((name for name, kinds in _WRITTEN_AS.items() if kind == name or kind in kinds), "")
+
+
+def _is_open(node: dict[str, Any]) -> bool:
+    """Return whether a type takes any JSON scalar of its kind, or else the empty container."""
+    return node["type"] in _WRITTEN_AS and all(key in ("type", "strict") or key.endswith("_schema") for key in node)
 
 
 def _fields(node: dict[str, Any]) -> dict[str, Any] | None:
     """Return the schemas of a class's fields by JSON key, or None unless they alone decide what it accepts."""
     match node:
-        case {"type": "model", "schema": {"type": "model-fields", "fields": fields}}:
-            return {str(each.get("validation_alias", name)): each["schema"] for name, each in fields.items()}
-        case {"type": "dataclass", "schema": {"type": "dataclass-args", "fields": fields}}:
-            return {str(each.get("validation_alias", each["name"])): each["schema"] for each in fields}
+        case {"type": "model", "schema": {"type": "model-fields", "fields": members}}:
+            return {str(each.get("validation_alias", name)): each["schema"] for name, each in members.items()}
+        case {"type": "dataclass", "schema": {"type": "dataclass-args", "fields": members}}:
+            return {str(each.get("validation_alias", each["name"])): each["schema"] for each in members}
     return None
 
 
@@ -81,3 +146,79 @@ def check_renames(stored: Any, restored: Any) -> None:
             raise ValueError(f"it has the field {lost[0]!r:.100} instead of {min(gained)!r:.100}")
         for key in stored.keys() & restored.keys():
             check_renames(stored[key], restored[key])
+
+
+def forbid_unknown_fields(node: dict[str, Any]) -> dict[str, Any]:
+    """Make a class refuse the fields that it lacks, unless it has its own setting for `extra`."""
+    if node["type"] not in CLASS_KINDS or "extra_fields_behavior" in node.get("config", {}):
+        return node
+    if node["type"] == "typed-dict":
+        return node if node.get("extra_behavior") == "allow" else node | {"extra_behavior": "forbid"}
+    return node | {"schema": _closed(node["schema"])} if not node.get("root_model") else node
+
+
+def _closed(node: dict[str, Any]) -> Any:
+    if node["type"] not in ("model-fields", "dataclass-args"):
+        return node | {"schema": _closed(node["schema"])} if "schema" in node else node
+    if node["type"] == "dataclass-args" or not node.get("computed_fields"):
+        return node | {"extra_behavior": "forbid"}
+    computed = {each.get("alias", each["property_name"]) for each in node["computed_fields"]}
+
+    def drop_computed(parts: tuple[Any, dict[str, Any], set[str]]) -> Any:
+        values, extra, given = parts
+        if unknown := extra.keys() - computed:
+            raise PydanticCustomError("extra_forbidden", "unknown field {name}", {"name": f"{min(unknown)!r:.100}"})
+        return values, None, given - computed
+
+    return core_schema.no_info_after_validator_function(drop_computed, node | {"extra_behavior": "allow"})
+
+
+def check_round_trip(value: Any, decode: Callable[[], Any]) -> None:
+    """Raise ValueError if `decode` silently turns a model or dataclass in `value` into something else."""
+    try:
+        restored = decode() if _has_object(value) else None
+    except Exception:  # Whoever reads the value gets this error. A validator may also need the reader's resources.
+        return
+    _compare(value, restored)
+
+
+def _has_object(value: Any) -> bool:
+    if isinstance(value, (Mapping, _COLLECTIONS)):
+        return any(map(_has_object, value.values() if isinstance(value, Mapping) else value))
+    return _class_of(value) is not None
+
+
+def _class_of(value: Any) -> type | None:
+    """Return the class of a model, without type arguments, or of a dataclass."""
+    if isinstance(value, BaseModel):
+        return value.__pydantic_generic_metadata__["origin"] or type(value)
+    return type(value) if is_dataclass(value) else None
+
+
+def _compare(value: Any, restored: Any) -> None:
+    pairs: Iterable[tuple[Any, Any]] = ()
+    if (sent := _class_of(value)) and (read := _class_of(restored)):
+        # By name, because a script that is also imported has each class twice.
+        if sent.__qualname__ != read.__qualname__:
+            raise ValueError(
+                f"{sent.__name__} would be read as {read.__name__}; name {sent.__name__} in the annotation, and in a "
+                f'union give each class a field such as `kind: Literal["{sent.__name__.lower()}"]`'
+            )
+        for name in (each.name for each in fields(sent) if not each.init) if is_dataclass(sent) else ():
+            if getattr(value, name, None) != getattr(restored, name, None):
+                raise ValueError(f"{sent.__name__}.{name} would lose its value; remove `init=False` from the field")
+        names = sent.model_fields if issubclass(sent, BaseModel) else [each.name for each in fields(value)]
+        pairs = ((getattr(value, name, None), getattr(restored, name, None)) for name in names)
+    elif isinstance(value, Mapping) and isinstance(restored, Mapping):
+        pairs = ((each, restored.get(key)) for key, each in value.items())
+    elif isinstance(value, Mapping) and _class_of(restored):
+        pairs = ((each, getattr(restored, str(key), None)) for key, each in value.items())
+    elif isinstance(value, _COLLECTIONS) and isinstance(restored, _COLLECTIONS) and len(value) == len(restored):
+        pairs = zip(value, restored, strict=True)
+        if isinstance(value, Set) or isinstance(restored, Set):
+            pairs = zip(
+                *(sorted(each, key=lambda item: type(item).__name__) for each in (value, restored)), strict=True
+            )
+            pairs = (pair for pair in pairs if type(pair[0]) is not type(pair[1]))
+    for pair in pairs:
+        _compare(*pair)

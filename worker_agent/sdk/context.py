@@ -45,7 +45,7 @@ from worker_agent.sdk.llm.proxy import BlockingProxy
 from worker_agent.sdk.metering.attribution import current_owner, doubt
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.outbox import Outbox
-from worker_agent.sdk.payloads import ResultType, decoder, encode
+from worker_agent.sdk.payloads import ResultType, decoder, encode, encode_arguments
 from worker_agent.sdk.quota import BlockingQuota, Quota
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.replay.identity import Identity, digest, identify
@@ -376,13 +376,11 @@ class Context(_TaskInfo):
             report = await ctx.result(child_id, research)
             ```
         """
-        name = task_name(name)
+        function, name = name, task_name(name)
         if delay_s and not _is_awaited.get():
             self._outbox.refuse_in_step("submits a delayed task")
         user = self.user if user is None else user
-        text = await self._codec.run(
-            encode, dict(arguments or {}), f"the arguments of {name!r}", self._payload_bytes_max
-        )
+        text = await self._codec.run(encode_arguments, function, dict(arguments or {}), self._payload_bytes_max)
         check_key(name, "task name")
         if user:
             check_key(user, "user")
@@ -447,7 +445,7 @@ class Context(_TaskInfo):
             await ctx.schedule("briefing", "brief", {"topic": "news"}, cron="0 9 * * *", timezone="Europe/Oslo")
             ```
         """
-        await self._outbox.schedule(name, await self._codec.run(define, task_name(task), arguments, **options))
+        await self._outbox.schedule(name, await self._codec.run(define, task, arguments, **options))
 
     async def unschedule(self, name: str) -> None:
         """Delete one of this user's schedules when this task commits. A missing one is not an error.

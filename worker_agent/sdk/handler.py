@@ -7,7 +7,7 @@ import inspect
 import json
 import operator
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial, reduce
 from types import UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
@@ -17,16 +17,13 @@ from pydantic.fields import FieldInfo
 from pydantic.json_schema import GenerateJsonSchema
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
-from coordinator.common.model.errors import InvalidArguments
-from coordinator.features.tasks.functions import (
-    declare,
-)
-from coordinator.features.tasks.payloads import to_plain
-from worker_agent.sdk.ambiguity import check_renames, nodes, union_problem
+from coordinator.common.model.errors import InvalidArguments, InvalidRequest
+from coordinator.features.tasks.functions import Declaration, declare
+from coordinator.features.tasks.payloads import to_json
+from worker_agent.sdk.ambiguity import check_round_trip, forbid_unknown_fields, has_classes, nodes, union_problem
 from worker_agent.sdk.argument_cost import is_cheap
 from worker_agent.sdk.context import BlockingContext, Context
-from worker_agent.sdk.errors import NonDeterministic
-from worker_agent.sdk.payloads import decoder, task_result_decoder
+from worker_agent.sdk.payloads import decoder, encode, task_result_decoder
 
 PROBLEMS_MAX = 20
 _CONFIG = pydantic.ConfigDict(extra="forbid", val_json_bytes="base64", ser_json_bytes="base64")
@@ -35,6 +32,22 @@ _CONFIG = pydantic.ConfigDict(extra="forbid", val_json_bytes="base64", ser_json_
 class _Schemas(GenerateJsonSchema):
     def bytes_schema(self, schema: Any) -> dict[str, Any]:
         return super().bytes_schema(schema) | {"format": "base64"}
+
+
+class _ArgumentSchemas(_Schemas):
+    """Lets a dispatcher refuse a model's unknown fields, where the schema lists all the names that the model takes."""
+
+    def generate(self, schema: Any, mode: Any = "validation") -> dict[str, Any]:
+        self._converts_input = any(each["type"] in ("function-before", "function-wrap") for each in nodes(schema))
+        return super().generate(schema, mode)
+
+    def model_schema(self, schema: Any) -> dict[str, Any]:
+        result, model = super().model_schema(schema), schema["cls"]
+        has_aliases = any(each.validation_alias for each in model.model_fields.values())
+        takes_more = self._converts_input or has_aliases or model.model_computed_fields or schema.get("custom_init")
+        if not (takes_more or model.model_config.get("extra") or schema.get("root_model")):
+            result.setdefault("additionalProperties", False)
+        return result
 
 
 def _is_predictable(schema: Any) -> bool:
@@ -49,20 +62,19 @@ def _is_predictable(schema: Any) -> bool:
     return not backtracks and not expands_exponent and _is_predictable(parts)
 
 
-def _mixes_bytes_and_text(schema: Any) -> bool:
-    """Return whether a JSON string can mean either."""
-    return any(
-        {(each[0] if type(each) is tuple else each)["type"] for each in node["choices"]} >= {"bytes", "str"}
-        for node in nodes(schema)
-        if node["type"] == "union"
-    )
-
-
 def _without_errors(hint: Any) -> Any:
     """Remove the exceptions from a union. A batch handler returns them, but no caller gets one as a result."""
     members = get_args(hint) if get_origin(hint) in (Union, UnionType) else [hint]
     results = [each for each in members if not (isinstance(each, type) and issubclass(each, BaseException))]
     return reduce(operator.or_, results or [Any])
+
+
+def _check_arguments(name: str, decode: Callable[[str], Any], arguments: Mapping[str, Any]) -> None:
+    sent = {f"argument_{key}": value for key, value in arguments.items()}
+    try:
+        check_round_trip(sent, lambda: decode(to_json(arguments)))
+    except ValueError as error:
+        raise InvalidArguments(f"invalid arguments for {name}: {error}") from None
 
 
 class Handler:
@@ -107,30 +119,29 @@ class Handler:
             fields[f"argument_{name}"] = (hints.get(name, Any), pydantic.Field(default, alias=name))
         try:
             model = pydantic.create_model(definition.name, __config__=_CONFIG, **fields)
-            definition.arguments_schema = json.dumps(model.model_json_schema(schema_generator=_Schemas))
-            self._decode = decoder(model)
+            definition.arguments_schema = json.dumps(model.model_json_schema(schema_generator=_ArgumentSchemas))
+            self._decode = decoder(model, forbid_unknown_fields)
             self._is_predictable = _is_predictable(model.__pydantic_core_schema__)
         except pydantic.PydanticUserError as error:
             reason = error.message.partition(". ")[0]
             raise TypeError(f"task {definition.name!r} has a parameter with no JSON form: {reason}") from None
-        models = json.loads(definition.arguments_schema).get("$defs", {})
-        self.model_fields = "\n".join(f"{name}.{key}" for name in models for key in models[name].get("properties", ()))
-        """The fields of the classes in its parameters, one on each line."""
-        if _mixes_bytes_and_text(model.__pydantic_core_schema__):
-            raise TypeError(
-                f"task {definition.name!r} has a parameter that takes both bytes and str, which look the same in JSON; "
-                "use one parameter or field for each"
-            )
         if problem := union_problem(model.__pydantic_core_schema__):
             raise TypeError(f"task {definition.name!r} has a parameter in which {problem}")
         returned = _without_errors(hints.get("return", Any)) if batch_size else hints.get("return", Any)
-        with contextlib.suppress(pydantic.PydanticUserError):  # The result's schema is only documentation.
+        self._returns_objects = False
+        with contextlib.suppress(pydantic.PydanticUserError):  # Callers by name do not need the result's type.
             result = pydantic.TypeAdapter(returned)
+            self._returns_objects = has_classes(result.core_schema)
             definition.result_schema = json.dumps(result.json_schema(mode="serialization", schema_generator=_Schemas))
         if definition.chat and not {"message", "messages"} & set(self.parameters):
             raise TypeError(f"chat task {definition.name!r} needs a parameter `message: str` or `messages: list[dict]`")
         definition.description = inspect.getdoc(function) or ""
-        declare(function, definition.name, partial(task_result_decoder, definition.name, returned))
+        self._result_decoder = partial(task_result_decoder, definition.name, returned)
+        # Not a method, which would keep the function alive in the weak dictionary of declarations.
+        check = partial(_check_arguments, definition.name, self._decode)
+        # A costly pattern must not run in the caller's process, which other users may share.
+        is_checked = self._is_predictable and "$defs" in json.loads(definition.arguments_schema)
+        declare(function, definition.name, Declaration(self._result_decoder, check if is_checked else lambda _: None))
 
     def is_cheap(self, arguments: str) -> bool:
         """Return whether `decode` is certain to be quick, apart from the app's own validators."""
@@ -143,20 +154,21 @@ class Handler:
         except pydantic.ValidationError as error:
             errors = error.errors(include_url=False, include_input=False)[:PROBLEMS_MAX]
             problems = (f"{'.'.join(map(str, each['loc'])) or 'arguments'}: {each['msg']}" for each in errors)
-            raise InvalidArguments(f"invalid arguments for {self.definition.name}: {'; '.join(problems)}") from None
+            message = f"invalid arguments for {self.definition.name}: {'; '.join(problems)}"
+            if any(each["type"] == "extra_forbidden" and each["loc"][0] in self.parameters for each in errors):
+                message += '; give a renamed field both names with AliasChoices, or its model extra="ignore" to drop it'
+            raise InvalidArguments(message) from None
         return {name: getattr(values, f"argument_{name}") for name in self.parameters}
 
-    def check_renames(self, earlier_fields: str, arguments: str, decoded: dict[str, Any]) -> None:
-        """Raise NonDeterministic if a default replaces a value that a version with other `model_fields` has read."""
-        if set(earlier_fields.splitlines()) <= set(self.model_fields.splitlines()):
-            return
+    def encode_result(self, result: object, bytes_max: int) -> str:
+        """Return a result as JSON. Raises InvalidRequest, also if a typed call would silently get another class."""
+        text = encode(result, "the result", bytes_max)
         try:
-            check_renames(json.loads(arguments or "{}"), to_plain(decoded, converts_keys=True, unknown=lambda _: None))
+            if self._returns_objects:
+                check_round_trip(result, lambda: self._result_decoder()(text))
         except ValueError as error:
-            raise NonDeterministic(
-                f"an argument no longer fits its class ({error}); accept both names with pydantic's AliasChoices, "
-                "and replay the task"
-            ) from None
+            raise InvalidRequest(f"cannot return the result of {self.definition.name}: {error}") from None
+        return text
 
     def bind(self, context: Context, arguments: dict[str, Any]) -> dict[str, Any]:
         """Add the context to decoded arguments, if the function takes it."""

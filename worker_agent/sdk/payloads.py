@@ -14,13 +14,15 @@ from pydantic_core import CoreConfig, SchemaValidator, core_schema
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import check_value_size
+from coordinator.features.tasks.functions import TaskFunction, check_arguments, task_name
 from coordinator.features.tasks.pacing import current_pace, loads
 from coordinator.features.tasks.payloads import to_json, to_plain
-from worker_agent.sdk.ambiguity import check_renames, nodes, union_problem
+from worker_agent.sdk.ambiguity import CLASS_KINDS, check_renames, nodes, union_problem
 
 COMPARISONS_PER_ITEM = 150
 """Numbers in a set or as keys can be made to collide, and are then compared in pairs."""
 LISTED_ERRORS_MAX = 10_000
+Change = Callable[[dict[str, Any]], Any]
 
 
 def encode(value: object, what: str, bytes_max: int, *, converts_keys: bool = False) -> str:
@@ -37,6 +39,13 @@ def encode(value: object, what: str, bytes_max: int, *, converts_keys: bool = Fa
     return text
 
 
+def encode_arguments(task: TaskFunction | str, arguments: dict[str, Any], bytes_max: int) -> str:
+    """Like `encode`. Also raises InvalidArguments if a task's function would get an argument as another class."""
+    text = encode(arguments, f"the arguments of {task_name(task)!r}", bytes_max)
+    check_arguments(task, arguments)
+    return text
+
+
 @lru_cache(1024)
 def _schema(hint: Any) -> Any:
     adapter = pydantic.TypeAdapter(hint)
@@ -49,13 +58,20 @@ def _union_problem(hint: Any) -> str:
     return union_problem(_schema(hint))
 
 
+def _keep_unknown_keys(node: dict[str, Any]) -> Any:
+    """A TypedDict has room for the keys of a subclass."""
+    is_unset = node["type"] == "typed-dict" and "extra_fields_behavior" not in node.get("config", {})
+    return node | {"extra_behavior": "allow"} if is_unset and node.get("extra_behavior") == "ignore" else node
+
+
 @lru_cache(1024)
-def decoder(hint: Any) -> Callable[[str], Any]:
+def decoder(hint: Any, unknown_fields: Change = _keep_unknown_keys) -> Callable[[str], Any]:
     """Return a function that validates JSON as a type, and reads bytes as base64 at any depth."""
     # Without `_use_prebuilt=False`, a model's own validator would take the base64 text for the bytes.
-    schema, config = _with_base64(_schema(hint)), CoreConfig(val_json_bytes="base64")
+    schema = _rewrite(_schema(hint), lambda node: unknown_fields(_read_base64(node)))
+    config = CoreConfig(val_json_bytes="base64")
     validator = SchemaValidator(schema, config, _use_prebuilt=False)
-    paced_validator = cache(lambda: SchemaValidator(_with_pauses(schema), config, _use_prebuilt=False))
+    paced_validator = cache(lambda: SchemaValidator(_rewrite(schema, _add_pauses), config, _use_prebuilt=False))
 
     def decode(text: str) -> Any:
         if (pace := current_pace.get()) is None:
@@ -81,20 +97,26 @@ def _result_decoder(hint: Any) -> Callable[[str], Any]:
     return decode_checked if any(each["type"] == "default" for each in nodes(_schema(hint))) else decode
 
 
-def _with_pauses(schema: Any) -> Any:
-    """Call Python after each item and each recursion. There, the validator can release the GIL or be stopped."""
+def _rewrite(schema: Any, change: Change) -> Any:
+    """Return a copy of a core schema in which `change` has replaced each node, from the inside out."""
     if type(schema) in (list, tuple):
-        return type(schema)(map(_with_pauses, schema))
+        return type(schema)(_rewrite(each, change) for each in schema)
     if type(schema) is not dict:
         return schema
-    kind, pause = schema.get("type"), partial(core_schema.no_info_after_validator_function, _pause)
-    copy = {key: each if kind == key == "default" else _with_pauses(each) for key, each in schema.items()}
+    kind = schema.get("type")
+    copy = {key: each if kind == key == "default" else _rewrite(each, change) for key, each in schema.items()}
+    return change(copy) if isinstance(kind, str) else copy
+
+
+def _add_pauses(node: dict[str, Any]) -> Any:
+    """Call Python after each item and each recursion. There, the validator can release the GIL or be stopped."""
+    kind, pause = node["type"], partial(core_schema.no_info_after_validator_function, _pause)
     if kind in ("list", "set", "frozenset", "dict"):
         key = "values_schema" if kind == "dict" else "items_schema"
-        copy[key] = pause(copy.get(key, core_schema.any_schema()))
-    elif kind == "tuple" and (index := copy.get("variadic_item_index")) is not None:
-        copy["items_schema"][index] = pause(copy["items_schema"][index])
-    return pause(copy) if kind == "definition-ref" else copy
+        node[key] = pause(node.get(key, core_schema.any_schema()))
+    elif kind == "tuple" and (index := node.get("variadic_item_index")) is not None:
+        node["items_schema"][index] = pause(node["items_schema"][index])
+    return pause(node) if kind == "definition-ref" else node
 
 
 def _pause(value: Any) -> Any:
@@ -103,16 +125,10 @@ def _pause(value: Any) -> Any:
     return value
 
 
-def _with_base64(schema: Any) -> Any:
-    if type(schema) in (list, tuple):
-        return type(schema)(map(_with_base64, schema))
-    if type(schema) is not dict:
-        return schema
-    is_default = schema.get("type") == "default"
-    copy = {key: each if is_default and key == "default" else _with_base64(each) for key, each in schema.items()}
-    if copy.get("type") in ("model", "dataclass", "typed-dict"):
-        copy["config"] = copy.get("config", {}) | {"val_json_bytes": "base64"}
-    return copy
+def _read_base64(node: dict[str, Any]) -> Any:
+    if node["type"] in CLASS_KINDS:
+        node["config"] = node.get("config", {}) | {"val_json_bytes": "base64"}
+    return node
 
 
 class ResultType(NamedTuple):

@@ -28,7 +28,6 @@ from worker_agent.sdk.llm.intercept import meter_clients
 from worker_agent.sdk.metering.attribution import owned_by
 from worker_agent.sdk.metering.call import CallRefused
 from worker_agent.sdk.metering.meter import Meter
-from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.replay.codec import Codec
 from worker_agent.sdk.replay.inbox import Inbox
@@ -131,10 +130,7 @@ class Runner:
             if invocation.may_resume and invocation.attempt > 1:
                 await replay.load()  # Before the handler logs what it has logged before.
             text = await load_value(blobs := TaskBlobs(runtime), invocation.arguments)
-            arguments = await decode(text, invocation.user)
-            if handler.model_fields:
-                handler.check_renames(replay.reads.first_answer(" fields", handler.model_fields), text, arguments)
-            arguments = handler.bind(context, arguments)
+            arguments = handler.bind(context, await decode(text, invocation.user))
             try:
                 if handler.batch_size:
                     replay.note_effect()  # Moving would end the other tasks of the batch too.
@@ -161,7 +157,7 @@ class Runner:
             replay.waits.raise_if_unwound()
             replay.waits.close()
             replay.check()
-            text = await replay.codec.run(encode, result, "the result", self._resources.settings.payload_bytes_max)
+            text = await replay.codec.run(handler.encode_result, result, self._resources.settings.payload_bytes_max)
             text = await store_value(blobs, text, PAYLOAD_INLINE_BYTES_MAX)
             await store_changes(runtime, replay.changes)
             unused = await replay.finish(is_retry=invocation.attempt > 1)

@@ -39,6 +39,7 @@ from coordinator.features.tasks.children import Child
 from coordinator.features.tasks.functions import (
     Returned,
     TaskFunction,
+    check_arguments,
     result_decoder,
     task_name,
 )
@@ -240,6 +241,7 @@ class AppTester:
         """
         task_id = task_id or secrets.token_hex(12)
         decode = result_decoder(name)
+        check_arguments(name, arguments)
         name = task_name(name)
         self._begin(task_id, name, user)
         try:
@@ -264,6 +266,7 @@ class AppTester:
             UnknownTask: The app has no such task.
         """
         task_id = task_id or secrets.token_hex(12)
+        check_arguments(name, arguments)
         name = task_name(name)
         if name not in self._app.pipelines:
             self._check(name, user)
@@ -363,6 +366,7 @@ class AppTester:
         Raises:
             InvalidRequest: The task is unknown or not serial.
         """
+        check_arguments(name, arguments)
         name = task_name(name)
         self._check(name, user)
         if not (definition := self._app.handlers[name].definition).serial:

@@ -19,7 +19,6 @@ from coordinator.features.schedules import model
 from coordinator.features.schedules.model import Schedule, ScheduleOptions
 from coordinator.features.tasks.functions import (
     TaskFunction,
-    task_name,
 )
 
 
@@ -71,7 +70,7 @@ class AsyncSchedulesClient(Namespace):
             await cluster.schedules.create("briefing", brief, user="ann", cron="0 9 * * *", timezone="Europe/Oslo")
             ```
         """
-        return await self._put(user, name, model.define(task_name(task), arguments, **options), paused)
+        return await self._put(user, name, model.define(task, arguments, **options), paused)
 
     async def put(self, user: str, name: str, definition: records.ScheduleDefinition, paused: bool) -> Schedule:
         """Like `create`, with a definition that only the cluster checks.

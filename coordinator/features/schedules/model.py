@@ -16,6 +16,7 @@ from coordinator.common.model import WallMs
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest, InvalidSchedule, PayloadTooLarge
 from coordinator.common.model.keys import check_key
 from coordinator.features.cron.schedule import parser
+from coordinator.features.tasks.functions import TaskFunction, check_arguments, task_name
 from coordinator.features.tasks.model import CLASSES, parse_priority, state_name
 from coordinator.features.tasks.payloads import to_json
 
@@ -47,17 +48,20 @@ def check_name(name: str) -> None:
         raise InvalidSchedule(f"invalid schedule name {name!r:.100}; use 1 to {NAME_BYTES_MAX} bytes of printable text")
 
 
-def define(task: str, arguments: Mapping[str, Any] | None, **options: Unpack[ScheduleOptions]) -> ScheduleDefinition:
+def define(
+    function: TaskFunction | str, arguments: Mapping[str, Any] | None, **options: Unpack[ScheduleOptions]
+) -> ScheduleDefinition:
     """Return a checked definition. Raises InvalidSchedule or another InvalidRequest."""
     if unknown := options.keys() - ScheduleOptions.__optional_keys__:
         raise InvalidSchedule(f"unknown schedule option {min(unknown)!r}; pass the task's arguments as a dictionary")
-    check_key(task, "task name")
+    check_key(task := task_name(function), "task name")
     if not isinstance(arguments, Mapping | None):
         raise InvalidArguments(f"the arguments of {task!r} must be a dictionary, got {type(arguments).__name__}")
     try:
         text = to_json(dict(arguments or {}))
     except ValueError as error:
         raise InvalidArguments(f"cannot encode the arguments of {task!r} as JSON: {error}") from None
+    check_arguments(function, arguments)
     priority = parse_priority(str(options.get("priority", "")))
     timing = make_timing(options.get("cron"), options.get("every_s"), options.get("at"), options.get("timezone", ""))
     definition = ScheduleDefinition(task=task, arguments=text, timing=timing, priority=priority)

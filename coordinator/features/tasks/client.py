@@ -36,6 +36,7 @@ from coordinator.features.tasks.functions import (
     Returned,
     Returned_co,
     TaskFunction,
+    check_arguments,
     result_decoder,
     task_name,
 )
@@ -556,6 +557,7 @@ class PoolsClient(BlockingNamespace[AsyncPoolsClient]):
 def _submission(
     name: TaskFunction | str, arguments: Mapping[str, Any] | None = None, **options: Any
 ) -> task_pb2.TaskSubmission:
+    check_arguments(name, arguments)
     name = task_name(name)
     if unknown := options.keys() - TaskOptions.__optional_keys__:
         raise InvalidRequest(f"unknown task option {min(unknown)!r}; pass the handler's arguments as a dictionary")

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Mapping
 from contextlib import suppress
-from typing import Any, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast
 from weakref import WeakKeyDictionary
 
 from typing_extensions import TypeVar
@@ -16,8 +16,16 @@ Returned = TypeVar("Returned", default=Any)
 Returned_co = TypeVar("Returned_co", covariant=True, default=Any)
 Decode = Callable[[str], Any]
 
+
+class Declaration(NamedTuple):
+    """What a caller that has the function knows about its types."""
+
+    create_decoder: Callable[[], Decode]
+    check_arguments: Callable[[Mapping[str, Any]], None]
+
+
 # Not an attribute of the function: a bound method takes none, and `functools.wraps` would copy it to another task.
-_declared: WeakKeyDictionary[object, dict[str, Callable[[], Decode]]] = WeakKeyDictionary()
+_declared: WeakKeyDictionary[object, dict[str, Declaration]] = WeakKeyDictionary()
 
 
 class TaskFunction(Protocol[Returned_co]):
@@ -27,10 +35,10 @@ class TaskFunction(Protocol[Returned_co]):
         """Exists only for type checkers."""
 
 
-def declare(function: object, name: str, create_decoder: Callable[[], Decode]) -> None:
+def declare(function: object, name: str, declaration: Declaration) -> None:
     """Record that a function is the task `name`."""
     with suppress(TypeError):  # An unhashable object can be called only by name.
-        _declared.setdefault(function, {})[name] = create_decoder
+        _declared.setdefault(function, {})[name] = declaration
 
 
 def task_name(task: TaskFunction | str) -> str:
@@ -51,4 +59,11 @@ def task_name(task: TaskFunction | str) -> str:
 def result_decoder(task: TaskFunction | str) -> Decode | None:
     """Return what restores a function's result from JSON, or None for a name. Raises InvalidRequest."""
     name = task_name(task)
-    return _declared[task][name]() if callable(task) else None
+    return _declared[task][name].create_decoder() if callable(task) else None
+
+
+def check_arguments(task: object, arguments: Mapping[str, Any] | None) -> None:
+    """Raise InvalidArguments if a task's function would get an argument as another class. A name always passes."""
+    if callable(task) and isinstance(task, Hashable) and isinstance(arguments, Mapping):
+        for declaration in _declared[task].values() if task in _declared else ():
+            declaration.check_arguments(arguments)

@@ -73,11 +73,6 @@ class Reads:
             self._committed[self.commits], self.pinned, self.conflicts = self.pinned, {}, []
             self.commits += 1
 
-    def first_answer(self, question: str, text: str) -> str:
-        """Return the recorded answer, or else `text`, which is then recorded with the reads."""
-        answer = self.answers[question] = self.recorded.get(question) or text
-        return answer
-
     def set(self, question: str, text: str) -> None:
         """Replace an answer, even a pinned one."""
         self.answers[question] = text

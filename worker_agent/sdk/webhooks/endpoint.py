@@ -5,13 +5,17 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
+from coordinator.features.tasks.functions import check_arguments
 from coordinator.features.tasks.model import parse_priority
+from coordinator.features.tasks.pacing import OverBudget, limited
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import encode
+from worker_agent.sdk.replay.codec import LOOP_ITEMS_MAX
 from worker_agent.sdk.webhooks.model import Outcome, Reply, Submit, Verifier, WebhookRequest
 
 NO_CONTENT = Reply(status=204)
@@ -70,6 +74,8 @@ class Webhook:
             raise InvalidRequest(f"webhook {self.path} gives an empty or invalid user; pass a string, or None")
         parse_priority(submit.priority)
         arguments = encode(submit.arguments, "the arguments", ARGUMENTS_BYTES_MAX)
+        with suppress(OverBudget), limited(LOOP_ITEMS_MAX):  # Other users' tasks share this event loop.
+            check_arguments(tasks[name], submit.arguments)
         key = hashlib.sha256(f"{self.path} {request.id}".encode(errors="backslashreplace")).hexdigest()
         return Routed(
             name, arguments, submit.user or "", submit.priority, f"webhook/{key}", self.verifier.remember_s, self.wait_s

@@ -267,3 +267,33 @@ def test_run_needs_no_cluster(tmp_path: Path, arguments: list[str], typed: str, 
     (tmp_path / "mine.py").write_text(SOURCE)
     found, said = clusterctl(tmp_path, "run", "mine:app", *arguments, typed=typed, XDG_STATE_HOME=str(tmp_path))
     assert (found, expected in said) == (status, True), said
+
+
+QUOTES = """
+from pydantic import BaseModel
+
+class Quote(BaseModel):
+    cents: int = 0
+
+class Withdrawn(Quote):
+    pass
+
+@app.task
+async def pay(quote: Quote) -> Quote:
+    return Withdrawn()
+"""
+
+
+def test_no_field_or_class_is_silently_replaced(project: Project) -> None:
+    """A typo, a subclass, a look-alike union and a rename after the submission each give an error."""
+    project.save(SOURCE + QUOTES)
+    with pytest.raises(InvalidArguments, match="cent"):
+        project.client.tasks.submit("pay", {"quote": {"cent": 5}})
+    task = project.client.tasks.submit("pay", {"quote": {"cents": 5}})
+    with pytest.raises(TaskFailed, match="Withdrawn would be read as Quote"):
+        task.result(WAIT_S)
+    project.save(SOURCE + QUOTES.replace("quote: Quote", "quote: Quote | Withdrawn"), "can look the same in JSON")
+    project.save(SOURCE + QUOTES.replace("cents", "amount"))
+    project.client.queues.replay([task.id])
+    with pytest.raises(TaskFailed, match=r"quote\.cents.*AliasChoices"):
+        project.client.tasks.handle(task.id).result(WAIT_S)

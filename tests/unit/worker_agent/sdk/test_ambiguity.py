@@ -1,12 +1,16 @@
 """A value does not silently come back as another class, or with a default in place of a renamed field."""
 
-from dataclasses import make_dataclass
+import json
+from dataclasses import dataclass, field, make_dataclass
+from datetime import date
 from typing import Any, Literal
 
+import jsonschema_rs
 import pytest
-from pydantic import AliasChoices, Field, create_model
+from pydantic import AliasChoices, BaseModel, Field, computed_field, create_model, model_validator
+from typing_extensions import TypedDict
 
-from coordinator.client import InvalidRequest, TaskFailed
+from coordinator.client import InvalidArguments, InvalidRequest, TaskFailed
 from worker_agent import App, Context
 from worker_agent.sdk.payloads import ResultType, task_result_decoder
 from worker_agent.sdk.testing import AppTester
@@ -33,13 +37,19 @@ DENIED: Any = make_dataclass("Denied", [("reason", str)])
         make_dataclass("Approved", [("reason", str)]) | DENIED,
         model(reason=str | None, note=(str, "")) | DENIED | None,
         model(type=model(reason=str) | DENIED, ref=DENIED),
+        model(day=str) | model(day=date),
+        model(day=date) | model(day=str),
+        model(ids=list[int]) | model(ids=set[str]),
+        model(reason=Any) | DENIED,
+        model(why=model(reason=str)) | model(why=DENIED),
+        list.__class_getitem__(model(reason=str)) | list[DENIED],
     ],
 )
 def test_classes_that_look_alike_are_refused(hint: Any) -> None:
     """A parameter fails at its declaration, and a result before a typed call is submitted."""
-    with pytest.raises(TypeError, match="Denied would be read as"):
+    with pytest.raises(TypeError, match="can look the same in JSON"):
         App().task(annotated({"value": hint}))
-    with pytest.raises(InvalidRequest, match="Denied would be read as"):
+    with pytest.raises(InvalidRequest, match="can look the same in JSON"):
         task_result_decoder("decide", hint)
 
 
@@ -48,6 +58,13 @@ def test_classes_that_differ_are_told_apart(other: Any) -> None:
     """A field or its type is enough."""
     App().task(annotated({"value": other | DENIED}))
     assert task_result_decoder("decide", other | DENIED)('{"reason":"fraud"}') == DENIED("fraud")
+
+
+def test_a_type_of_a_library_is_usable() -> None:
+    """It contains classes that overlap, so only its values are checked."""
+    from openai.types.responses import ResponseInputItem
+
+    App().task(annotated({"value": ResponseInputItem}))
 
 
 def test_a_renamed_field_does_not_take_its_default() -> None:
@@ -67,7 +84,7 @@ def test_fields_may_be_added_removed_or_aliased(text: str) -> None:
 
 
 async def resume_with(new: Any) -> Any:
-    """Start a task whose argument has `cents` and an unknown field, and change the class while it waits."""
+    """Start a task whose argument has `cents`, and change the class while it waits."""
 
     def app_of(hint: Any) -> App:
         async def pay(ctx: Context, quote: Any) -> Any:
@@ -79,7 +96,7 @@ async def resume_with(new: Any) -> Any:
         return app
 
     async with AppTester(app := app_of(model(cents=int))) as tester:
-        task_id = await tester.start("pay", {"quote": {"cents": 500, "unknown": 1}}, user="ann")
+        task_id = await tester.start("pay", {"quote": {"cents": 500}}, user="ann")
         app.handlers.update(app_of(new).handlers)
         await tester.signal(task_id, "approval")
         return await tester.result(task_id)
@@ -87,8 +104,143 @@ async def resume_with(new: Any) -> Any:
 
 async def test_a_waiting_task_does_not_lose_a_renamed_argument_field() -> None:
     """Adding a field or an alias still works."""
-    with pytest.raises(TaskFailed, match="'cents' instead of 'amount'"):
+    with pytest.raises(TaskFailed, match=r"quote.cents.*AliasChoices"):
         await resume_with(model(amount=(int, 0)))
     assert await resume_with(model(cents=int, note=(str, ""))) == {"cents": 500, "note": ""}
     aliased = model(amount=(int, Field(0, validation_alias=AliasChoices("amount", "cents"))))
     assert await resume_with(aliased) == {"amount": 500}
+
+
+class Quote(BaseModel):
+    """A misspelt field would leave this one at its default."""
+
+    amount: int = 0
+
+
+class Discounted(Quote):
+    """Has a field that its base class lacks."""
+
+    percent: int = 10
+
+
+class Withdrawn(Quote):
+    """Differs only in its class."""
+
+
+class Totalled(Quote):
+    """Writes a field that it does not read."""
+
+    @computed_field
+    def total(self) -> int:
+        return 2 * self.amount
+
+
+class Migrated(Quote):
+    """Reads a field that it does not declare."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def convert(cls, value: dict[str, int]) -> dict[str, int]:
+        return {"amount": 100 * value["dollars"]} if "dollars" in value else value
+
+
+class Partial(Quote, extra="ignore"):
+    """Asks for pydantic's default."""
+
+
+class Row(TypedDict, total=False):
+    """A plain dictionary at run time."""
+
+    amount: int
+
+
+@dataclass
+class Counted:
+    """Pydantic does not read this field."""
+
+    count: int = field(default=0, init=False)
+
+
+def handler_of(hint: Any) -> Any:
+    (app := App()).task(annotated({"value": model(inner=hint)}))
+    return app.handlers["function"]
+
+
+@pytest.mark.parametrize("hint", [Quote, Totalled, Migrated, Row, make_dataclass("Plain", [("amount", int, 0)])])
+def test_an_unknown_nested_field_is_refused(hint: Any) -> None:
+    """It may be a typo, or come from a queued task or a schedule that is older than a rename."""
+    with pytest.raises(InvalidArguments, match="cents"):
+        handler_of(hint).decode('{"value":{"inner":{"cents":500}}}')
+
+
+@pytest.mark.parametrize(
+    ("hint", "fields"),
+    [
+        (Totalled, {"amount": 500, "total": 1000}),
+        (Migrated, {"dollars": 5}),
+        (Partial, {"amount": 500, "other": 1}),
+        (model(amount=(int, Field(0, validation_alias=AliasChoices("amount", "cents")))), {"cents": 500}),
+    ],
+)
+def test_a_model_may_take_more_than_its_fields(hint: Any, fields: dict[str, int]) -> None:
+    """The dispatcher's schema agrees with the handler."""
+    handler, arguments = handler_of(hint), {"value": {"inner": fields}}
+    jsonschema_rs.validate(arguments, json.loads(handler.definition.arguments_schema))
+    assert handler.decode(json.dumps(arguments))["value"].inner == hint(amount=500)
+
+
+ORDER, COUNTED = model(quote=Quote), model(counted=Counted)(counted=Counted())
+COUNTED.counted.count = 3
+POSITIVE, SMALL = create_model("Positive", x=(int, Field(gt=0))), create_model("Small", x=(int, Field(lt=9)))
+CHANGED = [
+    (Quote, Withdrawn(), "Withdrawn would be read as Quote"),
+    (dict[str, list[Quote]], {"a": [Quote(), Withdrawn()]}, "Withdrawn would be read as Quote"),
+    (ORDER, ORDER(quote=Discounted()), "Discounted would be read as Quote"),
+    (POSITIVE | SMALL, SMALL(x=1), "Small would be read as Positive"),
+]
+
+
+async def result_of(hint: Any, value: Any) -> Any:
+    async def give() -> Any:
+        return value
+
+    give.__annotations__["return"] = hint
+    task = (app := App()).task(give)
+    async with AppTester(app) as tester:
+        return await tester.run(task)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "problem"),
+    [*CHANGED, (Quote, Discounted(), "Discounted would be"), (type(COUNTED), COUNTED, "count would lose its value")],
+)
+async def test_a_result_does_not_come_back_changed(hint: Any, value: Any, problem: str) -> None:
+    """Only the handler's process knows what was returned."""
+    with pytest.raises(InvalidRequest, match=problem):
+        await result_of(hint, value)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"), [(Quote | Discounted, Discounted()), (Totalled, Totalled()), (Row, {"amount": 1, "more": 2})]
+)
+async def test_a_result_keeps_its_class_and_fields(hint: Any, value: Any) -> None:
+    """Naming the subclass is enough."""
+    assert await result_of(hint, value) == value
+
+
+@pytest.mark.parametrize(("hint", "value", "problem"), CHANGED)
+async def test_an_argument_does_not_arrive_changed(hint: Any, value: Any, problem: str) -> None:
+    """Each caller that has the function finds out before a task exists."""
+    child = (app := App()).task(annotated({"value": hint}))
+
+    @app.task
+    async def parent(ctx: Context) -> None:
+        with pytest.raises(InvalidArguments, match=problem):
+            await ctx.call(child, {"value": value})
+        with pytest.raises(InvalidArguments, match=problem):
+            await ctx.schedule("later", child, {"value": value}, every_s=60)
+
+    async with AppTester(app) as tester:
+        await tester.run(parent, user="ann")
+        with pytest.raises(InvalidArguments, match=problem):
+            await tester.run(child, {"value": value})
