@@ -6,7 +6,7 @@
         [--readable PATH]... [--writable PATH]... [--supervisor DESCRIPTOR=PATH] -- PROGRAM [ARGUMENT...]
 
 Handler processes and jobs start through this script if they use one of these options. It imports no third-party
-package and adds about 20 ms, or 40 ms with confinement. On failure it prints one line that starts with
+package and adds about 15 ms, or 35 ms with confinement. On failure it prints one line that starts with
 `error_prefix()` and exits with status 127, like a shell.
 
 Order rules:
@@ -24,9 +24,9 @@ Windows has no exec. There the script runs the program in a Job Object with the 
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]  # `signal` imports `enum`, which takes 6 ms.
 import math
 import os
-import signal
 import sys
 import warnings  # noqa: F401  # os.execvpe() would import it after the user changes.
 
@@ -50,7 +50,10 @@ def command_line(options: list[str], program: list[str]) -> list[str]:
     if not options:
         return program
     # -I and -S stop the job's environment and site-packages from running Python code before the limits apply.
-    flags = ["-I", "-S", "-B"] if os.name == "posix" else ["-I"]  # Windows needs pywin32 from site-packages.
+    flags = ["-I", "-S"] if os.name == "posix" else ["-I"]  # Windows needs pywin32 from site-packages.
+    # Use bytecode as this process does. Without it, every start compiles the restrictions, which takes 12 ms.
+    flags += ["-B"] if sys.dont_write_bytecode else []
+    flags += ["-X", f"pycache_prefix={os.path.abspath(sys.pycache_prefix)}"] if sys.pycache_prefix else []
     return [sys.executable, *flags, __file__, *options, "--", *program]
 
 
@@ -105,6 +108,8 @@ def switch_user(name: str) -> None:
 
 def confine(pairs: list[tuple[str, str]], options: dict[str, str]) -> None:
     """Confine this process, and switch to the user in `options`, if any."""
+    # With this key, the job's environment would choose the bytecode that runs before the confinement (bytecode.py).
+    os.environ.pop("APP_BYTECODE_KEY", None)
     sys.path.append(__file__.rsplit(os.sep, 3)[0])  # -I and -S leave this package off the path.
     from worker_agent.process.restrictions import landlock, mounts, seccomp
 
@@ -173,8 +178,8 @@ def execute(command: list[str], options: dict[str, str]) -> int:
         job.adopt(process.pid)
         return jobs.signed_status(process.wait())
     # Python ignores these signals, and the program would inherit that.
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):
-        signal.signal(number, signal.SIG_DFL)
+    for number in (_signal.SIGPIPE, _signal.SIGXFSZ):
+        _signal.signal(number, _signal.SIG_DFL)
     os.execvpe(command[0], command, os.environ)
 
 

@@ -47,7 +47,11 @@ def all_except(excluded: list[str], directory: str = "/") -> list[str]:
         return [directory]
     if directory in beneath:
         return []
-    return [path for entry in entries_of(directory) for path in all_except(beneath, entry)]
+    # Comparing every entry with every excluded path would take milliseconds in /dev.
+    start = len(directory.rstrip(os.sep)) + 1
+    affected = {path[:start] + path[start:].partition(os.sep)[0] for path in beneath}
+    parts = (all_except(beneath, entry) if entry in affected else [entry] for entry in entries_of(directory))
+    return [path for part in parts for path in part]
 
 
 def entries_of(directory: str) -> list[str]:

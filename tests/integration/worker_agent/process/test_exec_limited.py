@@ -17,6 +17,8 @@ from tests.integration.worker_agent.cron.test_launcher import FAILED, SETTINGS, 
 from worker_agent.cron import command
 from worker_agent.cron.command import build_arguments
 from worker_agent.process import exec_limited
+from worker_agent.process.bytecode import BYTECODE_VARIABLE, KEY_VARIABLE
+from worker_agent.process.restrictions import kernel
 
 pytestmark = pytest.mark.skipif(os.name != "posix", reason="users and limits of POSIX")
 needs_root = pytest.mark.skipif(os.name == "posix" and os.geteuid() != 0, reason="only root may act as another user")
@@ -41,7 +43,7 @@ def test_job_without_limits_skips_the_wrapper() -> None:
     """Only jobs that ask for something go through process/exec_limited.py."""
     assert build_arguments(types_pb2.CronJobSpec(command=["true", "x"])) == ["true", "x"]
     spec = types_pb2.CronJobSpec(command=["true", "x"], open_files_max=7, working_directory="/tmp")
-    assert build_arguments(spec)[5:] == ["--files", "7", "--directory", "/tmp", "--", "true", "x"]
+    assert build_arguments(spec)[-7:] == ["--files", "7", "--directory", "/tmp", "--", "true", "x"]
 
 
 async def test_a_run_starts_in_its_folder(desk: Desk, tmp_path: Path) -> None:
@@ -155,6 +157,20 @@ async def test_unsupported_platform_declines_jobs_with_limits(desk: Desk, monkey
     assert (result.decline, result.state, result.output) == (session_pb2.LAUNCH_DECLINE_UNFIT, 0, b"")
     assert "user and open_files_max need a POSIX system" in result.reason
     assert (await result_of(desk, script("print('plain')", at=2))).state == SUCCEEDED
+
+
+@pytest.mark.skipif(not kernel.landlock_abi(), reason="needs Landlock")
+def test_the_wrapper_uses_the_workers_bytecode_and_not_the_jobs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It also avoids the slow imports."""
+    monkeypatch.setattr(sys, "pycache_prefix", str(tmp_path / "worker"))
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
+    variables = dict.fromkeys((BYTECODE_VARIABLE, KEY_VARIABLE, "PYTHONPYCACHEPREFIX"), str(tmp_path / "job"))
+    subprocess.run(exec_limited.command_line(["--confine", "landlock"], ["true"]), env=variables, check=True)
+    cached = {path.name.partition(".")[0] for path in tmp_path.glob("worker/**/*.pyc")}
+    assert cached & {"landlock", "signal", "hashlib"} == {"landlock"}
+    assert not (tmp_path / "job").exists()
 
 
 def test_nothing_is_imported_after_the_user_changes() -> None:
