@@ -264,6 +264,8 @@ class TaskDefinition(Record, proto="catalog.TaskDefinition"):
     """Only for a serial task."""
     chat: bool = False
     """Gateways offer it as a model of the OpenAI API."""
+    app: str = ""
+    """The application that registered it, as "module:attribute"."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -290,6 +292,8 @@ class PipelineDefinition(Record, proto="catalog.PipelineDefinition"):
     """The default class of all stages; unspecified means that of the first stage."""
     description: str = ""
     """For documentation."""
+    app: str = ""
+    """The application that registered it, as "module:attribute"."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

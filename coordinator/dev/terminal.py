@@ -24,7 +24,6 @@ from queue import Empty, Full, Queue
 from typing import Any, NoReturn
 
 from coordinator.common.console.output import echo, multiline
-from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.sources import read_sources, version_of
 from coordinator.dev.data_files import DataFiles
 from coordinator.dev.local_cluster import LocalCluster
@@ -41,7 +40,6 @@ class Terminal:
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
-        self._client = cluster.client()
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._token = secrets.token_hex(16)
         self.endpoint = f"{self._listener.getsockname()[1]}:{self._token}"
@@ -149,14 +147,9 @@ class Terminal:
         if self._has_failed:
             _say(f"still serving version {versions}; fix the error and save again")
             return
-        removed = self._names.difference(*(each["names"] for each in self._workers.values()))
-        try:  # Otherwise a call of a removed task would be accepted, and wait for an instance that has it.
-            if removed:
-                self._names -= removed
-                self._client.tasks.undefine(*removed)
-                _say(f"removed {', '.join(sorted(removed))}; unfinished runs wait until you restore or cancel them")
-        except CoordinatorError as error:
-            _say(f"warning: {error}")
+        if removed := self._names.difference(*(each["names"] for each in self._workers.values())):
+            self._names -= removed
+            _say(f"removed {', '.join(sorted(removed))}; unfinished runs wait until you restore or cancel them")
         _say(f"reloaded in {time.monotonic() - self._requested_s:.1f} s: version {versions}")
 
     def _note_change(self) -> None:

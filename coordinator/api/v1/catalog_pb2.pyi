@@ -108,6 +108,7 @@ class TaskDefinition(_message.Message):
     CROSS_USER_FIELD_NUMBER: _builtins.int
     ON_BUSY_FIELD_NUMBER: _builtins.int
     CHAT_FIELD_NUMBER: _builtins.int
+    APP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name that callers submit."""
     pool: _builtins.str
@@ -132,6 +133,8 @@ class TaskDefinition(_message.Message):
     """Only for a serial task."""
     chat: _builtins.bool
     """Gateways offer it as a model of the OpenAI API."""
+    app: _builtins.str
+    """The application that registered it, as "module:attribute"."""
     def __init__(
         self,
         *,
@@ -147,10 +150,11 @@ class TaskDefinition(_message.Message):
         cross_user: _builtins.bool = ...,
         on_busy: Global___OnBusy.ValueType = ...,
         chat: _builtins.bool = ...,
+        app: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments_schema", b"arguments_schema", "attempts_max", b"attempts_max", "chat", b"chat", "cross_user", b"cross_user", "description", b"description", "name", b"name", "on_busy", b"on_busy", "pool", b"pool", "priority", b"priority", "result_schema", b"result_schema", "serial", b"serial", "timeout_s", b"timeout_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "arguments_schema", b"arguments_schema", "attempts_max", b"attempts_max", "chat", b"chat", "cross_user", b"cross_user", "description", b"description", "name", b"name", "on_busy", b"on_busy", "pool", b"pool", "priority", b"priority", "result_schema", b"result_schema", "serial", b"serial", "timeout_s", b"timeout_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -196,12 +200,15 @@ class PipelineDefinition(_message.Message):
     STAGES_FIELD_NUMBER: _builtins.int
     PRIORITY_FIELD_NUMBER: _builtins.int
     DESCRIPTION_FIELD_NUMBER: _builtins.int
+    APP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name that callers submit."""
     priority: Global___TaskPriority.ValueType
     """The default class of all stages; unspecified means that of the first stage."""
     description: _builtins.str
     """For documentation."""
+    app: _builtins.str
+    """The application that registered it, as "module:attribute"."""
     @_builtins.property
     def stages(self) -> _containers.RepeatedCompositeFieldContainer[Global___PipelineStage]:
         """At least one stage."""
@@ -213,10 +220,11 @@ class PipelineDefinition(_message.Message):
         stages: _abc.Iterable[Global___PipelineStage] | None = ...,
         priority: Global___TaskPriority.ValueType = ...,
         description: _builtins.str = ...,
+        app: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "name", b"name", "priority", b"priority", "stages", b"stages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "description", b"description", "name", b"name", "priority", b"priority", "stages", b"stages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -618,6 +626,7 @@ class RegisterAppRequest(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     PIPELINES_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    UNLESS_HEALTHY_POOLS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Makes a retry apply once."""
     @_builtins.property
@@ -632,6 +641,10 @@ class RegisterAppRequest(_message.Message):
     def pipelines(self) -> _containers.RepeatedCompositeFieldContainer[Global___PipelineDefinition]:
         """Its pipelines."""
 
+    @_builtins.property
+    def unless_healthy_pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Refuse the registration if another instance of one of these pools passes its health checks."""
+
     def __init__(
         self,
         *,
@@ -639,10 +652,11 @@ class RegisterAppRequest(_message.Message):
         tasks: _abc.Iterable[Global___TaskDefinition] | None = ...,
         pipelines: _abc.Iterable[Global___PipelineDefinition] | None = ...,
         request_id: _builtins.str = ...,
+        unless_healthy_pools: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance", "pipelines", b"pipelines", "request_id", b"request_id", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance", "pipelines", b"pipelines", "request_id", b"request_id", "tasks", b"tasks", "unless_healthy_pools", b"unless_healthy_pools"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,8 +2,9 @@
 
 The latest permitted registration of a name wins (ownership.py). Definitions outlive their instances, so a pool can
 scale to zero and two versions of an application can overlap. If the winner's instances are gone, as after a failed
-roll, those that still serve the name register it again. A pool's partition count never changes, because task ids
-depend on it.
+roll, those that still serve the name register it again. A name that only a departed version has is hidden while its
+workers are down, and deleted once they are removed or run another version.
+A pool's partition count never changes, because task ids depend on it.
 Rows are protobuf messages and must not be modified.
 """
 
@@ -12,6 +13,7 @@ from __future__ import annotations
 import json
 import math
 from collections import Counter
+from collections.abc import Iterable
 from copy import copy
 
 from coordinator.api.v1.catalog_pb2 import (
@@ -29,12 +31,13 @@ from coordinator.common.model import NodeState, WallMs
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.model.formatting import format_duration, format_names
 from coordinator.common.model.options import check_id
+from coordinator.common.tls.terms import allows_pool
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import MachinePart
 from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Table
 from coordinator.features.tasks.model import BROKER_LOSS_SHOWN_MS, CLASSES
-from coordinator.features.tasks.ownership import check_ownership, check_pool_sizes, mark_orphans
+from coordinator.features.tasks.ownership import abandoned_names, check_ownership, check_pool_sizes, mark_orphans
 
 REGISTRATION_BYTES_MAX = 512 << 10
 DEFINITIONS_BYTES_MAX = 8 << 20
@@ -62,6 +65,22 @@ def list_instances(state: State) -> list[AppInstance]:
     return instances
 
 
+def present_instances(source: State | Draft) -> list[AppInstance]:
+    """Return the instances whose processes may still run, including suspect and draining ones."""
+    return [
+        row
+        for row in INSTANCES.of(source).values()
+        if (node := source.nodes.get(row.id)) and node.incarnation == row.incarnation
+        if node.state not in (NodeState.DOWN, NodeState.LEFT)
+    ]
+
+
+def _deployed(source: State | Draft) -> set[tuple[str, str]]:
+    """Return the app and each pool of the instances that stay in service."""
+    staying = (row for row in present_instances(source) if not source.nodes[row.id].drain_requested)
+    return {(row.app, pool) for row in staying for pool in row.slots}
+
+
 def build_catalog(state: State) -> Catalog:
     """Return the catalog as GetCatalog serves it."""
     catalog = Catalog(
@@ -73,6 +92,8 @@ def build_catalog(state: State) -> Catalog:
     for pool in POOLS.sorted_rows(state):
         for name in pool.former_names:
             catalog.former_pools[name].pools.append(pool.name)
+    for name in abandoned_names(catalog.tasks, catalog.pipelines, present_instances(state), _deployed(state)):
+        del (catalog.tasks if name in catalog.tasks else catalog.pipelines)[name]
     mark_orphans(catalog)
     return catalog
 
@@ -140,9 +161,26 @@ def _register_app(draft: Draft, command: RegisterApp) -> None:
             POOLS.put(draft, PoolDefinition(name=pool, partitions=command.partitions.get(pool) or 1))
     _record_moves(draft, before)
     INSTANCES.put(draft, copy(app.instance))
+    # A version can drop a whole pool. No instance then serves it, but this worker has seen both versions.
+    terms = command.terms if command.HasField("terms") else None
+    dropped = {before[name] for name in current.definition_digests if name in before} if current else set()
+    dropped -= set(pool_names(app))
+    _delete_abandoned(draft, ((app.instance.app, pool) for pool in dropped if allows_pool(terms, pool)))
     if draft.changes:
         slots = ", ".join(f"{pool}={count}" for pool, count in sorted(app.instance.slots.items()))
         draft.record("app", app.instance.id, f"registered {app.instance.app} (slots: {slots or 'none'})")
+
+
+def _remove_instance(draft: Draft, instance_id: str) -> None:
+    INSTANCES.delete(draft, instance_id)
+    _delete_abandoned(draft)
+
+
+def _delete_abandoned(draft: Draft, dropped: Iterable[tuple[str, str]] = ()) -> None:
+    """Hiding is not enough, because the names would return when their pool scales to zero."""
+    deployed = _deployed(draft).union(dropped)
+    if names := abandoned_names(TASKS.of(draft), PIPELINES.of(draft), INSTANCES.of(draft).values(), deployed):
+        _delete_definitions(draft, DeleteDefinitionsRequest(names=names))
 
 
 def _delete_definitions(draft: Draft, command: DeleteDefinitionsRequest) -> None:
@@ -247,7 +285,7 @@ PART = MachinePart(
         2: {"delete_definitions": _delete_definitions},
     },
     tables=(TASKS, PIPELINES, POOLS, INSTANCES),
-    on_node_removed=INSTANCES.delete,
+    on_node_removed=_remove_instance,
     forget_workers=_forget_workers,
     validate=_validate,
 )

@@ -1,12 +1,12 @@
-"""Which definitions a worker may register. A pipeline belongs to the pool of its first stage. Pure."""
+"""Which definitions a worker may register, and which remain. A pipeline belongs to its first stage's pool. Pure."""
 
 from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
-from coordinator.api.v1.catalog_pb2 import Catalog, PipelineDefinition, RegisterAppRequest, TaskDefinition
+from coordinator.api.v1.catalog_pb2 import AppInstance, Catalog, PipelineDefinition, RegisterAppRequest, TaskDefinition
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.model.errors import Forbidden, RefusalReason, Refused
 from coordinator.common.tls.terms import allows_pool
@@ -131,16 +131,43 @@ def own_part(app: RegisterAppRequest, terms: WorkerTerms | None, known: Tasks) -
             or not any(stage.cross_user for stage in stages_of(pipeline, merged))
         ]
     part = RegisterAppRequest(instance=app.instance, tasks=tasks.values(), pipelines=pipelines)
-    definitions: list[TaskDefinition | PipelineDefinition] = [*tasks.values(), *pipelines]
-    part.instance.definition_digests.update({each.name: _digest(each) for each in definitions})
+    definitions: list[TaskDefinition | PipelineDefinition] = [*part.tasks, *part.pipelines]
+    for each in definitions:
+        each.app = app.instance.app
+        part.instance.definition_digests[each.name] = _digest(each)
     return part
 
 
-def is_update(app: RegisterAppRequest, catalog: Catalog) -> bool:
-    """Return whether a registration adds or changes a definition, and one of its pools already has tasks."""
-    return any(task.pool in app.instance.slots for task in catalog.tasks.values()) and (
-        any(each != catalog.tasks.get(each.name) for each in app.tasks)
-        or any(each != catalog.pipelines.get(each.name) for each in app.pipelines)
+def changed_pools(app: RegisterAppRequest, terms: WorkerTerms | None, catalog: Catalog) -> list[str]:
+    """Return the pools with tasks in which registering an app could add, change or remove a definition."""
+    part = own_part(app, terms, catalog.tasks)
+    merged = {**catalog.tasks, **{task.name: task for task in part.tasks}}
+    old: dict[str, TaskDefinition | PipelineDefinition] = {**catalog.tasks, **catalog.pipelines}
+    new: list[TaskDefinition | PipelineDefinition] = [*part.tasks, *part.pipelines]
+    changed = [each for each in new if each != old.get(each.name)]
+    names = {each.name for group in (app.tasks, app.pipelines) for each in group}
+    removed = [each for each in old.values() if each.app == app.instance.app and each.name not in names]
+    pools = {_pool_of(old.get(each.name), catalog.tasks) for each in changed + removed}
+    if changed:  # A name in a new pool also counts as a change to the pools that the instance serves.
+        pools.update(app.instance.slots, (_pool_of(each, merged) for each in changed))
+    return sorted(pool for pool in pools & {task.pool for task in catalog.tasks.values()} if allows_pool(terms, pool))
+
+
+def abandoned_names(
+    tasks: Tasks,
+    pipelines: Mapping[str, PipelineDefinition],
+    instances: Iterable[AppInstance],
+    deployed: Collection[tuple[str, str]],
+) -> list[str]:
+    """Return the names that no instance has, although their (app, pool) is in `deployed`.
+
+    The names of another app, or of a pool that has scaled to zero, may get an instance at any time.
+    """
+    held = {name for each in instances for name in each.definition_digests}
+    definitions: list[TaskDefinition | PipelineDefinition] = [*tasks.values(), *pipelines.values()]
+    names = {each.name for each in definitions if each.app and (each.app, _pool_of(each, tasks)) in deployed} - held
+    return sorted(
+        names - {stage.task for name, each in pipelines.items() if name not in names for stage in each.stages}
     )
 
 

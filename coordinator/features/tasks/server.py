@@ -16,7 +16,7 @@ from coordinator.common.rpc import digests
 from coordinator.common.tls.interceptor import caller_of, terms_of_caller
 from coordinator.common.tls.terms import allows_gateway, require_pools
 from coordinator.core.machine.state import State
-from coordinator.core.serving import Call, Master, ServerPart, Service
+from coordinator.core.serving import Call, Master, ServerPart, Service, require_leader
 from coordinator.features.tasks import catalog
 from coordinator.features.tasks.ownership import require_cross_user, require_names, require_stages
 
@@ -90,6 +90,8 @@ class CatalogService(CatalogServiceServicer):
             advice = "get a join token or certificate with --gateway"
             raise Forbidden(f"instance {request.instance.id} may not register an HTTP gateway; {advice}")
         await self._wait_for_session(request.instance, context)
+        if request.unless_healthy_pools:
+            await self._require_no_healthy_peer(request, context)
         partitions = {name: self._master.config.tasks.pool(name).partitions for name in catalog.pool_names(request)}
         command = command_pb2.Command(
             register_app=catalog_pb2.RegisterApp(app=request, partitions=partitions, terms=terms)
@@ -101,6 +103,17 @@ class CatalogService(CatalogServiceServicer):
                 raise Forbidden(str(error)) from None
             raise
         return catalog_pb2.RegisterAppResponse()
+
+    async def _require_no_healthy_peer(self, request: catalog_pb2.RegisterAppRequest, context: Call) -> None:
+        """Raise Refused unless the other instances fail their checks too, as they do in a provider's outage."""
+        require_leader(self._master)
+        for peer in catalog.present_instances(await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)):
+            if peer.id != request.instance.id and any(pool in peer.slots for pool in request.unless_healthy_pools):
+                # A new leader has no reports yet. The overall verdict would mislead, because a failover degrades it.
+                metrics = self._master.heartbeat(peer.id)
+                if metrics is None or {"degraded", "unhealthy"}.isdisjoint(metrics.health_checks.values()):
+                    problem = "it changes task definitions, and fails a health check that other instances pass"
+                    raise Refused(RefusalReason.PRECONDITION, f"{problem}; fix the check or restore the code")
 
     async def _wait_for_session(self, instance: catalog_pb2.AppInstance, context: Call) -> None:
         """Raise Forbidden unless the process is a live member. A starting one opens its session at the same time."""

@@ -27,7 +27,7 @@ from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from coordinator.common.tls.terms import allows_pool
 from coordinator.features.tasks import model
-from coordinator.features.tasks.ownership import is_update, own_part, restoration
+from coordinator.features.tasks.ownership import changed_pools, own_part, restoration
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement, app_directory
 from worker_agent.quotas.instance import InstanceQuotas
 from worker_agent.sdk.cache.tuning import CacheTuning
@@ -107,6 +107,9 @@ class Executor:
         self._streams: list[DispatcherStream] = []
         self._background: list[asyncio.Task[None]] = []
         self._health = ("healthy", "")
+        self._was_checked = asyncio.Event()
+        """The app's health checks have run, which they do only after the startup hooks."""
+        self._passes_checks = False
         self._is_stopping = False
         self._has_attached = asyncio.Event()
         self._serves_webhooks = False
@@ -288,6 +291,14 @@ class Executor:
 
     async def check_dependencies(self, timeout_s: float) -> dict[str, str]:
         """Run the app's health checks, and return each one's error or "". Raises CoordinatorError."""
+        errors = None
+        try:
+            return (errors := await self._run_checks(timeout_s))
+        finally:
+            self._passes_checks = errors is not None and not any(errors.values())
+            self._was_checked.set()
+
+    async def _run_checks(self, timeout_s: float) -> dict[str, str]:
         for _ in range(2):  # A task may crash the process during the first try.
             process, *_others = await self._supervisor.serving()
             try:
@@ -360,9 +371,11 @@ class Executor:
             try:
                 catalog = await self._catalog.get()
                 self._registered = own_part(self._registration, self._terms, catalog.tasks)
-                # Code that cannot start must not change what callers may send. In development, a reload repairs it.
-                if is_update(self._registered, catalog) and not self._terminal:
-                    await self._supervisor.wait_until_started()
+                # Code that does not work must not change what callers may send. In development, a reload repairs it.
+                is_new = not self._has_attached.is_set() and not self._terminal
+                if is_new and (pools := changed_pools(self._registration, self._terms, catalog)):
+                    await self._was_checked.wait()
+                    self._registered.unless_healthy_pools[:] = [] if self._passes_checks else pools
                 await self._cluster.internal.register_app(self._registered)
                 instance = (await self._catalog.refresh()).instances.get(ours.id)
                 if instance is not None and instance.incarnation == ours.incarnation:

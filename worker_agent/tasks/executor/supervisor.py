@@ -170,11 +170,6 @@ class Supervisor:
         """Return whether a pool has a process that takes attempts."""
         return bool(self._usable(pool))
 
-    async def wait_until_started(self) -> None:
-        """Wait until a process has passed the startup hooks, however often they fail."""
-        while not any(map(self.is_ready, self._groups)):
-            await self._changed.wait()
-
     async def serving(self) -> list[HandlerProcess]:
         """Return the processes that take attempts, waiting for replacements. Raises ConfigError."""
         while not all(map(self.is_ready, self._groups)):

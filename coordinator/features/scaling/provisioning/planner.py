@@ -198,7 +198,12 @@ class _Round:
         """Accept a degraded instance, as in a provider's outage, unless the one that it would replace does better."""
         if metrics.health != "degraded":
             return metrics.health in SERVING
-        return all((old := self._seen.heartbeat(row.id)) and old.health != "healthy" for row in self._rolling())
+        # A failover briefly degrades the old instance, which must not excuse a failed check.
+        failed = [name for name, status in metrics.health_checks.items() if status != "healthy"]
+        return all(
+            old and old.health != "healthy" and all(old.health_checks.get(name) != "healthy" for name in failed)
+            for old in (self._seen.heartbeat(row.id) for row in self._rolling())
+        )
 
     def _start_problem(self, row: Instance) -> str:
         age_ms, timeout_s = self._now_ms - row.since_unix_ms, self._planner.start_timeout_s

@@ -1,22 +1,29 @@
 """The replicated task catalog."""
 
+from contextlib import nullcontext
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from coordinator.api.v1 import command_pb2
 from coordinator.api.v1.catalog_pb2 import AppInstance, RegisterApp, RegisterAppRequest
+from coordinator.api.v1.session_pb2 import NodeMetrics
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import WallMs
+from coordinator.common.model.errors import Refused
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.cron.status import problems
 from coordinator.features.tasks.catalog import REGISTRATION_BYTES_MAX, build_catalog, loss_problems
 from coordinator.features.tasks.model import BROKER_LOSS_SHOWN_MS
-from coordinator.features.tasks.ownership import own_part, restoration
+from coordinator.features.tasks.ownership import changed_pools, own_part, restoration
+from coordinator.features.tasks.server import CatalogService
 from tests.support.drivers.machine import MachineDriver
 
 CHAT = {"name": "chat", "pool": "gpt"}
+ADDED = {"name": "added", "pool": "gpt"}
 VOICE = {"name": "voice", "stages": [{"task": "chat"}]}
 
 
@@ -127,6 +134,79 @@ def test_an_instance_restores_what_only_it_serves(
         catalog = build_catalog(driver.state)
         assert catalog.tasks["chat"] == old.tasks[0]
         assert not catalog.instances["w1"].orphaned_names
+
+
+def deploy(driver: MachineDriver, worker: str, app: str = "agent:app", **definitions: Any) -> RegisterAppRequest:
+    driver.add_worker(worker)
+    instance = AppInstance(id=worker, incarnation="1", app=app, slots={"gpt": 1})
+    request = own_part(RegisterAppRequest(instance=instance, **definitions), None, {})
+    driver.accept(register_app=RegisterApp(app=request))
+    return request
+
+
+def names(driver: MachineDriver) -> set[str]:
+    catalog = build_catalog(driver.state)
+    return {*catalog.tasks, *catalog.pipelines}
+
+
+@pytest.mark.parametrize(("app", "kept"), [("agent:app", set()), ("other:app", {"added", "chain"})])
+def test_a_departed_version_takes_its_names_along(driver: MachineDriver, app: str, kept: set[str]) -> None:
+    """They do not return when the pool scales to zero. Another app's names stay."""
+    deploy(driver, "w1", tasks=[CHAT], pipelines=[VOICE])
+    deploy(driver, "w2", app, tasks=[ADDED], pipelines=[{"name": "chain", "stages": [{"task": "added"}]}])
+    driver.accept(drain_node={"node_id": "w2"})
+    assert names(driver) == {"chat", "voice", "added", "chain"}
+    for worker in ("w2", "w1"):
+        driver.accept(leave_node={"node_id": worker})
+        assert names(driver) == {"chat", "voice", *kept}
+        driver.accept(remove_node={"node_id": worker})
+        assert names(driver) == {"chat", "voice", *kept}
+
+
+@pytest.mark.parametrize("pool", ["gpt", "new"])
+def test_a_name_goes_when_the_last_worker_is_rolled_back(driver: MachineDriver, pool: str) -> None:
+    """Even if its whole pool goes with it."""
+    for worker in ("w1", "w2"):
+        deploy(driver, worker, tasks=[CHAT, ADDED | {"pool": pool}])
+    for worker in ("w1", "w2"):
+        assert "added" in names(driver)
+        deploy(driver, worker, tasks=[CHAT])
+    assert "added" not in names(driver)
+
+
+def test_an_added_stage_goes_once_its_pipeline_is_restored(driver: MachineDriver) -> None:
+    """No pipeline ever lacks a stage."""
+    old = deploy(driver, "w1", tasks=[CHAT], pipelines=[VOICE])
+    deploy(driver, "w2", tasks=[CHAT, ADDED], pipelines=[{"name": "voice", "stages": [{"task": "added"}]}])
+    driver.accept(leave_node={"node_id": "w2"})
+    driver.accept(remove_node={"node_id": "w2"})
+    assert "added" in names(driver)
+    driver.accept(register_app=RegisterApp(app=restoration(old, build_catalog(driver.state))))
+    assert names(driver) == {"chat", "voice"}
+
+
+@pytest.mark.parametrize(
+    "tasks", [[], [CHAT, ADDED], [CHAT, ADDED | {"pool": "new"}], [CHAT | {"pool": "new"}], [{**CHAT, "serial": True}]]
+)
+def test_every_kind_of_change_needs_the_health_checks(driver: MachineDriver, tasks: Any) -> None:
+    """The same definitions need none."""
+    deploy(driver, "w1", tasks=[CHAT])
+    catalog = build_catalog(driver.state)
+    assert changed_pools(registration(tasks=tasks).app, None, catalog) == ["gpt"]
+    assert not changed_pools(registration(tasks=[CHAT]).app, None, catalog)
+
+
+@pytest.mark.parametrize("peer", [None, "starting", "healthy", "degraded"])
+async def test_a_failing_version_registers_only_if_its_peers_fail_too(driver: MachineDriver, peer: str | None) -> None:
+    """After a failover, the peer has not reported, or is degraded although it passes its checks."""
+    driver.add_worker("w2")
+    master = mock.AsyncMock(config=ClusterConfig(), leader_id="m1", self_id="m1")
+    master.read.return_value = driver.state
+    master.heartbeat = lambda _: peer and NodeMetrics(health="degraded", health_checks={"dependencies": peer})
+    request = RegisterAppRequest(instance=AppInstance(id="w2", incarnation="1"), unless_healthy_pools=["gpt"])
+    with nullcontext() if peer == "degraded" else pytest.raises(Refused, match="fails a health check"):
+        await CatalogService(master).RegisterApp(request, mock.Mock(auth_context=dict))
+    assert master.submit.called == (peer == "degraded")
 
 
 def test_a_second_process_cannot_displace_a_live_instance(driver: MachineDriver) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import UnknownTask
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until
@@ -24,6 +25,8 @@ app.task(lambda: None, name="unused")
 async def answer() -> int:
     return await asyncio.sleep(0.2, {})
 """
+CHANGED = APP.format(2).replace("answer()", "answer(question: str)") + "app.task(lambda: 3, name='added', pool='gpt')\n"
+FAILING_CHECK = "app.health_check(lambda: False)"
 
 
 def configure(config: ClusterConfig) -> ClusterConfig:
@@ -67,35 +70,67 @@ def test_a_roll_fails_no_request_and_stops_at_broken_code(tmp_path: Path, capsys
 
 
 @pytest.mark.campaign
-def test_a_failed_roll_leaves_the_old_parameters(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Code that fails its startup hook never registers. Code that fails a health check does, until it is gone."""
+@pytest.mark.parametrize(
+    ("fault", "health"),
+    [("app.on_startup(lambda: 1 / 0)", "starting"), (FAILING_CHECK, "degraded")],
+    ids=["hook", "check"],
+)
+def test_a_version_that_is_never_healthy_changes_nothing(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], fault: str, health: str
+) -> None:
+    """The leader is killed while the new instance runs, and calls of the old version go on."""
 
     def impatient(config: ClusterConfig) -> ClusterConfig:
         return replace(configure(config), provisioner=replace(config.provisioner, start_timeout_s=25))
 
     (module := tmp_path / "rolled.py").write_text(APP.format(1))
-    with app_cluster(tmp_path, "rolled:app", workers=1, change=impatient, pools=("default",)) as cluster:
+    with app_cluster(tmp_path, "rolled:app", masters=3, workers=1, change=impatient, pools=("default",)) as cluster:
         client = cluster.client()
-
-        def is_new() -> bool:
-            return "question" in client.tasks.catalog().tasks["answer"].arguments_schema
-
         wait_until(lambda: [row.phase for row in client.instances.list().instances] == ["ready"] * 2, "two serve")
-        changed = APP.format(2).replace("answer()", "answer(question: str)")
-        module.write_text(changed + "app.on_startup(lambda: 1 / 0); app.task(lambda: 1, name='added', pool='gpt')")
+        before = client.tasks.catalog()
+
+        def fail_over() -> None:
+            def has_started() -> bool:
+                new = (each for each in client.nodes.list().nodes if each.node.id not in before.instances)
+                return any(each.connected and each.metrics.health == health for each in new)
+
+            wait_until(has_started, "the new instance reports")
+            cluster.kill(cluster.wait_leader())
+
+        module.write_text(CHANGED + fault)
         with ThreadPoolExecutor() as threads:
             roll = threads.submit(run, ["--config", str(cluster.config_path), "instances", "roll", "gpt"])
+            failover = threads.submit(fail_over)
             while not roll.done():
                 assert client.tasks.submit("answer").result(WAIT_S) == 1
+                assert client.tasks.catalog().tasks == before.tasks
+        failover.result()
         assert roll.result() == 1
         assert "2 of 2 old instances still serve" in capsys.readouterr().err
-        assert "added" not in client.tasks.catalog().tasks
         wait_until(lambda: len(client.instances.list().instances) == 2, "the failed instance is gone")
-        module.write_text(changed + "app.health_check(lambda: False)")
-        with ThreadPoolExecutor() as threads:
-            registered = threads.submit(wait_until, is_new, "the catalog has the new parameters")
-            assert run(["--config", str(cluster.config_path), "instances", "roll", "gpt"]) == 1
-            registered.result()
-        assert "2 of 2 old instances still serve" in capsys.readouterr().err
-        wait_until(lambda: not is_new(), "the catalog has the old parameters")
-        assert wait_until(lambda: client.tasks.submit("answer"), "the call is accepted").result(WAIT_S) == 1
+        assert client.tasks.catalog().tasks == before.tasks
+
+
+@pytest.mark.campaign
+def test_a_version_that_has_served_leaves_nothing_behind(tmp_path: Path) -> None:
+    """It crashes beside the old one. Without a healthy peer, it then serves despite a failed check."""
+    (module := tmp_path / "rolled.py").write_text(APP.format(1))
+    with app_cluster(tmp_path, "rolled:app", workers=3) as cluster:
+        tasks = cluster.client().tasks
+        before = tasks.catalog().tasks
+
+        def deploy(source: str, *workers: str) -> None:
+            module.write_text(source)
+            cluster.stop(workers)
+            cluster.start(workers)
+            wait_until(lambda: "added" in tasks.catalog().tasks, "the new version has registered")
+            assert tasks.submit("added").result(WAIT_S) == 3
+
+        deploy(CHANGED, "w3")
+        cluster.wait_ready()
+        cluster.kill("w3")
+        wait_until(lambda: tasks.catalog().tasks == before, "the old definitions are back")
+        assert wait_until(lambda: tasks.submit("answer"), "the call is accepted").result(WAIT_S) == 1
+        with pytest.raises(UnknownTask):
+            tasks.submit("added")
+        deploy(CHANGED + FAILING_CHECK, "w1", "w2")

@@ -264,6 +264,17 @@ async def test_nothing_starts_without_a_confirmed_commit() -> None:
     assert not JOIN_TOKENS.of(fleet.state)
 
 
+def test_a_lost_session_does_not_excuse_a_successors_failed_check() -> None:
+    """The old instance is degraded after a failover, but passes its checks."""
+    fleet = Fleet(1)
+    fleet.accept(replace_instance={"id": fleet.started[0], "reason": ROLLING})
+    fleet.converge(1, 1)
+    for name, status in zip(fleet.started, ("healthy", "degraded"), strict=True):
+        fleet.metrics[name].MergeFrom(NodeMetrics(health="degraded", health_checks={"dependencies": status}))
+    fleet.converge(1, 120)
+    assert fleet.status.ready == (fleet.started[0],)
+
+
 @pytest.mark.parametrize("old_health", ["healthy", "degraded"])
 def test_a_roll_accepts_a_degraded_successor_only_for_a_degraded_instance(old_health: str) -> None:
     """Otherwise the replacement is withdrawn, and no further instance starts."""
