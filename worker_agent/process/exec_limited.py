@@ -3,7 +3,8 @@
     python -I -S exec_limited.py [--secret NAME=PATH]... [--memory BYTES] [--cpu SECONDS] [--files COUNT]
         [--user NAME] [--python-file PATH]... [--directory PATH]
         [--confine mounts|landlock] [--hide PATH]... [--read-only PATH]... [--own PATH]
-        [--readable PATH]... [--writable PATH]... [--supervisor DESCRIPTOR=PATH] -- PROGRAM [ARGUMENT...]
+        [--readable PATH]... [--writable PATH]... [--supervisor DESCRIPTOR=PATH [--tracer DESCRIPTOR]]
+        -- PROGRAM [ARGUMENT...]
 
 Handler processes and jobs start through this script if they use one of these options. It imports no third-party
 package and adds about 15 ms, or 35 ms with confinement. On failure it prints one line that starts with
@@ -123,6 +124,10 @@ def confine(pairs: list[tuple[str, str]], options: dict[str, str]) -> None:
             sender, directory = options["supervisor"].split("=", 1)
             set_mark(directory)
             send_listener(int(sender), directory, seccomp.supervise(in_workspace=False))
+        if "tracer" in options:
+            from worker_agent.process.tracing.client import submit_to_tracer
+
+            submit_to_tracer(int(options["tracer"]))
         if options["confine"] == "mounts":
             mounts.protect(hidden, read_only, own)
             hidden, read_only, own = [], [], []

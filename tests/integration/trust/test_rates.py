@@ -166,11 +166,19 @@ def test_a_program_is_stopped_until_its_user_has_cpu_time(client: ClusterClient)
     task = client.tasks.submit("shell", {"script": script}, user=user)
     with closing(task.stream()) as outputs:
         process = psutil.Process(next(outputs))
-    wait_until(lambda: process.status() == psutil.STATUS_STOPPED, "it is stopped")
+    wait_until(lambda: process.status() == psutil.STATUS_TRACING_STOP, "it is stopped")
     client.quotas.set("user", user, reset=True)
     wait_until(lambda: used(client, user, "program_cpu_s") >= 1, "it continues, and is charged")
     process.kill()
     task.result(WAIT_S)
+
+
+def test_short_connections_of_a_hidden_program_count(client: ClusterClient, urls: dict[str, str]) -> None:
+    code = "import ctypes, urllib.request as u; ctypes.CDLL(None).prctl(4, 0)\n"
+    code += f'for _ in range(10): u.urlopen("{urls["http"]}/0/1/101000").read()'
+    user, script = unique_name("ann"), f"no_proxy=* {sys.executable} -c '{code}'"
+    assert client.tasks.submit("shell_on_loop", {"script": script}, user=user).result(WAIT_S) == 0
+    wait_until(lambda: used(client, user, "network_mb") >= 1, "it is charged")
 
 
 def test_a_program_that_the_event_loop_waits_for_continues(client: ClusterClient) -> None:
@@ -185,8 +193,9 @@ def test_a_program_that_the_event_loop_waits_for_continues(client: ClusterClient
     [
         ("yes | head -c 65M", "bytes to its pipes"),
         (f"{sys.executable} -c 'import time; data = b\"x\" * (120 << 20); time.sleep(1000)'", "memory_bytes_max"),
+        ("cd $TMPDIR; cp /bin/true .; chmod 100 true; ./true; exec sleep 1000", "a file that it may not read"),
     ],
-    ids=["output", "memory"],
+    ids=["output", "memory", "unreadable"],
 )
 def test_a_program_outside_a_workspace_has_limits(client: ClusterClient, task: str, script: str, problem: str) -> None:
     with pytest.raises(TaskFailed, match=problem):

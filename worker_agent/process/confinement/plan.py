@@ -97,7 +97,7 @@ def plan_confinement(
     with_mounts += [*_repeat("--read-only", policy.app_sources(settings.app)), "--confine", "mounts"]
     # Only an attempt shows whether mounts work: some systems allow the namespace, and then refuse them.
     mount_problem = _try(with_mounts)
-    gaps = find_gaps(kernel.landlock_abi(), mount_problem) + _supervision_gaps()
+    gaps = find_gaps(kernel.landlock_abi(), mount_problem) + _supervision_gaps() + _tracing_gaps()
     if not mount_problem:
         return Confinement(tuple(with_mounts), tuple(variables.items()), gaps, tuple(without_nested(private)), prefix())
     # Landlock denies new files in a directory above a protected path.
@@ -116,6 +116,13 @@ def _supervision_gaps() -> tuple[str, ...]:
 
     effect = "programs can change the modes of other tasks' directories, and cannot start in a workspace"
     return (f"{effect}, because seccomp listeners are not available ({find_obstacle()})",) if find_obstacle() else ()
+
+
+def _tracing_gaps() -> tuple[str, ...]:
+    with suppress(OSError):
+        if int(Path("/proc/sys/kernel/yama/ptrace_scope").read_text()) > 1:
+            return ("the use of programs is not measured or slowed, because kernel.yama.ptrace_scope is above 1",)
+    return ()
 
 
 def _repeat(option: str, paths: Iterable[str | Path]) -> list[str]:

@@ -26,6 +26,7 @@ from worker_agent.process.restrictions.paths import is_within, outermost
 from worker_agent.process.supervision.calls import start_answering
 from worker_agent.process.supervision.listeners import find_obstacle, send_listener
 from worker_agent.process.supervision.marks import set_mark
+from worker_agent.process.tracing.client import submit_to_tracer
 
 _CODE = re.compile(r"\.(py|pyc|so)(/|$)")
 _WORKSPACE_MODULE = "worker_agent.sdk.workspace.tree"
@@ -37,8 +38,19 @@ _ENVIRONMENT_INDEX, _PREEXEC_INDEX = 5, 21
 class Programs:
     """The rules for this process's children and file tools."""
 
-    def __init__(self, temporary: str, private_paths: Callable[[], list[str]]) -> None:
-        """Take this process's temporary directory, and a function that returns the calling task's directories."""
+    def __init__(
+        self,
+        temporary: str,
+        private_paths: Callable[[], list[str]],
+        tracer: Callable[[str], int | None] = lambda _: None,
+    ) -> None:
+        """Take this process's temporary directory.
+
+        Args:
+            private_paths: Returns the calling task's directories.
+            tracer: Takes the first of them, and returns the sender for `submit_to_tracer` if the task is measured.
+        """
+        self._tracer = tracer
         self._code: list[str] = []
         self._temporary = temporary
         self._private_paths = private_paths
@@ -108,6 +120,8 @@ class Programs:
         kernel.set_dumpable(True)
         temporary, *workspace = self._private_paths()
         set_mark(temporary)
+        if tracer := self._tracer(temporary):
+            submit_to_tracer(tracer)
         if self._sender is not None and not workspace:  # A workspace has its own supervisor.
             send_listener(self._sender, temporary, seccomp.supervise(in_workspace=False))
 
@@ -137,8 +151,10 @@ class Programs:
         parts = [part for option, paths in self._rules().items() for each in paths for part in (option, each)]
         if self._sender is not None and "--writable" in parts:
             parts += ["--supervisor", f"{self._sender}={self._private_paths()[0]}"]
-            inherit = (os.POSIX_SPAWN_DUP2, self._sender, self._sender)
-            options["file_actions"] = [inherit, *(options.get("file_actions") or ())]
+            if tracer := self._tracer(self._private_paths()[0]):
+                parts += ["--tracer", str(tracer)]
+            inherit = [(os.POSIX_SPAWN_DUP2, each, each) for each in (self._sender, tracer) if each]
+            options["file_actions"] = [*inherit, *(options.get("file_actions") or ())]
         command = exec_limited.command_line([*parts, "--confine", "landlock"], [path, *argv[1:]])
         return spawn(command[0], command, self._environment(os.environ if env is None else env), **options)
 

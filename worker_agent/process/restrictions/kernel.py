@@ -19,7 +19,7 @@ _OPENAT2 = 437
 """System call numbers, which are the same on all architectures but Alpha and MIPS."""
 _AT_FDCWD, _AT_RECURSIVE, _MOUNT_ATTR_RDONLY = -100, 0x8000, 1
 _LANDLOCK_CREATE_RULESET_VERSION = _LANDLOCK_RULE_PATH_BENEATH = 1
-_PR_SET_DUMPABLE, _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS = 4, 22, 38
+_PR_SET_DUMPABLE, _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _PR_SET_PTRACER = 4, 22, 38, 0x59616D61
 _SECCOMP_MODE_FILTER, _SECCOMP_SET_MODE_FILTER, _SECCOMP_FILTER_FLAG_NEW_LISTENER = 2, 1, 8
 _SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV = 32
 _RESOLVE_NO_SYMLINKS, _AT_SYMLINK_FOLLOW = 4, 0x400
@@ -131,6 +131,26 @@ def set_times(path: str, times: bytes | None) -> None:
 def set_dumpable(is_dumpable: bool) -> None:
     """With False, require CAP_SYS_PTRACE to inspect this process, until it executes another program."""
     _call("prctl", _PR_SET_DUMPABLE, int(is_dumpable), 0, 0, 0)
+
+
+def allow_tracers(is_allowed: bool) -> None:
+    """Lift or restore Yama's rule that only an ancestor may trace this process. Without Yama, do nothing."""
+    try:
+        _call("prctl", _PR_SET_PTRACER, -is_allowed, 0, 0, 0)
+    except OSError:
+        return
+
+
+def ptrace(request: int, thread: int, value: int = 0) -> None:
+    """Call ptrace(2) with a request that returns nothing."""
+    _call("ptrace", request, thread, None, value)
+
+
+def read_tracee(request: int, thread: int, size_bytes: int) -> bytes:
+    """Call ptrace(2) with a request that fills a buffer."""
+    buffer = ctypes.create_string_buffer(size_bytes)
+    _call("ptrace", request, thread, size_bytes, ctypes.addressof(buffer))
+    return buffer.raw
 
 
 def unshare(flags: int) -> None:

@@ -75,10 +75,26 @@ _UNSUPPORTED = {
     ),
 }
 """Calls that fail as they do on a file system or a kernel without them, which programs expect."""
+_TRACED = {
+    **{"socket": (41, 198), "connect": _CONNECT, "accept": (43, 202), "accept4": (288, 242)},
+    # The others stop only in a process that has a datagram socket.
+    **{"close": (3, 57), "dup": (32, 23), "dup2": (33, -1), "dup3": (292, 24), "fcntl": (72, 25)},
+    **{"read": (0, 63), "readv": (19, 65), "preadv2": (327, 286), "sendfile": (40, 71)},
+    **{"write": (1, 64), "writev": (20, 66), "pwritev2": (328, 287), "splice": (275, 76)},
+    **{"sendto": _SENDTO, "sendmsg": (46, 211), "sendmmsg": (307, 269)},
+    **{"recvfrom": (45, 207), "recvmsg": (47, 212), "recvmmsg": (299, 243)},
+}
+_CLONE, _UNSHARE, _CLOSE_RANGE, _PRCTL, _SETSOCKOPT = (56, 220), (272, 97), (436, 436), (157, 167), (54, 208)
+_UNTRACEABLE = ((435, 435), (206, 0), (425, 425), (438, 438))
+"""clone3, whose flags a filter cannot read, io_setup, io_uring_setup and pidfd_getfd."""
+_CLONE_FILES, _CLONE_THREAD, _CLONE_UNTRACED, _CLOSE_RANGE_UNSHARE = 0x400, 0x10000, 0x800000, 2
+_PR_SET_DUMPABLE, _MSG_FASTOPEN, _IPPROTO_TCP, _TCP_FASTOPEN_CONNECT = 4, 0x20000000, 6, 30
+_LOCAL_FAMILIES, _INTERNET_FAMILIES, _SOCKET_TYPES, _PROTOCOLS = (1, 16), (2, 10), (1, 2), (0, 1, 6, 17, 58)
+"""Unix and netlink; IPv4 and IPv6; streams and datagrams; the default, ICMP, TCP, UDP and ICMPv6."""
 _X32_BIT = 0x40000000
 _PRIO_PROCESS, _IOPRIO_WHO_PROCESS = 0, 1
 _LOAD, _AND, _JUMP_IF_EQUAL, _JUMP_IF_AT_LEAST, _RETURN = 0x20, 0x54, 0x15, 0x35, 0x06
-_NUMBER, _ARCHITECTURE, _FIRST, _SECOND, _THIRD, _SIXTH = 0, 4, 16, 24, 32, 56
+_NUMBER, _ARCHITECTURE, _FIRST, _SECOND, _THIRD, _FOURTH, _SIXTH = 0, 4, 16, 24, 32, 40, 56
 """Offsets in `struct seccomp_data`. That of an argument is that of its low 32 bits."""
 
 Program = list[tuple[int, int, int, int]]
@@ -87,6 +103,7 @@ Program = list[tuple[int, int, int, int]]
 _ALLOW: Program = [(_RETURN, 0, 0, 0x7FFF0000)]
 _DENY: Program = [(_RETURN, 0, 0, 0x50000 | errno.EPERM)]
 _NOTIFY: Program = [(_RETURN, 0, 0, 0x7FC00000)]
+_TRACE: Program = [(_RETURN, 0, 0, 0x7FF00000)]
 
 
 def enforce() -> None:
@@ -118,26 +135,55 @@ def supervise(*, in_workspace: bool) -> int:
 
     Programs for another architecture, such as 32-bit ones, can make no call. Needs no_new_privs, and raises OSError.
     """
-
-    def fail(number: int) -> Program:
-        return [(_RETURN, 0, 0, 0x50000 | number)]
-
-    architecture, column = _machine()
+    _, column = _machine()
     actions = {pair[column]: _NOTIFY for pair in _SUPERVISED.values()}
-    actions |= {pair[column]: fail(number) for number, pairs in _UNSUPPORTED.items() for pair in pairs}
+    actions |= {pair[column]: _fail(number) for number, pairs in _UNSUPPORTED.items() for pair in pairs}
     actions[_SUPERVISED["sched_setaffinity"][column]] = _load(_FIRST) + _if(0, _ALLOW) + _NOTIFY
     # A read lock holds up only writers, and all that a workspace's programs can read elsewhere is installed software.
-    locks = [] if in_workspace else [each for command in _SET_LOCK for each in _if(command, _NOTIFY)]
+    locks = [] if in_workspace else _if_any(_SET_LOCK, _NOTIFY)
     leases = _if(_F_SETLEASE, _DENY) + _if(_F_SETDELEG, _DENY)
     actions[_SUPERVISED["fcntl"][column]] = _load(_SECOND) + leases + locks + _ALLOW
     actions[_SETRLIMIT[column]] = _load(_FIRST) + _if(RLIMIT_LOCKS, _DENY) + _ALLOW
     actions[_PRLIMIT[column]] = _load(_SECOND) + _if(RLIMIT_LOCKS, _allow_reading() + _DENY) + _ALLOW
     for pair in () if in_workspace else _ONLY_IN_WORKSPACE:
         del actions[pair[column]]
-    calls = [*_load(_NUMBER), (_JUMP_IF_AT_LEAST, 0, 1, _X32_BIT), *fail(errno.ENOSYS)]
-    calls += [each for number, action in actions.items() if number >= 0 for each in _if(number, action)]
-    program = _load(_ARCHITECTURE) + _if(architecture, calls + _ALLOW) + fail(errno.ENOSYS)
-    return kernel.add_seccomp_listener(_SECCOMP[column], [struct.pack("HBBI", *each) for each in program])
+    return kernel.add_seccomp_listener(_SECCOMP[column], _assemble(actions))
+
+
+def trace() -> None:
+    """Stop for the tracer at each new socket and connection, and refuse what it could not count. Raises OSError."""
+
+    def without(offset: int, flag: int, error: int) -> Program:
+        return _load_bits(offset, flag) + _if(0, _ALLOW) + _fail(error)
+
+    internet = _load_bits(_SECOND, 0xF) + _if_any(
+        _SOCKET_TYPES, _load(_THIRD) + _if_any(_PROTOCOLS, _TRACE) + _fail(errno.EPROTONOSUPPORT)
+    )
+    families = _if_any(_LOCAL_FAMILIES, _ALLOW) + _if_any(_INTERNET_FAMILIES, internet + _fail(errno.EPERM))
+    sharing = _load_bits(_FIRST, _CLONE_FILES | _CLONE_THREAD | _CLONE_UNTRACED)
+    fast_open = _load(_THIRD) + _if(_TCP_FASTOPEN_CONNECT, _fail(errno.EOPNOTSUPP))
+    actions = {
+        **dict.fromkeys(_UNTRACEABLE, _fail(errno.ENOSYS)),
+        **dict.fromkeys((_CONNECT, _TRACED["accept"], _TRACED["accept4"]), _TRACE),
+        _TRACED["socket"]: _load(_FIRST) + families + _fail(errno.EAFNOSUPPORT),
+        # Each process has one table of descriptors.
+        _CLONE: sharing + _if_any((0, _CLONE_FILES | _CLONE_THREAD), _ALLOW) + _DENY,
+        _UNSHARE: without(_FIRST, _CLONE_FILES, errno.EPERM),
+        _CLOSE_RANGE: without(_THIRD, _CLOSE_RANGE_UNSHARE, errno.ENOSYS),
+        # TCP Fast Open connects without `connect`.
+        _SENDTO: without(_FOURTH, _MSG_FASTOPEN, errno.EOPNOTSUPP),
+        _TRACED["sendmsg"]: without(_THIRD, _MSG_FASTOPEN, errno.EOPNOTSUPP),
+        _TRACED["sendmmsg"]: without(_FOURTH, _MSG_FASTOPEN, errno.EOPNOTSUPP),
+        _SETSOCKOPT: _load(_SECOND) + _if(_IPPROTO_TCP, fast_open) + _ALLOW,
+        # This succeeds without effect, since some programs exit otherwise. Landlock keeps other calls' programs out.
+        _PRCTL: _load(_FIRST) + _if(_PR_SET_DUMPABLE, _fail(0)) + _ALLOW,
+    }
+    kernel.add_seccomp_filter(_assemble({pair[_machine()[1]]: action for pair, action in actions.items()}))
+
+
+def traced_calls() -> dict[int, str]:
+    """Return the names of the calls that the tracer follows, by number."""
+    return {pair[_machine()[1]]: name for name, pair in _TRACED.items()}
 
 
 def deny_network() -> None:
@@ -159,8 +205,21 @@ def call_number(name: str) -> int:
     return _SUPERVISED[name][_SUPERVISED_MACHINES[os.uname().machine][1]]
 
 
+def is_supported() -> bool:
+    """Return whether `supervise` and `trace` know this machine's calls."""
+    return os.uname().machine in _SUPERVISED_MACHINES and struct.calcsize("P") == 8
+
+
+def _assemble(actions: dict[int, Program]) -> list[bytes]:
+    """Build a filter from the action for each call's number. It refuses all calls of another architecture."""
+    program = [*_load(_ARCHITECTURE), (_JUMP_IF_EQUAL, 1, 0, _machine()[0]), *_fail(errno.ENOSYS)]
+    program += [*_load(_NUMBER), (_JUMP_IF_AT_LEAST, 0, 1, _X32_BIT), *_fail(errno.ENOSYS)]
+    program += [each for number, action in actions.items() if number >= 0 for each in _if(number, action)]
+    return [struct.pack("HBBI", *each) for each in program + _ALLOW]
+
+
 def _machine() -> tuple[int, int]:
-    if os.uname().machine not in _SUPERVISED_MACHINES or struct.calcsize("P") != 8:
+    if not is_supported():
         raise OSError(errno.ENOSYS, "needs 64-bit x86, ARM or RISC-V", "seccomp")
     return _SUPERVISED_MACHINES[os.uname().machine]
 
@@ -172,6 +231,18 @@ def _allow_reading() -> Program:
 
 def _load(offset: int) -> Program:
     return [(_LOAD, 0, 0, offset)]
+
+
+def _load_bits(offset: int, mask: int) -> Program:
+    return [*_load(offset), (_AND, 0, 0, mask)]
+
+
+def _fail(number: int) -> Program:
+    return [(_RETURN, 0, 0, 0x50000 | number)]
+
+
+def _if_any(values: tuple[int, ...], then: Program) -> Program:
+    return [each for value in values for each in _if(value, then)]
 
 
 def _if(value: int, then: Program) -> Program:

@@ -29,10 +29,15 @@ def set_mark(directory: str) -> None:
         resource.setrlimit(kind, (value, value))
 
 
+def mark_of(directory: str) -> int:
+    """Return the hard limit on file locks that the programs of the attempt with this temporary directory have."""
+    return _mark(directory)[RLIMIT_LOCKS]
+
+
 def find_marked(directories: list[str]) -> dict[str, list[int]]:
     """Return the processes of the attempts that have these temporary directories. Blocks, and raises OSError."""
     found: dict[str, list[int]] = {directory: [] for directory in directories}
-    by_mark = {_mark(directory)[RLIMIT_LOCKS]: found[directory] for directory in directories}
+    by_mark = {mark_of(directory): found[directory] for directory in directories}
     if by_mark.pop(_hard_limit(0, RLIMIT_LOCKS), None) is not None:
         raise OSError("the worker has a hard limit on file locks (ulimit -Hx); remove it")
     for process_id in map(int, filter(str.isdecimal, os.listdir("/proc") if by_mark else ())):

@@ -351,7 +351,7 @@ def main(target: str) -> None:
         guard_new_entries()
         refuse_waits_on_loop(temporary)
         watcher = ProgramWatcher(temporary)
-        programs, watch_programs = Programs(temporary, watcher.expect_program), watcher.start
+        programs, watch_programs = Programs(temporary, watcher.expect_program, watcher.tracer_of), watcher.start
         programs.protect_import_path()
         programs.confine_children()
         adapt_starters()  # Before the app can import one of them by name.

@@ -1,0 +1,1 @@
+"""Count what the programs of tasks use, and pause them. Linux only; see tracer.py."""
