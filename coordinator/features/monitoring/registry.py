@@ -91,7 +91,7 @@ METRICS: dict[str, Metric] = {
         ("node",),
         ("task_disk_mb_per_min", "/min", "sum", "Megabytes of files and blobs that tasks read and wrote."),
         ("task_network_mb_per_min", "/min", "sum", "Megabytes that tasks sent and received."),
-        ("task_program_cpu_s_per_min", "/min", "sum", "CPU seconds of the programs that tasks started."),
+        ("task_program_cpu_s_per_min", "/min", "sum", "CPU seconds of the programs that users' tasks started."),
         ("user_slowed_s_per_min", "/min", "sum", "Seconds that users waited for their disk, network or CPU rates."),
     ),
     **_define(

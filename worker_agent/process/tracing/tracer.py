@@ -34,7 +34,7 @@ from worker_agent.process.tracing.connections import Connections, list_connectio
 from worker_agent.process.tracing.traffic import Call, Traffic
 from worker_agent.process.tracing.use import Report, UnmeasurableError, Use
 
-LINGER_S = 2.0
+LINGER_S = 5.0
 """How long an attempt is kept for the notices of its last connections."""
 SLICE_S = 0.002
 STARTING_CPU_S_MAX = 1.0

@@ -176,8 +176,8 @@ send_fds(x, [b"x"], [0, a.fileno()])
 def test_signals_and_job_control_work(tracer: TracerClient, tmp_path: Path) -> None:
     """A signal makes no traced call fail."""
     script = """
-signal.signal(signal.SIGALRM, lambda *_: None); signal.setitimer(signal.ITIMER_REAL, 0.002, 0.002)
-for _ in range(30): exchange(*tcp())
+signal.signal(signal.SIGALRM, lambda *_: None)
+for step in range(60): signal.setitimer(signal.ITIMER_REAL, step * 2e-5); exchange(*tcp())
 signal.setitimer(signal.ITIMER_REAL, 0)
 if not (child := os.fork()):
     os.kill(os.getpid(), signal.SIGSTOP); os._exit(7)
