@@ -71,7 +71,7 @@ def machines(session: Session, directory: Path, hosts: tuple[str, ...], masters:
     """Create a configuration, and a bundle of keys for each machine.
 
     Every host runs a worker, and the first three or five also run a master. Shards have three replicas, and a write
-    needs two.
+    needs two. Repeating the same command changes nothing.
 
     \b
     Examples:
@@ -79,21 +79,24 @@ def machines(session: Session, directory: Path, hosts: tuple[str, ...], masters:
     """
     config = _production_config(name, hosts, int(masters), app)
     path = directory / "cluster.toml"
-    if directory.exists() and any(directory.iterdir()):
-        raise InvalidRequest(f"{directory} is not empty; choose a new directory, or add machines with a join token")
     text = render(config).encode()
-    _issue(directory, name, [ADMIN])
-    for number, host in enumerate(hosts, 1):
-        bundle = directory / "machines" / host
-        _write_files(bundle, {path.name: text})
-        _write_files(bundle / "worker", _issue(directory, name, [(Role.WORKER, f"w{number}")]))
-        if number <= int(masters):
-            _write_files(bundle / "master", _issue(directory, name, [(Role.MASTER, f"m{number}")]))
-    write_durably(path, text)
+    is_repeat = (
+        path.is_file()
+        and path.read_bytes() == text
+        and ca_files(directory / "certificates")[0].exists()
+        and all(
+            leaf_files(directory / "machines" / host / "worker", Role.WORKER, f"w{number}").certificate.exists()
+            for number, host in enumerate(hosts, 1)
+        )
+    )
+    if not is_repeat:
+        _create_bundles(directory, config, hosts)
+        write_durably(path, text)
     session.show(
         {"config": str(path), "bundles": {host: str(directory / "machines" / host) for host in hosts}},
         lambda: join_lines(
-            f"Created {path}. Copy each bundle in {directory / 'machines'} to its machine, and run there:",
+            f"{'Kept' if is_repeat else 'Created'} {path}. "
+            f"Copy each bundle in {directory / 'machines'} to its machine, and run there:",
             "  sudo tools/deploy/systemd/install BUNDLE",
             "Then run here:",
             f"  clusterctl --config {path} wait",
@@ -190,6 +193,18 @@ def _production_config(name: str, hosts: tuple[str, ...], masters: int, app: str
     )
     validate(config)
     return config
+
+
+def _create_bundles(directory: Path, config: ClusterConfig, hosts: tuple[str, ...]) -> None:
+    if directory.exists() and any(directory.iterdir()):
+        raise InvalidRequest(f"{directory} is not empty; choose a new directory, or add machines with a join token")
+    _issue(directory, config.name, [ADMIN])
+    for number, host in enumerate(hosts, 1):
+        bundle = directory / "machines" / host
+        _write_files(bundle, {"cluster.toml": render(config).encode()})
+        _write_files(bundle / "worker", _issue(directory, config.name, [(Role.WORKER, f"w{number}")]))
+        if number <= len(config.masters):
+            _write_files(bundle / "master", _issue(directory, config.name, [(Role.MASTER, f"m{number}")]))
 
 
 def _issue(directory: Path, cluster: str, holders: Iterable[Holder]) -> dict[str, bytes]:

@@ -6,14 +6,16 @@ import ctypes
 import os
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
 import pytest
 
 from coordinator.cli.main import run
+from coordinator.common.model.errors import Forbidden
 from coordinator.windows import manager
+from coordinator.windows.broker.client import Broker
 from tests.support.waiting import wait_until
 
 IS_WINE = hasattr(ctypes.CDLL("ntdll"), "wine_get_version")
@@ -28,6 +30,17 @@ def clusterctl(*arguments: object) -> None:
 def wait_gone(process_id: int) -> None:
     """Wait until a process has exited."""
     wait_until(lambda: process_id not in psutil.pids(), f"process {process_id} exits")
+
+
+def wait_listening(broker: Broker) -> None:
+    """Wait until a broker responds."""
+
+    def answers() -> bool:
+        with suppress(Forbidden):
+            broker.run("nothing")
+        return True
+
+    wait_until(answers, "the broker listens")
 
 
 @contextmanager

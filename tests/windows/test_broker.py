@@ -8,7 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -20,23 +20,13 @@ from coordinator.common.model.errors import Forbidden, InvalidRequest, Unreachab
 from coordinator.common.runtime.windows import acl
 from coordinator.windows.broker import pipe
 from coordinator.windows.broker.client import Broker, BrokerFailed
-from tests.support.waiting import wait_until
-from tests.windows.support import installed
+from tests.windows.support import installed, wait_listening
 
 pytestmark = pytest.mark.windows
 
 KEY = r"HKLM\SOFTWARE\FleetCoordinatorTest"
 PYTHON = str(Path(sys.base_prefix, "python.exe"))
 system = Broker()
-
-
-def wait_listening(broker: Broker) -> None:
-    def answers() -> bool:
-        with suppress(Forbidden):
-            broker.run("nothing")
-        return True
-
-    wait_until(answers, "the broker listens")
 
 
 @pytest.fixture(scope="module")

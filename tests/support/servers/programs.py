@@ -10,6 +10,8 @@ from tools.dev import chromium, conda_package, debian_package
 from tools.dev.run_tests import SERVERS
 
 PROMETHEUS = debian_package.Package("Prometheus", "prometheus", "2.42.0", "bookworm", "prometheus", "--version")
+GRPCURL = conda_package.CondaPackage("grpcurl", "1", "grpcurl")
+KUBECTL = conda_package.CondaPackage("kubernetes-client", "1.34", "kubectl", accepts_any_version=False)
 
 
 def require_program(package: debian_package.Package | conda_package.CondaPackage) -> Path:

@@ -99,6 +99,9 @@ class ScriptedModel:
 
     async def respond(self, request: web.BaseRequest) -> web.StreamResponse:
         """Answer one HTTP request."""
+        if request.path == "/v1/videos":
+            await request.read()
+            return web.json_response({"id": "video_1", "object": "video", "status": "queued"}, headers=_CLOSE)
         body = await request.clone(client_max_size=2**28).json()
         if request.path == "/v1/visit":
             self._visits[body["place"]] += 1

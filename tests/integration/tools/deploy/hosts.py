@@ -113,6 +113,8 @@ class Network:
     """The subnet 10.0.0.0/24, with names in a shared /etc/hosts. Closing `stack` ends every process."""
 
     def __init__(self, directory: Path, stack: ExitStack) -> None:
+        if subprocess.call("unshare --net --mount ip link add type veth", shell=True):
+            pytest.skip("needs root, network namespaces and iproute2")
         self.directory = directory
         self._stack = stack
         self._addresses = {"localhost": "127.0.0.1"}

@@ -6,6 +6,7 @@ Third-party servers come from Debian and conda-forge instead of their images. Gr
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 from collections.abc import Callable
 from functools import partial
@@ -17,13 +18,16 @@ import pytest
 
 from tests.integration.tools.deploy.hosts import BOOT_S, SYSTEM_PATH, Host, Network, Volume
 from tests.integration.tools.deploy.image import DEPLOY, apply_image
+from tests.support.samples import read_samples
 from tests.support.servers.brokers import RABBITMQ
 from tests.support.servers.programs import PROMETHEUS, require_program
 from tests.support.servers.proxies import NGINX
+from tests.support.terminal import Terminal
 from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.state.redis_cluster import REDIS
 from tools.dev.conda_package import CondaPackage
 from tools.dev.debian_package import CONSUL, POSTGRES, Package
+from tools.docs.site.pages import DOCS
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(10 * WAIT_S)]
 
@@ -136,6 +140,18 @@ def test_no_password_has_a_default(missing: str) -> None:
     done = resolve(PASSWORDS | {missing: ""})
     assert done.returncode
     assert missing in done.stderr
+
+
+def test_compose_accepts_the_commands_of_the_guide(tmp_path: Path) -> None:
+    """Without an engine, Compose parses the options and loads the passwords. A second run keeps those."""
+    directory = shutil.copytree(DEPLOY / "compose", tmp_path / "tools/deploy/compose")
+    (sample,) = (each for each in read_samples(DOCS / "deploy/containers.md") if each.heading == "Docker Compose")
+    script = 'docker() { "$COMPOSE" $2 --help "${@:3}"; "$COMPOSE" config -q; }; curl() { :; }\n' + sample.code
+    terminal = Terminal.local(tmp_path, COMPOSE=require_program(COMPOSE))
+    terminal.run(script)
+    passwords = (directory / ".env").read_text()
+    terminal.run(script)
+    assert (directory / ".env").read_text() == passwords
 
 
 def test_the_stack_serves_tasks_through_nginx(network: Network) -> None:

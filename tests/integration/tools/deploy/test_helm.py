@@ -19,10 +19,14 @@ from coordinator.features.scaling.provisioning.provisioners.kubernetes import Ku
 from tests.integration.tools.deploy.hosts import BOOT_S, Host, Network, Volume
 from tests.integration.tools.deploy.image import DEPLOY, apply_image
 from tests.integration.tools.deploy.load import running_load
+from tests.support.samples import block, read_samples
 from tests.support.servers.kubernetes_api import KubernetesApi
-from tests.support.servers.programs import require_program
+from tests.support.servers.programs import KUBECTL, require_program
+from tests.support.terminal import Terminal, search_path
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.conda_package import CondaPackage
+from tools.dev.environment import ROOT
+from tools.docs.site.pages import DOCS
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(10 * WAIT_S)]
 
@@ -140,6 +144,17 @@ def test_unsafe_values_are_refused(api: KubernetesApi, setting: str) -> None:
     done = helm(api, setting)
     assert done.returncode
     assert f": {setting.partition('=')[0]} " in done.stderr
+
+
+@pytest.mark.campaign
+def test_the_guide_installs_the_chart(kubernetes_api: KubernetesApi, tmp_path: Path) -> None:
+    """The commands can be repeated. Without nodes, the wait for the pods can only find its StatefulSet."""
+    path = search_path(require_program(KUBECTL), require_program(HELM))
+    terminal = Terminal.local(ROOT, HOME=tmp_path, KUBECONFIG=kubernetes_api.kubeconfig, PATH=path)
+    for revision in (1, 2):
+        assert f"REVISION: {revision}" in terminal.run(block("deploy/containers.md", "Kubernetes"))
+    rollout, _ = read_samples(DOCS / "deploy/containers.md")[-1].code.splitlines()
+    assert "Waiting" in terminal.run(f"{rollout} --watch=false")
 
 
 def test_services_and_budgets_select_their_pods(api: KubernetesApi) -> None:

@@ -14,6 +14,7 @@ import pytest
 
 from tests.integration.tools.deploy.hosts import BOOT_S, SYSTEM_PATH, Host, Network, Volume
 from tests.integration.tools.deploy.image import DEPLOY
+from tests.support.samples import block
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
@@ -23,14 +24,6 @@ pytestmark = [
     pytest.mark.skipif(not Path("/lib/systemd/systemd").exists(), reason="systemd is not installed"),
 ]
 INSTALL = "fleet/tools/deploy/systemd/install"
-
-
-def block(heading: str, document: str = "deploy/machines.md") -> str:
-    """Return the shell blocks of one section."""
-    section = (DEPLOY.parent / "docs" / document).read_text().split(f"# {heading}\n")[1].split("\n##")[0]
-    found = "".join(re.findall(r"```sh\n(.*?)```", section, re.DOTALL))
-    assert found
-    return found
 
 
 class Site:
@@ -76,13 +69,16 @@ def process_ids(machine: Host) -> list[str]:
     return machine.run("systemctl show --value -p MainPID fleet-master fleet-worker").split()
 
 
-def test_the_guide_builds_and_repairs_a_cluster(network: Network) -> None:
+@pytest.mark.parametrize("times", [1, pytest.param(2, marks=pytest.mark.campaign)])
+def test_the_guide_builds_and_repairs_a_cluster(network: Network, times: int) -> None:
     """Three commands per machine give a secure cluster, which then grows and survives the runbooks."""
     site = Site(network)
     first = site.machines[0]
-    walk_through = block("Three machines")
+    walk_through = block("deploy/machines.md", "Three machines")
     assert len(re.findall(r"\bssh\b", walk_through)) <= 3
-    assert "Message 1" in site.run(walk_through)
+    for number in range(1, times + 1):
+        assert f"Message {number}" in site.run(walk_through)
+        assert "<server " in site.run(block("deploy/proxy.md", "IIS"))
     assert json.loads(site.run("clusterctl status -o json"))["settings"]["replicas"] == 3
     site.run("clusterctl doctor")
     assert network.request("machine2", 7501, "/v1/tasks")[0] == 401
@@ -94,17 +90,21 @@ def test_the_guide_builds_and_repairs_a_cluster(network: Network) -> None:
     running = process_ids(first)
     first.run(f"kill -KILL {running[1]}")
     wait_until(lambda: process_ids(first)[1] not in ("0", running[1]), "systemd restarts the worker", BOOT_S)
-    site.run(block("A master lost its data", "operate/recovery.md"))
+    for _ in range(times):
+        site.run(block("operate/recovery.md", "A master lost its data"))
     # "A machine is lost"
     site.machines[2].run(f"systemctl stop fleet-worker fleet-master; rm -r /var/lib/fleet-*; {INSTALL} 10.0.0.3")
     site.run("until clusterctl masters list | grep learner; do :; done; clusterctl masters replace m3; clusterctl wait")
-    assert "Message 2" in site.chat()
+    assert f"Message {times + 1}" in site.chat()
 
-    site.run(block("Backups", "operate/recovery.md") + block("Quorum is lost", "operate/recovery.md"))
-    assert "Message 3" in site.chat()
+    site.run("clusterctl backup create ~/prod/state.backup")
+    for _ in range(times):
+        site.run(block("operate/recovery.md", "Quorum is lost"))
+    assert f"Message {times + 2}" in site.chat()
 
-    site.run(block("Add a worker"))
-    wait_until(lambda: network.request("machine4", 7401, "/health/ready")[0] == 200, "w4 is ready", BOOT_S)
+    for _ in range(times):
+        site.run(block("deploy/machines.md", "Add a worker"))
+        wait_until(lambda: network.request("machine4", 7401, "/health/ready")[0] == 200, "w4 is ready", BOOT_S)
     fourth = site.machines[3]
     fourth.run("systemctl stop fleet-worker")
     assert "did not start" in fourth.run(f"{INSTALL} --id w4 --join 10.0.0.1:7201 --token invalid", 1)
@@ -115,3 +115,15 @@ def test_the_guide_builds_and_repairs_a_cluster(network: Network) -> None:
     site.run("tar -C ~/prod/machines -c 10.0.0.2 | ssh 10.0.0.1 tar -x")
     assert "already has master m1" in first.run(f"{INSTALL} 10.0.0.2", 1)
     assert process_ids(first) == running
+
+
+@pytest.mark.campaign
+def test_the_upgrade_loop_restarts_every_daemon(network: Network) -> None:
+    """The user's state outlasts two rounds."""
+    site = Site(network)
+    site.run(block("deploy/machines.md", "Three machines"))
+    for number in (2, 3):
+        before = {machine: set(process_ids(machine)) for machine in site.machines[:3]}
+        site.run(block("deploy/machines.md", "Upgrade"))
+        assert all(old.isdisjoint(process_ids(machine)) for machine, old in before.items())
+        assert f"Message {number}" in site.chat()

@@ -48,10 +48,11 @@ curl() { command curl --fail-with-body --no-progress-meter "$@"; }
 class Reader:
     """Works in the current directory, with the quickstart of the current environment."""
 
-    def __init__(self, scratch: Path, gateway: str) -> None:
+    def __init__(self, scratch: Path, addresses: dict[str, str]) -> None:
+        """`addresses` has the real address for each one that the pages use."""
         self._terminal = scratch / "terminal.log"
         self._variables = scratch / "variables"
-        self._gateway = gateway
+        self._addresses = addresses
         Path(APP_FILE).write_text(EXAMPLE_APP)
 
     def start(self) -> None:
@@ -87,7 +88,8 @@ class Reader:
                 elif not sample.file and sample.language in RUNNABLE:
                     self._save(unsaved)
                     print(f"running {sample.place}")  # noqa: T201 (pytest shows it after a failure)
-                    self._run(sample._replace(code=sample.code.replace("127.0.0.1:7501", self._gateway)), is_first)
+                    code = re.sub("|".join(self._addresses), lambda found: self._addresses[found[0]], sample.code)
+                    self._run(sample._replace(code=code), is_first)
             self._save(unsaved)
 
     def _save(self, files: dict[str, str]) -> None:

@@ -1,4 +1,4 @@
-"""The Python that no test can run fits the real API: the fragments in docstrings, and the guides' `not run` blocks."""
+"""The fragments in docstrings, and the guides' Python that test_samples.py leaves out, fit the real API."""
 
 import re
 import subprocess
@@ -55,7 +55,8 @@ def test_the_examples_pass_the_type_checker(tmp_path: Path) -> None:
     fragments["wrong"] = 'await ctx.wait_for("approval", timeout=1)'
     modules = {place: SURROUNDINGS + indent(code, "    ") for place, code in fragments.items()}
     for page in PAGES:
-        modules |= {each.place: each.code for each in read_samples(page) if each.reason and each.language == "python"}
+        left_out = [each for each in read_samples(page) if each.reason or each.runner]
+        modules |= {each.place: each.code for each in left_out if each.language == "python"}
     for place, code in modules.items():
         (tmp_path / (re.sub(r"\W", "_", place) + ".py")).write_text(LENIENT + code)
     done = subprocess.run([sys.executable, "-m", "mypy", tmp_path], cwd=ROOT, capture_output=True, text=True)

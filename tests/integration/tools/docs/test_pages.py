@@ -6,6 +6,7 @@ import shlex
 import subprocess
 import sys
 import tomllib
+from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
@@ -79,7 +80,11 @@ def check_script(script: str) -> None:
 
 
 def check_sample(sample: Sample) -> None:
-    assert sample.language in (*RUNNABLE, "toml") or sample.file or sample.reason, "say why this block cannot run"
+    if sample.runner:
+        call = f'("{sample.place.partition(":")[0]}", "{sample.heading}")'
+        assert call in (ROOT / sample.runner).read_text(encoding="utf-8"), f"{sample.runner} must run block{call}"
+    else:
+        assert sample.language in (*RUNNABLE, "toml") or sample.file or sample.reason, "say why this block cannot run"
     for script, _ in sample.commands():
         subprocess.run(["bash", "-n", "-c", script], check=True)
         check_script(script)
@@ -105,6 +110,12 @@ def test_commands_and_options_exist(page: Path) -> None:
         check_sample(sample)
     for command in re.findall(r"`((?:clusterctl|worker-agent) [^`]+)`", prose(page)):
         check_script(command)
+
+
+def test_few_samples_are_not_run() -> None:
+    """A sample that is only slow, or needs a program or its own cluster, gets a `run by` test instead."""
+    exempt = Counter(page_name(page) for page in PAGES for each in read_samples(page) if each.reason)
+    assert exempt == {"README.md": 1, "deploy/containers.md": 4, "deploy/windows.md": 2}
 
 
 def test_the_examples_in_the_help_use_real_commands_and_options() -> None:

@@ -15,6 +15,7 @@ from coordinator.dev.ports import free_ports
 from coordinator.dev.quickstart import save_directory
 from tests.integration.tools.docs.reader import Reader
 from tests.support.samples import PAGES, RUNNABLE, Sample, page_name, read_samples
+from tests.support.servers.programs import GRPCURL, require_program
 from tests.support.servers.scripted_model import scripted_model
 from tools.docs.site.pages import DOCS
 
@@ -24,7 +25,7 @@ TUTORIAL = DOCS / "tutorial.md"
 
 
 def samples(page: Path) -> list[Sample]:
-    return [each for each in read_samples(page) if not each.reason]
+    return [each for each in read_samples(page) if not each.reason and not each.runner]
 
 
 GUIDES = [page for page in PAGES if page != TUTORIAL and any(each.language in RUNNABLE for each in samples(page))]
@@ -42,12 +43,13 @@ def running(tmp_path_factory: pytest.TempPathFactory, chromium_binary: Path) -> 
         browser=replace(config.browser, executable=str(chromium_binary)),
         workers=(replace(config.workers[0], gateway_address=gateway), config.workers[1]),
     )
+    grpcurl = require_program(GRPCURL)
     with pytest.MonkeyPatch.context() as patch, scripted_model() as model:
         for name in [name for name in os.environ if name.startswith(("CLUSTER_", "XDG_STATE_HOME"))]:
             patch.delenv(name)
         variables = model.environment | {
             "HOME": str(home),
-            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}{os.pathsep}{grpcurl.parent}",
             "no_proxy": "*",
             "ORDERS_SECRET": "whsec_c2VjcmV0",
             "OPENAI_AGENTS_DISABLE_TRACING": "1",
@@ -60,7 +62,7 @@ def running(tmp_path_factory: pytest.TempPathFactory, chromium_binary: Path) -> 
         (home / "assistant").mkdir()
         patch.chdir(home / "assistant")
         save_directory(quickstart_config().parent, config)
-        reader = Reader(home, gateway)
+        reader = Reader(home, {"127.0.0.1:7501": gateway, "127.0.0.1:7101": config.masters[0].grpc_address})
         try:
             reader.start()
             yield reader

@@ -29,7 +29,9 @@ def test_each_machine_gets_only_its_own_keys(tmp_path: Path) -> None:
     assert key_names(tmp_path / "machines" / "d") == ["worker-w4"]
     config, before = load(tmp_path / "cluster.toml"), contents(tmp_path)
     assert (config.placement.replicas, config.state.min_in_sync, len(config.masters)) == (3, 2, 3)
-    assert run(command) == 1
+    assert run(command) == 0
+    for different in ([*command, "e"], [*command, "--app=my_agent:app"], [*command[:-1], "e"]):
+        assert run(different) == 1
     assert contents(tmp_path) == before
 
 

@@ -33,9 +33,8 @@ from coordinator.dev.ports import free_ports
 from tests.support.app_cluster import EXAMPLE_APP
 from tests.support.cluster import RELAXED_RAFT
 from tests.support.servers.brokers import frozen
-from tests.support.servers.programs import require_program
+from tests.support.servers.programs import GRPCURL, require_program
 from tests.support.waiting import WAIT_S, wait_until
-from tools.dev.conda_package import CondaPackage
 
 FORKING_PROGRAM = """
 import asyncio, os, psutil, signal
@@ -195,7 +194,7 @@ def test_the_async_client_fails_after_a_fork(cluster: Cluster, monkeypatch: pyte
 @pytest.mark.full
 def test_grpcurl(cluster: Cluster) -> None:
     """The commands in the guide work, with certificate verification and reflection."""
-    program = require_program(CondaPackage("grpcurl", "1", "grpcurl"))
+    program = require_program(GRPCURL)
 
     def grpcurl(arguments: str) -> str:
         tls = "-cacert authority.crt -cert operator-admin.crt -key operator-admin.key"

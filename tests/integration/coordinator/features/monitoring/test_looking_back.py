@@ -27,6 +27,7 @@ from tests.integration.coordinator.features.tasks.test_task_api import Cli
 from tests.support.app_cluster import app_cluster
 from tests.support.dashboard import Visitor
 from tests.support.gateway import gateway_address
+from tests.support.samples import blocks
 from tests.support.servers.programs import PROMETHEUS, require_program
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
@@ -168,9 +169,8 @@ def query(address: str, text: str) -> list[Any]:
 
 def test_prometheus_keeps_the_samples_of_each_worker(cluster: LocalCluster, tmp_path: Path) -> None:
     """The guide's configuration and queries work, and the samples outlast a restart without any target."""
-    guide = (ROOT / "tools/docs/operate/metrics.md").read_text()
-    config = yaml.safe_load(re.findall(r"```yaml\n(.*?)```", guide, re.DOTALL)[0])
-    examples = re.findall(r"```promql\n(.*?)```", guide, re.DOTALL)[0].splitlines()
+    settings, queries = blocks("operate/metrics.md", "Every sample of every worker")
+    config, examples = yaml.safe_load(settings), queries.splitlines()
     config["global"]["scrape_interval"] = "500ms"
     masters = [each.http_address for each in cluster.config.masters]
     workers = [each.node.http_address for each in cluster.client().nodes.list().nodes]
@@ -179,15 +179,14 @@ def test_prometheus_keeps_the_samples_of_each_worker(cluster: LocalCluster, tmp_
     (tmp_path / "prometheus.yml").write_text(json.dumps(config))
     names = "cpu_percent memory_percent disk_read_rate disk_write_rate network_receive_rate network_send_rate"
     stored = [f"count_over_time(coordinator_node_{name}[30d]) > 1" for name in names.split()]
-    with prometheus(tmp_path) as address:
 
-        def has_data() -> bool:
-            cluster.client().tasks.submit("ask", {"model_ms": 100}, priority="P3").result(WAIT_S)
-            return all(query(address, each) for each in examples) and all(
-                len(query(address, each)) == 2 for each in stored
-            )
+    def has_data() -> bool:
+        cluster.client().tasks.submit("ask", {"model_ms": 100}, priority="P3").result(WAIT_S)
+        return all(query(address, each) for each in examples) and all(len(query(address, each)) == 2 for each in stored)
 
-        wait_until(has_data, "every query has data")
+    for _ in range(2):
+        with prometheus(tmp_path) as address:
+            wait_until(has_data, "every query has data")
     (tmp_path / "prometheus.yml").write_text("{}")
     with prometheus(tmp_path) as address:
         for each in stored:

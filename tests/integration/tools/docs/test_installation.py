@@ -1,0 +1,83 @@
+"""Run the samples that install something, twice, in an empty directory. Needs the ports of `clusterctl dev`."""
+
+import os
+import shutil
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.samples import block, blocks, read_samples
+from tests.support.servers.brokers import ENCODED_PASSWORD, RabbitServer, RedisServer
+from tests.support.servers.programs import require_program
+from tests.support.servers.scripted_model import scripted_model
+from tests.support.terminal import Terminal, search_path
+from tests.support.waiting import WAIT_S
+from tools.dev import openclaw
+from tools.dev.environment import ROOT, source_copy
+
+INSTALL_S = 10 * WAIT_S
+READY = "Ctrl-C stops"
+CHAT = """clusterctl tasks submit chat --user ann --args '{"message": "hi"}' --wait"""
+
+pytestmark = pytest.mark.timeout(3 * INSTALL_S)
+
+
+@pytest.fixture
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A directory that is removed afterwards, because an installation takes hundreds of megabytes."""
+    for name in [name for name in os.environ if name.startswith(("CLUSTER_", "PYTHONPATH"))]:
+        monkeypatch.delenv(name)
+    (home := tmp_path / "home").mkdir()
+    monkeypatch.setenv("XDG_STATE_HOME", str(home / "state"))
+    yield home
+    shutil.rmtree(home)
+
+
+@pytest.mark.campaign
+def test_the_quickstart(home: Path) -> None:
+    """The second start has the first one's state."""
+    (app := home / "app").mkdir()
+    (app / "my_agent.py").write_text(next(each.code for each in read_samples(ROOT / "README.md") if each.file))
+    first = Terminal.local(app, XDG_CACHE_HOME=home / ".cache", PYTHONPYCACHEPREFIX="")
+    second = Terminal.local(app, PATH=search_path())
+    for number in (1, 2):
+        with first.running(f"{ROOT}/" + block("README.md", "Try it"), READY, INSTALL_S):
+            assert f"Message {number}" in second.run(CHAT)
+
+
+@pytest.mark.campaign
+def test_pip_installs_the_package_and_the_brokers(home: Path, redis: RedisServer, rabbitmq: RabbitServer) -> None:
+    """The tutorial's environment gains the extras, and then runs tasks through both brokers."""
+    path = os.pathsep.join((f"{sys.base_prefix}/bin", os.defpath))
+    terminal = Terminal.local(home, PATH=path, PYTHONPYCACHEPREFIX="", PIP_COMPILE="0")
+    activate = "cd assistant; . .venv/bin/activate\n"
+    profile = block("deploy/brokers.md", "The production profile").replace("PASSWORD", ENCODED_PASSWORD)
+    for name, broker in (("redis", redis), ("rabbitmq", rabbitmq)):
+        profile = profile.replace(f"{name}.internal", f"127.0.0.1:{broker.port}")
+    with source_copy(ROOT) as checkout:
+        for _ in range(2):
+            terminal.run(block("tutorial.md", "1. Install").replace("/path/to/checkout", checkout))
+        with terminal.running(f"{activate}cd {checkout}\n{profile * 2}cd -; clusterctl dev", READY, INSTALL_S):
+            assert "Message 2" in terminal.run(f"{activate}{CHAT} --priority P0; {CHAT} --priority P2")
+    assert redis.call("DBSIZE")
+    assert "user 'fleet' authenticated" in "".join(each.read_text() for each in rabbitmq.log.parent.glob("logs/*.log"))
+
+
+@pytest.mark.models
+def test_openclaw(home: Path) -> None:
+    """The scripted model is asked about the dog with the earlier turns in its prompt."""
+    start, chat = blocks("frameworks/openclaw.md", "OpenClaw as a fleet")
+    assert f"openclaw@{openclaw.VERSION}" in start
+    path = search_path(home / "npm/bin/openclaw", require_program(openclaw.NODE))
+    (app := home / "app").mkdir()
+    with scripted_model() as model:
+        terminal = Terminal.local(
+            app, OPENCLAW_HOME=home, PATH=path, npm_config_prefix=home / "npm", **model.environment
+        )
+        for times in (1, 2):
+            with terminal.running(start, READY, INSTALL_S):
+                terminal.run(chat)
+            asked = [each for each in model.requests[-1]["messages"] if each["role"] == "user"]
+            assert str(asked).count("Biscuit") == times
