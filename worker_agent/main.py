@@ -10,8 +10,6 @@ import asyncio
 import gc
 import logging
 import os
-import signal
-import sys
 import threading
 from collections.abc import Callable
 from dataclasses import replace
@@ -26,7 +24,8 @@ from coordinator.common.config.loader import find_daemon_config, load, worker_se
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.extras import check_extra
-from coordinator.common.runtime import logs, signals
+from coordinator.common.runtime import logs
+from coordinator.common.runtime.entry_point import fail, new_event_loop, on_stop_signal
 from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.priority import lower_priority
 from coordinator.common.runtime.reload import Reloader
@@ -120,12 +119,12 @@ def main(
         source = Path(config.data_directory).with_name("join.json") if join else config_path
         end = _run(config, settings, accept_cluster, load_config, source)
     except (CoordinatorError, OSError) as error:
-        _fail(str(error))
+        fail("worker-agent", str(error))
     except Exception as error:
         _log.critical("internal error", exc_info=error)
-        _fail(f"internal error: {type(error).__name__}: {error}")
+        fail("worker-agent", f"internal error: {type(error).__name__}: {error}")
     if end.exit_status != 0:
-        _fail(end.reason)
+        fail("worker-agent", end.reason)
     _log.info("worker %s ended: %s", worker_id, end.reason)
 
 
@@ -160,7 +159,7 @@ def _run(
     load_config: Callable[[], ClusterConfig],
     source: Path | None,
 ) -> End:
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(_run_agent(config, settings, accept_cluster, load_config, source))
 
 
@@ -180,21 +179,7 @@ async def _run_agent(
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
     agent = WorkerAgent(config, settings, accepted_cluster_id=accept_cluster, config_source=source)
-    signals_seen = 0
-
-    def on_signal(number: int) -> None:
-        nonlocal signals_seen
-        signals_seen += 1
-        name = signal.Signals(number).name
-        if signals_seen > 1:
-            _log.warning("received %s again: exiting immediately", name)
-            logging.shutdown()
-            # This is safe: acknowledged writes are on disk, and the lease will expire.
-            os._exit(1)
-        agent.request_stop(f"received {name}")
-
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signals.add_handler(number, on_signal)
+    on_stop_signal(lambda name: agent.request_stop(f"received {name}"))
     background = [asyncio.create_task(reloader.run(agent.reload))]
     if settings.stateless:
         background.append(asyncio.create_task(_lower_priority_when(agent.ready)))
@@ -224,20 +209,6 @@ def _schedule_forced_exit(end: End) -> None:
     timer = threading.Timer(EXIT_TIMEOUT_S, force_exit)
     timer.daemon = True
     timer.start()
-
-
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
-    try:
-        import uvloop
-    except ImportError:
-        return asyncio.new_event_loop
-    return uvloop.new_event_loop
-
-
-def _fail(reason: str) -> None:
-    for line in reason.splitlines() or ["unknown error"]:
-        click.echo(f"worker-agent: {line}", err=True)
-    sys.exit(1)
 
 
 if __name__ == "__main__":

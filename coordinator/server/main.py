@@ -9,7 +9,6 @@ import asyncio
 import gc
 import logging
 import os
-import signal
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -23,7 +22,8 @@ from coordinator.common.config.loader import find_daemon_config, load, master_se
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.extras import check_extra
-from coordinator.common.runtime import logs, signals
+from coordinator.common.runtime import logs
+from coordinator.common.runtime.entry_point import fail, new_event_loop, on_stop_signal
 from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.reload import Reloader
 
@@ -74,14 +74,14 @@ def main(config_path: Path | None, master_id: str) -> None:
         master_settings(config, master_id)
         logs.configure(config.logging, master_id)
         raise_open_file_limit()
-        with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(_run(config, master_id, partial(load, config_path)))
             _exit_process()
     except (CoordinatorError, OSError) as error:
-        _fail(str(error))
+        fail("coordinator", str(error))
     except Exception as error:
         _log.critical("internal error", exc_info=error)
-        _fail(f"internal error: {type(error).__name__}: {error}")
+        fail("coordinator", f"internal error: {type(error).__name__}: {error}")
 
 
 async def _run(config: ClusterConfig, master_id: str, load_config: Callable[[], ClusterConfig]) -> None:
@@ -91,7 +91,7 @@ async def _run(config: ClusterConfig, master_id: str, load_config: Callable[[], 
     from coordinator.server.daemon import Master
 
     stop_requested = asyncio.Event()
-    _watch_signals(stop_requested)
+    on_stop_signal(lambda _: stop_requested.set())
     master = Master(config, master_id)
     await master.start()
     _shorten_collections()
@@ -142,33 +142,6 @@ def _exit_process() -> None:
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(0)
-
-
-def _watch_signals(stop_requested: asyncio.Event) -> None:
-    def on_signal(number: int) -> None:
-        if stop_requested.is_set():
-            _log.warning("received %s again: exiting immediately", signal.Signals(number).name)
-            logging.shutdown()
-            # Safe, because every acknowledged write is already on disk.
-            os._exit(1)
-        stop_requested.set()
-
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signals.add_handler(number, on_signal)
-
-
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
-    try:
-        import uvloop
-    except ImportError:
-        return asyncio.new_event_loop
-    return uvloop.new_event_loop
-
-
-def _fail(reason: str) -> None:
-    for line in reason.splitlines() or ["unknown error"]:
-        click.echo(f"coordinator: {line}", err=True)
-    sys.exit(1)
 
 
 if __name__ == "__main__":

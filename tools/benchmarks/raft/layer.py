@@ -19,10 +19,10 @@ from typing import Any
 from coordinator.api.v1 import command_pb2
 from coordinator.common.config.settings import MasterSettings, RaftSettings
 from coordinator.common.model import SystemClock
+from coordinator.common.runtime.entry_point import new_event_loop
 from coordinator.core.raft.node import RaftNode
 from coordinator.dev.ports import free_ports
 from coordinator.features.cron.machine import tables
-from coordinator.server.main import _loop_factory
 from tools.benchmarks.raft.ours import JOBS, job_id, job_spec
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 
@@ -191,5 +191,5 @@ async def _end(process: asyncio.subprocess.Process) -> None:
 
 
 if __name__ == "__main__":
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
         runner.run(_serve(Path(sys.argv[1]), sys.argv[2]))
