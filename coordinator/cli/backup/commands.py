@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import time
 from pathlib import Path
 
 import click
@@ -22,9 +23,9 @@ from coordinator.common.console.structure import Plain, to_plain
 from coordinator.common.console.table import facts, paragraph
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.core.machine.backup import (
-    NONCE_DIGITS,
     RestoreOptions,
     check_restored_id,
+    make_nonce,
     restored_id,
     restored_state,
     restored_term,
@@ -199,7 +200,7 @@ def restore(
     if user_state:
         source.require_user_state()
     options = RestoreOptions(pause_cron=pause_cron, user_state=user_state)
-    cluster_id = cluster_id or restored_id(source.masters, secrets.token_hex(NONCE_DIGITS // 2), options)
+    cluster_id = cluster_id or restored_id(source.masters, make_nonce(time.time(), secrets.token_bytes()), options)
     check_restored_id(source.masters, cluster_id, options)
     state = restored_state(source.masters, cluster_id, options)
     try:

@@ -5,14 +5,16 @@ Format: "FCBKUP" | version u16 | header length u32 | body length u64 | crc32 u32
 
 A restored cluster must never be mistaken for the original, or for another restore of the same file:
 
-1. It has a new cluster ID: 16 random hex digits, then 16 derived from the backup and the restore options. All its
-   masters need the same ID. The second half proves that they also start from the same state; otherwise they would
-   diverge permanently.
+1. It has a new cluster ID: 8 hex digits of Unix time, 8 random ones, then 16 derived from the backup and the restore
+   options. All its masters need the same ID. The second half proves that they also start from the same state;
+   otherwise they would diverge permanently.
 2. Every counter jumps past any value the old cluster can have reached, like etcd's `--bump-revision`. Workers then
    accept new assignments (index), fenced replicas stay fenced (epochs), shard and move IDs are not reused, and no old
    log wins an election (term). Shards that were never assigned stay at epoch 0.
 3. A shard that will be loaded from a backup gets a new ID. A surviving worker therefore sets its newer copy aside
    instead of having it overwritten.
+4. Workers may have served an earlier restore, which the backup knows nothing about. Epochs therefore start from the
+   time in the cluster ID, and new shard IDs from a checksum of it.
 
 The old masters' disk IDs are dropped. Launches committed after the backup are unknown, so catch-up may repeat them,
 and unfinished launches continue. With `pause_cron`, unfinished launches end and times before the resume are skipped.
@@ -48,7 +50,8 @@ EPOCH_LEAP = 10**6
 ID_LEAP = 10**6
 """Upper bound on the shards or moves created after the backup."""
 NONCE_DIGITS = 16
-"""Number of random hex digits in a restored cluster's ID."""
+"""Number of hex digits in a restored cluster's ID that differ between restores."""
+_TIME_DIGITS = 8
 MAGIC = b"FCBKUP"
 _VERSION = 1
 _HEADER = struct.Struct(">6sHIQI")
@@ -121,8 +124,13 @@ def decode_backup(data: bytes, name: str) -> Backup:
     return Backup(header, state, hashlib.sha256(data).hexdigest()[:_DIGEST_DIGITS])
 
 
+def make_nonce(now_s: float, random_bytes: bytes) -> str:
+    """Return the first half of a restored cluster's ID, from the Unix time and at least four random bytes."""
+    return f"{int(now_s):0{_TIME_DIGITS}x}{random_bytes.hex()}"[:NONCE_DIGITS]
+
+
 def restored_id(backup: Backup, nonce: str, options: RestoreOptions = DEFAULT_OPTIONS) -> str:
-    """Return the ID of a restored cluster. `nonce` is NONCE_DIGITS random hex digits."""
+    """Return the ID of a restored cluster. `nonce` comes from `make_nonce`."""
     return nonce + hashlib.sha256(" ".join([backup.digest, *options.flags]).encode()).hexdigest()[:_DIGEST_DIGITS]
 
 
@@ -145,7 +153,7 @@ def restored_state(backup: Backup, cluster_id: str, options: RestoreOptions = DE
     """Return the initial state of the new cluster."""
     state = backup.state
     shards = {
-        shard.id: replace(shard, epoch=shard.epoch + EPOCH_LEAP if shard.epoch else 0, eligible=(), recovery=None)
+        shard.id: replace(shard, epoch=_restored_epoch(shard.epoch, cluster_id), eligible=(), recovery=None)
         for shard in state.shards.values()
     }
     restored = replace(
@@ -155,7 +163,7 @@ def restored_state(backup: Backup, cluster_id: str, options: RestoreOptions = DE
         shards=Map(shards),
         shard_index=build_index(shards.values()),
         masters=Map(),
-        next_shard_id=state.next_shard_id + ID_LEAP,
+        next_shard_id=state.next_shard_id + ID_LEAP + zlib.crc32(cluster_id.encode()),
         next_move_id=state.next_move_id + ID_LEAP,
     )
     draft = Draft(restored, restored.index, restored.time_ms, "restore")
@@ -171,12 +179,20 @@ def restored_state(backup: Backup, cluster_id: str, options: RestoreOptions = DE
     return _replace_shards(replace(restored, nodes=Map()), dict.fromkeys(shards, backup.digest))
 
 
+def _restored_epoch(epoch: int, cluster_id: str) -> int:
+    """Return an epoch above those of the old cluster, and of all clusters that were restored before this one."""
+    if not epoch:
+        return 0
+    # No shard changes its replicas once per millisecond, so the time is behind only if a clock was wrong.
+    from_time = int(cluster_id[:_TIME_DIGITS], 16) * 1_000 + EPOCH_LEAP
+    return from_time if from_time > epoch else epoch + EPOCH_LEAP
+
+
 def _replace_shards(state: State, backup_ids: dict[int, str]) -> State:
     """Replace each shard in `backup_ids` with a new, unassigned shard that waits for the given backup."""
     if not backup_ids:
         return state
-    # Workers may hold shards from an earlier restore of the same file, so the IDs depend on the random cluster ID.
-    first_id = state.next_shard_id + zlib.crc32(state.cluster_id.encode())
+    first_id = state.next_shard_id
     shards = dict(state.shards)
     for new_id, old_id in enumerate(sorted(backup_ids), first_id):
         old = shards.pop(old_id)

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster
 from tests.integration.tools.deploy.hosts import SYSTEM_PATH, Host, Network, Volume
 from tests.integration.tools.docs.reader import EXAMPLE_APP
 from tests.support.cluster import Cluster
@@ -197,14 +198,16 @@ def one_shard(config: ClusterConfig) -> ClusterConfig:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     with Cluster(tmp_path, masters=1, workers=2, change=one_shard) as running:
         running.start()
         running.wait_ready()
         yield running
 
 
-def test_importing_jobs(cluster: Cluster, network: Network, packages: Volume, kubernetes_api: KubernetesApi) -> None:
+def test_importing_jobs(
+    cluster: LocalCluster, network: Network, packages: Volume, kubernetes_api: KubernetesApi
+) -> None:
     """The cluster accepts the jobs of a real crontab and API server."""
     shared = [Volume(each, str(each)) for each in (cluster.directory, kubernetes_api.kubeconfig.parent)]
     variables = f"CLUSTER_CONFIG={cluster.config_path} KUBECONFIG={kubernetes_api.kubeconfig}"
@@ -223,7 +226,7 @@ def test_importing_jobs(cluster: Cluster, network: Network, packages: Volume, ku
         assert terminal.run("clusterctl cron history nightly").count("succeeded") >= 3
 
 
-def test_recovering_a_lost_shard(cluster: Cluster) -> None:
+def test_recovering_a_lost_shard(cluster: LocalCluster) -> None:
     """w2 misses a write, and then w1 loses its disk."""
     client = cluster.client()
     terminal = Terminal.local(cluster.directory, CLUSTER_CONFIG=cluster.config_path, PATH=search_path())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -28,6 +29,7 @@ from coordinator.core.machine.backup import (
     check_restored_id,
     decode_backup,
     encode_backup,
+    make_nonce,
     restored_id,
     restored_state,
     restored_term,
@@ -122,7 +124,7 @@ def test_restore_advances_counters_and_keeps_everything_else() -> None:
     validate(restored)
     assert restored.index == state.index + INDEX_LEAP
     assert restored_term(backup) == 7 + TERM_LEAP
-    assert restored.shards[1].epoch == state.shards[1].epoch + EPOCH_LEAP
+    assert restored.shards[1].epoch >= state.shards[1].epoch + EPOCH_LEAP
     assert restored.shards[2].epoch == 0
     assert min(restored.next_shard_id - state.next_shard_id, restored.next_move_id - state.next_move_id) > 0
     same = replace(
@@ -142,7 +144,21 @@ def test_restore_advances_counters_and_keeps_everything_else() -> None:
     assert after.result.WhichOneof("outcome") == "applied"
     validate(after.state)
     validate_step(restored, after.state)
-    assert restored_state(backup, "x", RestoreOptions(pause_cron=True)).settings.cron_paused
+    assert restored_state(backup, "a", RestoreOptions(pause_cron=True)).settings.cron_paused
+
+
+def test_a_later_restore_reuses_no_epoch_or_shard_id() -> None:
+    """Workers remember the epochs of every cluster that they served, whichever backup it came from."""
+
+    def restore(backup: Backup, after_s: int) -> State:
+        return restored_state(backup, restored_id(backup, make_nonce(1_800_000_000 + after_s, bytes(4))))
+
+    first = restore(old := some_backup(), 0)
+    new = some_backup(first)
+    for earlier, later in pairwise([first, restore(old, 1), restore(new, 2), restore(new, 3), restore(old, 4)]):
+        assert later.shards[1].epoch >= earlier.shards[1].epoch + 1_000
+        assert abs(later.next_shard_id - earlier.next_shard_id) > 65_536
+    assert restore(new, -60).shards[1].epoch == first.shards[1].epoch + EPOCH_LEAP, "the clock is behind"
 
 
 def test_restore_with_cron_paused_ends_open_launches() -> None:
@@ -155,8 +171,8 @@ def test_restore_with_cron_paused_ends_open_launches() -> None:
     driver.accept(finish_launch=finish(retried, 1, types_pb2.LAUNCH_STATE_FAILED, retry_at=running + 60_000))
     driver.accept(start_launch=command_pb2.StartLaunch(job_id="j", scheduled_at_unix_ms=running, attempt=1))
     backup = some_backup(driver.state)
-    assert LAUNCHES.of(restored_state(backup, "x")) == LAUNCHES.of(driver.state)
-    paused = restored_state(backup, "x", RestoreOptions(pause_cron=True))
+    assert LAUNCHES.of(restored_state(backup, "a")) == LAUNCHES.of(driver.state)
+    paused = restored_state(backup, "a", RestoreOptions(pause_cron=True))
     validate(paused)
     assert paused.settings.cron_paused
     ends = [LAUNCHES.of(paused)["j", WallMs(time)] for time in times]
@@ -169,8 +185,8 @@ def test_restore_with_user_state_forgets_workers_and_never_reuses_a_shard_id() -
     driver, at = cluster()
     commit(driver, at, "a")
     for backup in (some_backup(), some_backup(driver.state)):
-        first, second = (restored_state(backup, id, RestoreOptions(user_state=True)) for id in ("x", "y"))
-        during_load = restored_state(some_backup(first), "z")
+        first, second = (restored_state(backup, id, RestoreOptions(user_state=True)) for id in ("a", "b"))
+        during_load = restored_state(some_backup(first), "c")
         for state in (first, second, during_load):
             validate(state)
             assert not state.nodes
