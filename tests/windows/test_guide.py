@@ -7,18 +7,23 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import win32service
+import win32serviceutil
 import winerror
 
 from coordinator.common.runtime.windows import jobs
 from coordinator.windows.broker.client import Broker
 from tests.support.samples import block, read_samples
 from tests.support.waiting import WAIT_S, wait_until
-from tests.windows.support import installed, wait_listening
+from tests.windows.support import IS_WINE, installed, wait_listening
 from tools.dev.environment import ROOT
 from tools.docs.site.pages import DOCS
 from worker_agent.sdk.testing import AppTester
 
 pytestmark = pytest.mark.windows
+
+ALREADY_RUNNING = 1 if IS_WINE else winerror.ERROR_SERVICE_ALREADY_RUNNING
+"""The exit status of `sc start`."""
 
 
 @pytest.mark.timeout(20 * WAIT_S)
@@ -26,7 +31,7 @@ def test_the_quickstart(tmp_path: Path) -> None:
     """It installs the package and starts a cluster. Python stands in for the launcher `py`, which is optional."""
     python, log = str(Path(sys.base_prefix, "python.exe")), tmp_path / "output.log"
     command = [python, *block("deploy/windows.md", "Deploy on Windows").split()[1:]]
-    variables = os.environ | {"XDG_CACHE_HOME": str(tmp_path / "cache"), "XDG_STATE_HOME": str(tmp_path / "state")}
+    variables = os.environ | {"XDG_STATE_HOME": str(tmp_path / "state")}
 
     def start_and_stop() -> None:
         with log.open("wb") as output:
@@ -54,4 +59,5 @@ async def test_a_task_starts_a_service_through_the_broker(tmp_path: Path) -> Non
         wait_listening(Broker())
         async with AppTester(module["app"]) as tester:
             for _ in range(2):
-                assert await tester.run("start_spooler") in (0, winerror.ERROR_SERVICE_ALREADY_RUNNING)
+                assert await tester.run("start_spooler") in (0, ALREADY_RUNNING)
+                assert win32serviceutil.QueryServiceStatus("Spooler")[1] != win32service.SERVICE_STOPPED

@@ -1,13 +1,17 @@
-"""Run the samples that install something, twice, in an empty directory. Needs the ports of `clusterctl dev`."""
+"""Run the samples that install something, twice, in an empty directory."""
 
 import os
 import shutil
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from coordinator.common.rpc.locator import quickstart_config
+from coordinator.dev.local_cluster import make_config
+from coordinator.dev.quickstart import save_directory
 from tests.support.samples import block, blocks, read_samples
 from tests.support.servers.brokers import ENCODED_PASSWORD, RabbitServer, RedisServer
 from tests.support.servers.programs import require_program
@@ -35,9 +39,16 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     shutil.rmtree(home)
 
 
+@pytest.fixture
+def small_cluster(home: Path) -> None:
+    """Make `clusterctl dev` start one master and one worker, on free ports."""
+    config = make_config(1, 1)
+    save_directory(quickstart_config().parent, replace(config, placement=replace(config.placement, shards=4)))
+
+
 @pytest.mark.campaign
 def test_the_quickstart(home: Path) -> None:
-    """The second start has the first one's state."""
+    """The second start has the first one's state. Needs the ports of `clusterctl dev`."""
     (app := home / "app").mkdir()
     (app / "my_agent.py").write_text(next(each.code for each in read_samples(ROOT / "README.md") if each.file))
     first = Terminal.local(app, XDG_CACHE_HOME=home / ".cache", PYTHONPYCACHEPREFIX="")
@@ -48,6 +59,7 @@ def test_the_quickstart(home: Path) -> None:
 
 
 @pytest.mark.campaign
+@pytest.mark.usefixtures("small_cluster")
 def test_pip_installs_the_package_and_the_brokers(home: Path, redis: RedisServer, rabbitmq: RabbitServer) -> None:
     """The tutorial's environment gains the extras, and then runs tasks through both brokers."""
     path = os.pathsep.join((f"{sys.base_prefix}/bin", os.defpath))
@@ -66,6 +78,7 @@ def test_pip_installs_the_package_and_the_brokers(home: Path, redis: RedisServer
 
 
 @pytest.mark.models
+@pytest.mark.usefixtures("small_cluster")
 def test_openclaw(home: Path) -> None:
     """The scripted model is asked about the dog with the earlier turns in its prompt."""
     start, chat = blocks("frameworks/openclaw.md", "OpenClaw as a fleet")
