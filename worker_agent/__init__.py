@@ -5,7 +5,7 @@ from importlib import import_module
 from worker_agent.process.bytecode import use_second_cache
 
 TYPE_CHECKING = False  # Importing `typing` would delay every cron run.
-use_second_cache()  # Here, so that it precedes all imports of a handler process or a Python job.
+use_second_cache()  # Here, so that it precedes all imports of a handler process.
 
 __all__ = [
     "App",

@@ -109,11 +109,17 @@ def switch_user(name: str) -> None:
 
 def confine(pairs: list[tuple[str, str]], options: dict[str, str]) -> None:
     """Confine this process, and switch to the user in `options`, if any."""
-    # With this key, the job's environment would choose the bytecode that runs before the confinement (bytecode.py).
-    os.environ.pop("APP_BYTECODE_KEY", None)
+    # With this pipe, the job's environment would choose the bytecode that runs before the confinement (bytecode.py).
+    os.environ.pop("APP_BYTECODE_KEY_PIPE", None)
     sys.path.append(__file__.rsplit(os.sep, 3)[0])  # -I and -S leave this package off the path.
     from worker_agent.process.restrictions import landlock, mounts, seccomp
 
+    if key := os.environ.pop("APP_BYTECODE_KEY", ""):
+        reader, writer = os.pipe()
+        os.write(writer, key.encode()[:64])
+        os.close(writer)
+        os.set_inheritable(reader, True)
+        os.environ["APP_BYTECODE_KEY_PIPE"] = str(reader)
     kinds = ("hide", "read-only", "own", "readable", "writable")
     hidden, read_only, own, readable, writable = ([path for name, path in pairs if name == kind] for kind in kinds)
     try:

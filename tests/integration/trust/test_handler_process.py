@@ -342,7 +342,7 @@ def test_temporary_files_are_removed_when_their_process_dies(cluster: LocalClust
 
 def test_tools_may_not_plant_code_for_the_handler_process(cluster: LocalCluster, tmp_path: Path) -> None:
     """The app of the cluster is on PYTHONPATH. That of the script is in its working directory."""
-    checks = ["import sys; assert os.getcwd() not in sys.path", "assert 'APP_BYTECODE_KEY' not in os.environ"]
+    checks = ["import sys; assert os.getcwd() not in sys.path", "assert 'APP_BYTECODE_KEY' not in str(os.environ)"]
     checks += failing(['cat "$APP_BYTECODE_DIRECTORY-key/key"'])
     assert not unexpected(in_handler(cluster, checks), {"ok"})
     refused = ["open('json.py', 'w')", "os.rename('note', 'json.py')", "os.symlink('/tmp', 'json')"]
@@ -370,7 +370,7 @@ def test_forged_bytecode_is_not_run(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text("print('honest')")
     variables = {"APP_BYTECODE_DIRECTORY": f"{tmp_path}/cache", "APP_BYTECODE_KEY": "k", "PYTHONDONTWRITEBYTECODE": ""}
     for _ in range(2):
-        command = [sys.executable, "-c", "import worker_agent, mine"]
+        command = command_line(["--confine", "landlock"], [sys.executable, "-c", "import worker_agent, mine"])
         assert subprocess.check_output(command, cwd=tmp_path, env=os.environ | variables) == b"honest\n"
         (cached,) = tmp_path.glob("cache/**/mine*.pyc")
         cached.write_bytes(cached.read_bytes().replace(b"honest", b"forged"))
