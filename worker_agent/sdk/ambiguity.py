@@ -5,11 +5,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field, fields, is_dataclass
+from functools import partial
 from itertools import combinations, product, starmap
 from typing import Any
 
 from pydantic import BaseModel
 from pydantic_core import PydanticCustomError, core_schema
+
+from coordinator.features.tasks.payloads import to_plain
 
 CLASS_KINDS = ("model", "dataclass", "typed-dict")
 _WRITTEN_AS = {
@@ -21,6 +24,7 @@ _WRITTEN_AS = {
     "bool": (),
 }
 _DEPTH_MAX = 3
+_plain = partial(to_plain, converts_keys=True, unknown=lambda _: None)
 _COLLECTIONS = (list, tuple, set, frozenset)
 
 
@@ -40,9 +44,25 @@ def has_classes(schema: Any) -> bool:
     return any(each["type"] in ("model", "dataclass") for each in nodes(schema))
 
 
-def union_problem(schema: Any) -> str:
-    """Describe a union in a core schema in which one class can take the JSON of another. Return "" if there is none."""
+def field_paths(node: dict[str, Any]) -> dict[str, list[list[Any]]]:
+    """Return where each field of a model is read from: its aliases, and then the key under which it is written."""
+    paths = {}
+    for name, each in node["fields"].items():
+        alias = each.get("validation_alias", name)
+        paths[name] = [[alias]] if isinstance(alias, str) else [*alias] if isinstance(alias[0], list) else [alias]
+    taken = {path[0] for each in paths.values() for path in each}
+    for name, each in node["fields"].items():
+        if (written := each.get("serialization_alias", name)) not in taken:
+            paths[name].append([written])
+    return paths
+
+
+def find_ambiguity(schema: Any) -> str:
+    """Describe a part of a core schema that would read JSON as the wrong value. Return "" if there is none."""
     unions = _Unions({each["ref"]: each for each in nodes(schema) if "ref" in each})
+    for model in (each for each in nodes(schema) if each.get("custom_init") and not _is_installed(each["cls"])):
+        if "val_json_bytes" not in model["config"] and any(each["type"] == "bytes" for each in nodes(model)):
+            return f'the __init__ of {model["cls"].__name__} would get bytes as base64; set val_json_bytes="base64"'
     for union in (each for each in nodes(schema) if each["type"] == "union"):
         if problem := unions.problem(unions.choices(union)):
             return problem
@@ -150,19 +170,28 @@ def check_renames(stored: Any, restored: Any) -> None:
 
 def forbid_unknown_fields(node: dict[str, Any]) -> dict[str, Any]:
     """Make a class refuse the fields that it lacks, unless it has its own setting for `extra`."""
-    if node["type"] not in CLASS_KINDS or "extra_fields_behavior" in node.get("config", {}):
+    if node["type"] not in CLASS_KINDS or node.get("config", {}).get("extra_fields_behavior") in ("allow", "ignore"):
         return node
     if node["type"] == "typed-dict":
         return node if node.get("extra_behavior") == "allow" else node | {"extra_behavior": "forbid"}
-    return node | {"schema": _closed(node["schema"])} if not node.get("root_model") else node
+    return node | {"schema": _closed(node["schema"], derived_fields(node))} if not node.get("root_model") else node
 
 
-def _closed(node: dict[str, Any]) -> Any:
+def derived_fields(node: dict[str, Any]) -> set[str]:
+    """Return the fields that a dataclass writes, but sets in `__post_init__` instead of reading them."""
+    is_derived = node["type"] == "dataclass" and node.get("post_init")
+    return {each.name for each in fields(node["cls"]) if not each.init} if is_derived else set()
+
+
+def _closed(node: dict[str, Any], derived: set[str]) -> Any:
     if node["type"] not in ("model-fields", "dataclass-args"):
-        return node | {"schema": _closed(node["schema"])} if "schema" in node else node
-    if node["type"] == "dataclass-args" or not node.get("computed_fields"):
-        return node | {"extra_behavior": "forbid"}
-    computed = {each.get("alias", each["property_name"]) for each in node["computed_fields"]}
+        return node | {"schema": _closed(node["schema"], derived)} if "schema" in node else node
+    computed = derived | {each.get("alias", each["property_name"]) for each in node.get("computed_fields", ())}
+    closed: Any = node | {"extra_behavior": "forbid"}
+    if not computed:
+        return closed
+    if node["type"] == "dataclass-args":
+        return core_schema.no_info_before_validator_function(partial(_without, computed), closed)
 
     def drop_computed(parts: tuple[Any, dict[str, Any], set[str]]) -> Any:
         values, extra, given = parts
@@ -171,6 +200,10 @@ def _closed(node: dict[str, Any]) -> Any:
         return values, None, given - computed
 
     return core_schema.no_info_after_validator_function(drop_computed, node | {"extra_behavior": "allow"})
+
+
+def _without(keys: set[str], value: Any) -> Any:
+    return {key: each for key, each in value.items() if key not in keys} if isinstance(value, dict) else value
 
 
 def check_round_trip(value: Any, decode: Callable[[], Any]) -> None:
@@ -199,7 +232,8 @@ def _compare(value: Any, restored: Any) -> None:
     pairs: Iterable[tuple[Any, Any]] = ()
     if (sent := _class_of(value)) and (read := _class_of(restored)):
         # By name, because a script that is also imported has each class twice.
-        if sent.__qualname__ != read.__qualname__:
+        is_refined = issubclass(read, sent) and _is_installed(read)
+        if sent.__qualname__ != read.__qualname__ and not is_refined:
             raise ValueError(
                 f"{sent.__name__} would be read as {read.__name__}; name {sent.__name__} in the annotation, and in a "
                 f'union give each class a field such as `kind: Literal["{sent.__name__.lower()}"]`'
@@ -208,7 +242,16 @@ def _compare(value: Any, restored: Any) -> None:
             if getattr(value, name, None) != getattr(restored, name, None):
                 raise ValueError(f"{sent.__name__}.{name} would lose its value; remove `init=False` from the field")
         names = sent.model_fields if issubclass(sent, BaseModel) else [each.name for each in fields(value)]
-        pairs = ((getattr(value, name, None), getattr(restored, name, None)) for name in names)
+        for name in names:
+            before, after = getattr(value, name, None), getattr(restored, name, None)
+            _compare(before, after)
+            # The last test lets a model leave out or mask a field.
+            is_changed = not _has_object(before) and before != after and _plain(before) != _plain(after)
+            if is_changed and _plain(value) != _plain(restored):
+                raise ValueError(
+                    f"{sent.__name__}.{name} would be read as another value; its validators run again on each read, "
+                    "and must keep a valid value as it is"
+                )
     elif isinstance(value, Mapping) and isinstance(restored, Mapping):
         pairs = ((each, restored.get(key)) for key, each in value.items())
     elif isinstance(value, Mapping) and _class_of(restored):

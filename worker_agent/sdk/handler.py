@@ -20,7 +20,15 @@ from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 from coordinator.features.tasks.functions import Declaration, declare
 from coordinator.features.tasks.payloads import to_json
-from worker_agent.sdk.ambiguity import check_round_trip, forbid_unknown_fields, has_classes, nodes, union_problem
+from worker_agent.sdk.ambiguity import (
+    check_round_trip,
+    derived_fields,
+    field_paths,
+    find_ambiguity,
+    forbid_unknown_fields,
+    has_classes,
+    nodes,
+)
 from worker_agent.sdk.argument_cost import is_cheap
 from worker_agent.sdk.context import BlockingContext, Context
 from worker_agent.sdk.payloads import decoder, encode, task_result_decoder
@@ -43,11 +51,32 @@ class _ArgumentSchemas(_Schemas):
 
     def model_schema(self, schema: Any) -> dict[str, Any]:
         result, model = super().model_schema(schema), schema["cls"]
-        has_aliases = any(each.validation_alias for each in model.model_fields.values())
-        takes_more = self._converts_input or has_aliases or model.model_computed_fields or schema.get("custom_init")
+        hides_fields = len(result.get("properties", ())) < len(model.model_fields)
+        self._add_other_names(schema, result)
+        takes_more = hides_fields or self._converts_input or model.model_computed_fields or schema.get("custom_init")
         if not (takes_more or model.model_config.get("extra") or schema.get("root_model")):
             result.setdefault("additionalProperties", False)
+        if any(each.info.mode != "after" for each in model.__pydantic_decorators__.model_validators.values()):
+            result.pop("required", None)  # The validator may build the fields from others.
         return result
+
+    def dataclass_schema(self, schema: Any) -> dict[str, Any]:
+        result = super().dataclass_schema(schema)
+        if derived_fields(schema) or len(result.get("properties", ())) < len(schema["fields"]):
+            result.pop("additionalProperties", None)
+        return result
+
+    def _add_other_names(self, schema: Any, result: dict[str, Any]) -> None:
+        """Pydantic lists only one name for each field."""
+        node, properties = schema["schema"], result.get("properties", {})
+        while node["type"].startswith("function-") and "schema" in node:
+            node = node["schema"]
+        for name, paths in field_paths(node).items() if node["type"] == "model-fields" else ():
+            paths += [[name]] if schema["config"].get("validate_by_name") else []
+            listed = next((path[0] for path in paths if path[0] in properties), name)
+            for key, *inner in (path for path in paths if path[0] not in properties):
+                properties[key] = {} if inner else properties.get(listed, {})
+                result["required"] = [each for each in result.get("required", ()) if each != listed]
 
 
 def _is_predictable(schema: Any) -> bool:
@@ -67,6 +96,12 @@ def _without_errors(hint: Any) -> Any:
     members = get_args(hint) if get_origin(hint) in (Union, UnionType) else [hint]
     results = [each for each in members if not (isinstance(each, type) and issubclass(each, BaseException))]
     return reduce(operator.or_, results or [Any])
+
+
+def _names_of(parameter: str, hint: Any) -> str | pydantic.AliasChoices:
+    """Return a parameter's name, with the aliases in its annotation."""
+    alias = FieldInfo.from_annotation(hint).validation_alias
+    return pydantic.AliasChoices(parameter, *getattr(alias, "choices", [alias])) if alias else parameter
 
 
 def _check_arguments(name: str, decode: Callable[[str], Any], arguments: Mapping[str, Any]) -> None:
@@ -116,7 +151,9 @@ class Handler:
                 self.required.append(name)
                 default = ...
             # The alias allows names that pydantic reserves, such as "schema" and "json".
-            fields[f"argument_{name}"] = (hints.get(name, Any), pydantic.Field(default, alias=name))
+            hint = hints.get(name, Any)
+            field = pydantic.Field(default, alias=name, validation_alias=_names_of(name, hint))
+            fields[f"argument_{name}"] = (hint, field)
         try:
             model = pydantic.create_model(definition.name, __config__=_CONFIG, **fields)
             definition.arguments_schema = json.dumps(model.model_json_schema(schema_generator=_ArgumentSchemas))
@@ -125,13 +162,15 @@ class Handler:
         except pydantic.PydanticUserError as error:
             reason = error.message.partition(". ")[0]
             raise TypeError(f"task {definition.name!r} has a parameter with no JSON form: {reason}") from None
-        if problem := union_problem(model.__pydantic_core_schema__):
+        if problem := find_ambiguity(model.__pydantic_core_schema__):
             raise TypeError(f"task {definition.name!r} has a parameter in which {problem}")
         returned = _without_errors(hints.get("return", Any)) if batch_size else hints.get("return", Any)
-        self._returns_objects = False
+        self._returns_objects = self._restores_keys = False
         with contextlib.suppress(pydantic.PydanticUserError):  # Callers by name do not need the result's type.
             result = pydantic.TypeAdapter(returned)
             self._returns_objects = has_classes(result.core_schema)
+            keys = {each["keys_schema"]["type"] for each in nodes(result.core_schema) if "keys_schema" in each}
+            self._restores_keys = bool(keys - {"str"}) and "any" not in keys
             definition.result_schema = json.dumps(result.json_schema(mode="serialization", schema_generator=_Schemas))
         if definition.chat and not {"message", "messages"} & set(self.parameters):
             raise TypeError(f"chat task {definition.name!r} needs a parameter `message: str` or `messages: list[dict]`")
@@ -162,7 +201,7 @@ class Handler:
 
     def encode_result(self, result: object, bytes_max: int) -> str:
         """Return a result as JSON. Raises InvalidRequest, also if a typed call would silently get another class."""
-        text = encode(result, "the result", bytes_max)
+        text = encode(result, "the result", bytes_max, converts_keys=self._restores_keys)
         try:
             if self._returns_objects:
                 check_round_trip(result, lambda: self._result_decoder()(text))

@@ -17,7 +17,7 @@ from coordinator.features.blobs.reference import check_value_size
 from coordinator.features.tasks.functions import TaskFunction, check_arguments, task_name
 from coordinator.features.tasks.pacing import current_pace, loads
 from coordinator.features.tasks.payloads import to_json, to_plain
-from worker_agent.sdk.ambiguity import CLASS_KINDS, check_renames, nodes, union_problem
+from worker_agent.sdk.ambiguity import CLASS_KINDS, check_renames, field_paths, find_ambiguity, nodes
 
 COMPARISONS_PER_ITEM = 150
 """Numbers in a set or as keys can be made to collide, and are then compared in pairs."""
@@ -54,8 +54,8 @@ def _schema(hint: Any) -> Any:
 
 
 @lru_cache(1024)
-def _union_problem(hint: Any) -> str:
-    return union_problem(_schema(hint))
+def _ambiguity(hint: Any) -> str:
+    return find_ambiguity(_schema(hint))
 
 
 def _keep_unknown_keys(node: dict[str, Any]) -> Any:
@@ -68,7 +68,7 @@ def _keep_unknown_keys(node: dict[str, Any]) -> Any:
 def decoder(hint: Any, unknown_fields: Change = _keep_unknown_keys) -> Callable[[str], Any]:
     """Return a function that validates JSON as a type, and reads bytes as base64 at any depth."""
     # Without `_use_prebuilt=False`, a model's own validator would take the base64 text for the bytes.
-    schema = _rewrite(_schema(hint), lambda node: unknown_fields(_read_base64(node)))
+    schema = _rewrite(_schema(hint), lambda node: unknown_fields(_read_as_written(node)))
     config = CoreConfig(val_json_bytes="base64")
     validator = SchemaValidator(schema, config, _use_prebuilt=False)
     paced_validator = cache(lambda: SchemaValidator(_rewrite(schema, _add_pauses), config, _use_prebuilt=False))
@@ -125,7 +125,14 @@ def _pause(value: Any) -> Any:
     return value
 
 
-def _read_base64(node: dict[str, Any]) -> Any:
+def _read_as_written(node: dict[str, Any]) -> Any:
+    """Undo what `to_plain` does where pydantic would not."""
+    if node["type"] == "generator":  # An `Iterable` would be lazy, and in a union would take a string too.
+        return node | {"type": "list"}
+    if node["type"] == "model-fields":
+        for name, paths in field_paths(node).items():
+            if paths != [[name]]:
+                node["fields"][name]["validation_alias"] = paths
     if node["type"] in CLASS_KINDS:
         node["config"] = node.get("config", {}) | {"val_json_bytes": "base64"}
     return node
@@ -167,7 +174,7 @@ def task_result_decoder(name: str, hint: Any) -> Callable[[str], Any]:
     except (NameError, TypeError, pydantic.PydanticUserError) as error:
         reason = str(error).splitlines()[0].partition(". ")[0]
         raise InvalidRequest(f"cannot restore the return type of task {name!r} ({reason}); {advice}") from None
-    if problem := _union_problem(hint):
+    if problem := _ambiguity(hint):
         raise InvalidRequest(f"cannot restore the return type of task {name!r}: {problem}")
 
     def restore(text: str) -> Any:

@@ -20,6 +20,7 @@ from typing import Any, Self, assert_never, cast
 from coordinator.api.v1.task_pb2 import TaskSignal
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import (
+    InvalidArguments,
     InvalidRequest,
     PayloadTooLarge,
     TaskCancelled,
@@ -45,6 +46,7 @@ from coordinator.features.tasks.functions import (
 )
 from coordinator.features.tasks.model_calls import ModelCall
 from coordinator.features.tasks.payloads import to_json
+from coordinator.features.tasks.schema import find_problem
 from coordinator.features.tasks.waits import check_duration, check_room, new_signal
 from worker_agent.sdk.app import App
 from worker_agent.sdk.cache.tuning import CacheTuning
@@ -473,6 +475,13 @@ class AppTester:
         if self._app.handlers[name].definition.serial and not user:
             raise InvalidRequest(f"task {name!r} is serial; submit it with a user")
 
+    def _check_schema(self, name: str, arguments: str) -> None:
+        """Apply a dispatcher's check, which is stricter than pydantic's conversions."""
+        handler = self._app.handlers[name]
+        if problem := find_problem(handler.definition.arguments_schema, arguments, may_backtrack=False):
+            handler.decode(arguments)  # Its error says more.
+            raise InvalidArguments(f"invalid arguments for {name}: {problem}")
+
     async def _run_stage(
         self, name: str, arguments: Mapping[str, Any] | None, user: str, task_id: str, item_id: str
     ) -> Any:
@@ -484,6 +493,7 @@ class AppTester:
             return value
         self._check(name, user)
         text = encode(arguments or {}, "the arguments", self._settings.payload_bytes_max)
+        self._check_schema(name, text)
         with self._line.turn(task_id, name, user) as turn:
             turn.result = await self._run_turn(name, text, user, task_id, item_id)
         return json.loads(turn.result)
@@ -564,7 +574,8 @@ class AppTester:
         name = pipeline.stages[0].task if (pipeline := self._app.pipelines.get(child.name)) else child.name
         self._check(name, child.user)
         check_duration(child.delay_s, "delay_s")
-        self._app.handlers[name].decode(self._blobs.load(child.arguments))
+        self._app.handlers[name].decode(arguments := self._blobs.load(child.arguments))
+        self._check_schema(name, arguments)
 
     async def result(self, task_id: str, task: TaskFunction[Returned] | str = "") -> Returned:
         """Return the result of a started task, or of a child, which runs unless it has.

@@ -95,8 +95,16 @@ class _Converter:
     def _model(self, model: Any) -> Any:
         """Prefer the model's JSON mode, which runs all its serializers, unless that would spoil bytes or sets."""
         dump, before = model.__pydantic_serializer__.to_python, self.own_forms
-        plain = self.convert(dump(model, by_alias=True), True)
-        return dump(model, by_alias=True, mode="json") if self.own_forms == before else plain
+        plain = self.convert(whole := dump(model, by_alias=True, polymorphic_serialization=True), True)
+        # Pydantic leaves out the fields that a subclass adds. They may be data or secrets, so do not guess.
+        if self.unknown is _refuse and (name := _first_missing(whole, dump(model, by_alias=True))):
+            raise ValueError(
+                f"{type(model).__name__} holds a subclass whose field {name!r:.100} would be lost; name the subclass "
+                "in the annotation, or use `model_dump` to choose the fields"
+            )
+        if self.own_forms != before:
+            return plain
+        return dump(model, by_alias=True, mode="json", polymorphic_serialization=True)
 
     def _key(self, key: object, converts_keys: bool) -> str:
         if isinstance(key, str):
@@ -105,6 +113,16 @@ class _Converter:
             raise ValueError(f"the dictionary key {key!r} would come back as a string; use string keys")
         plain = self.convert(key, converts_keys)
         return plain if isinstance(plain, str) else _encode(plain)
+
+
+def _first_missing(whole: Any, part: Any) -> str:
+    """Return a key, at any depth, that only `whole` has, or ""."""
+    if isinstance(whole, dict) and isinstance(part, dict):
+        found = (_first_missing(each, part[key]) if key in part else str(key) for key, each in whole.items())
+        return next(filter(None, found), "")
+    if isinstance(whole, list | tuple) and isinstance(part, list | tuple):
+        return next(filter(None, map(_first_missing, whole, part)), "")
+    return ""
 
 
 def _has_serializer(value: object) -> bool:

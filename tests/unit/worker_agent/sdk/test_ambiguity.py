@@ -1,13 +1,15 @@
 """A value does not silently come back as another class, or with a default in place of a renamed field."""
 
 import json
+from collections.abc import Iterable
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import jsonschema_rs
 import pytest
-from pydantic import AliasChoices, BaseModel, Field, computed_field, create_model, model_validator
+from pydantic import AfterValidator, AliasChoices, BaseModel, Field, computed_field, create_model, model_validator
+from pydantic.json_schema import SkipJsonSchema
 from typing_extensions import TypedDict
 
 from coordinator.client import InvalidArguments, InvalidRequest, TaskFailed
@@ -177,6 +179,8 @@ def test_an_unknown_nested_field_is_refused(hint: Any) -> None:
     ("hint", "fields"),
     [
         (Totalled, {"amount": 500, "total": 1000}),
+        (model(amount=SkipJsonSchema[int]), {"amount": 500}),
+        (make_dataclass("Hidden", [("amount", SkipJsonSchema[int])]), {"amount": 500}),
         (Migrated, {"dollars": 5}),
         (Partial, {"amount": 500, "other": 1}),
         (model(amount=(int, Field(0, validation_alias=AliasChoices("amount", "cents")))), {"cents": 500}),
@@ -192,10 +196,12 @@ def test_a_model_may_take_more_than_its_fields(hint: Any, fields: dict[str, int]
 ORDER, COUNTED = model(quote=Quote), model(counted=Counted)(counted=Counted())
 COUNTED.counted.count = 3
 POSITIVE, SMALL = create_model("Positive", x=(int, Field(gt=0))), create_model("Small", x=(int, Field(lt=9)))
+SCALED = model(cents=Annotated[int, AfterValidator(lambda dollars: 100 * dollars)])
 CHANGED = [
     (Quote, Withdrawn(), "Withdrawn would be read as Quote"),
     (dict[str, list[Quote]], {"a": [Quote(), Withdrawn()]}, "Withdrawn would be read as Quote"),
-    (ORDER, ORDER(quote=Discounted()), "Discounted would be read as Quote"),
+    (ORDER, ORDER(quote=Withdrawn()), "Withdrawn would be read as Quote"),
+    (SCALED, SCALED(cents=1), "cents would be read as another value"),
     (POSITIVE | SMALL, SMALL(x=1), "Small would be read as Positive"),
 ]
 
@@ -244,3 +250,81 @@ async def test_an_argument_does_not_arrive_changed(hint: Any, value: Any, proble
         await tester.run(parent, user="ann")
         with pytest.raises(InvalidArguments, match=problem):
             await tester.run(child, {"value": value})
+
+
+@dataclass
+class Doubled:
+    """Derives a field."""
+
+    count: int
+    twice: int = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.twice = 2 * self.count
+
+
+WRITTEN = model(cents=(int, Field(0, serialization_alias="totalCents")))
+READ = model(cents=(int, Field(validation_alias="totalCents")))
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (WRITTEN, WRITTEN(cents=5)),
+        (READ, READ(totalCents=5)),
+        (Doubled, Doubled(2)),
+        (str | Iterable[Row], "as in a model client's messages"),
+        (str | Iterable[Row], [{"amount": 1}]),
+    ],
+)
+async def test_a_value_is_read_as_it_was_written(hint: Any, value: Any) -> None:
+    """Pydantic alone would not do that for these types."""
+
+    async def echo(value: Any) -> Any:
+        return value
+
+    echo.__annotations__ = {"value": hint, "return": hint}
+    task = (app := App()).task(echo)
+    async with AppTester(app) as tester:
+        assert await tester.run(task, {"value": value}) == value
+
+
+async def test_a_result_may_have_keys_that_its_type_restores() -> None:
+    assert await result_of(dict[int, int], {1: 2}) == {1: 2}
+
+
+async def test_a_nested_subclass_is_refused_without_a_type_hint_too() -> None:
+    """State, signals and calls by name use the same encoding."""
+    with pytest.raises(InvalidRequest, match="'percent' would be lost"):
+        await result_of(Any, ORDER(quote=Discounted()))
+
+
+async def test_the_tester_takes_what_a_dispatcher_takes() -> None:
+    """That includes a parameter's old name, but not a number in a string."""
+    (app := App()).task(annotated({"value": Annotated[int, Field(validation_alias=AliasChoices("value", "old"))]}))
+    async with AppTester(app) as tester:
+        await tester.run("function", {"old": 5})
+        with pytest.raises(InvalidArguments, match="integer"):
+            await tester.run("function", {"value": "5"})
+
+
+async def test_the_model_of_a_recorded_step_can_change() -> None:
+    """The guide's recipe for a renamed and a new field does not repeat the step."""
+    paid: list[Any] = []
+
+    def charge(quote: Any) -> None:
+        paid.append(quote)
+
+    @(app := App()).task
+    async def pay(ctx: Context) -> None:
+        await ctx.step("charge", charge, quote)
+        await ctx.wait_for("receipt")
+
+    async with AppTester(app) as tester:
+        quote = model(cents=int)(cents=5)
+        task_id = await tester.start(pay, user="ann")
+        note = str | None, Field(None, exclude_if=lambda value: value is None)
+        quote = model(amount=(int, Field(serialization_alias="cents")), note=note)(amount=5)
+        await tester.signal(task_id, "receipt")
+        await tester.result(task_id)
+    assert len(paid) == 1

@@ -21,10 +21,10 @@ from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.tls import audit
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, split_reference
 from coordinator.features.blobs.remote import RemoteBlobs
+from coordinator.features.tasks.schema import compile_schema, find_problem
 from worker_agent.sdk.argument_cost import TOO_COSTLY, is_cheap
 from worker_agent.tasks.dispatcher.arguments.large import LargeArguments
 from worker_agent.tasks.dispatcher.arguments.process import CheckerProcess
-from worker_agent.tasks.dispatcher.arguments.schema import compile_schema, find_problem
 from worker_agent.tasks.dispatcher.decisions.admission import submitted_definition
 
 USER_S_MAX = 0.02

@@ -16,8 +16,8 @@ from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.features.blobs.reference import Reference
 from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.blobs.transfer import WINDOW
+from coordinator.features.tasks.schema import CompressedText
 from worker_agent.tasks.dispatcher.arguments.process import CheckerProcess
-from worker_agent.tasks.dispatcher.arguments.schema import CompressedText
 
 
 class LargeArguments:

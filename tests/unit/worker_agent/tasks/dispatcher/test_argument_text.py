@@ -2,7 +2,7 @@
 
 import pytest
 
-from worker_agent.tasks.dispatcher.arguments.schema import find_problem
+from coordinator.features.tasks.schema import find_problem
 
 
 @pytest.mark.parametrize(
