@@ -62,8 +62,14 @@ class _ArgumentSchemas(_Schemas):
 
     def dataclass_schema(self, schema: Any) -> dict[str, Any]:
         result = super().dataclass_schema(schema)
-        if derived_fields(schema) or len(result.get("properties", ())) < len(schema["fields"]):
+        if self._converts_input or derived_fields(schema) or len(result.get("properties", ())) < len(schema["fields"]):
             result.pop("additionalProperties", None)
+        return result
+
+    def tagged_union_schema(self, schema: Any) -> dict[str, Any]:
+        result = super().tagged_union_schema(schema)
+        if callable(schema["discriminator"]):  # It chooses among classes of which several may fit.
+            result["anyOf"] = result.pop("oneOf")
         return result
 
     def _add_other_names(self, schema: Any, result: dict[str, Any]) -> None:

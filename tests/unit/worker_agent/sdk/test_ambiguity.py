@@ -8,7 +8,17 @@ from typing import Annotated, Any, Literal
 
 import jsonschema_rs
 import pytest
-from pydantic import AfterValidator, AliasChoices, BaseModel, Field, computed_field, create_model, model_validator
+from pydantic import (
+    AfterValidator,
+    AliasChoices,
+    BaseModel,
+    Discriminator,
+    Field,
+    Tag,
+    computed_field,
+    create_model,
+    model_validator,
+)
 from pydantic.json_schema import SkipJsonSchema
 from typing_extensions import TypedDict
 
@@ -272,6 +282,7 @@ READ = model(cents=(int, Field(validation_alias="totalCents")))
     [
         (WRITTEN, WRITTEN(cents=5)),
         (READ, READ(totalCents=5)),
+        (Annotated[Annotated[Quote, Tag("a")] | Annotated[Withdrawn, Tag("b")], Discriminator(lambda _: "a")], Quote()),
         (Doubled, Doubled(2)),
         (str | Iterable[Row], "as in a model client's messages"),
         (str | Iterable[Row], [{"amount": 1}]),
