@@ -93,6 +93,13 @@ def render_haproxy(edge: Edge) -> str:
     servers = (f"server {backend.id} {backend.address} weight {backend.weight}" for backend in edge.backends)
     return f"""\
 # {NOTICE}
+# The distribution's own file, which this one then replaces, is what makes HAProxy give up root.
+.if streq("${{.FILE}}",/etc/haproxy/haproxy.cfg)
+global
+    user haproxy
+    group haproxy
+.endif
+
 defaults
     mode http
     timeout connect 5s

@@ -158,6 +158,7 @@ def test_configuring_each_proxy(operator: Terminal) -> None:
         for command, port in ((nginx, 8080), (haproxy, 80), (traefik, 8081)):
             with operator.running(command, until="updated"):
                 operator.wait_for(f"curl -fsS http://127.0.0.1:{port}/health")
+    operator.run("pgrep -u haproxy haproxy")
     operator.run("nginx -s stop")
 
 
