@@ -306,6 +306,7 @@ def _warn_once(reason: str) -> None:
 def main() -> None:
     """Serve the handler process on descriptor 0 until it ends, and its new programs on descriptor 1."""
     kernel.set_dumpable(False)
+    os.closerange(3, os.sysconf("SC_OPEN_MAX"))  # It has inherited the pipes of the program that is about to start.
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     handler, programs, tracer = socket.socket(fileno=0), socket.socket(fileno=1), _Tracer()
     woken, wake = os.pipe2(os.O_NONBLOCK)

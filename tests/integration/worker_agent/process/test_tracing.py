@@ -115,6 +115,22 @@ def test_short_transfers_count_at_both_ends(tracer: TracerClient, tmp_path: Path
     assert charged(tracer, tmp_path, NETWORK, 200_000) < 201_000
 
 
+def test_the_tracer_keeps_no_pipe_of_the_first_program() -> None:
+    """It starts just before that fork, when uvloop has made the pipes inheritable. Their reader would wait for ever."""
+    own, other = socket.socketpair()
+    with own:
+        with other:
+            other.set_inheritable(True)
+            (client := TracerClient()).start()
+        assert client.sender
+        try:
+            own.settimeout(WAIT_S)
+            assert own.recv(1) == b""
+        finally:
+            close_held(client._control, client.sender)
+            os.waitpid(client._process_id, 0)
+
+
 def test_closing_the_last_udp_socket_ends_the_stepping(tracer: TracerClient, tmp_path: Path) -> None:
     """Each stop is a context switch."""
     script = "import resource; udp(); switches = lambda: resource.getrusage(0).ru_nvcsw; before = switches()"
