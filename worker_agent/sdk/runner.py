@@ -65,6 +65,8 @@ class Runner:
         self._plain_handlers = {name for name, each in app.handlers.items() if not iscoroutinefunction(each.function)}
         self._meters: dict[object, Meter] = {}
         """Those of plain handlers, by the asyncio task that runs the attempt."""
+        self._files: dict[object, PrivateFiles] = {}
+        """Those of all handlers, by the same key."""
         self._checks: dict[str, asyncio.Task[str]] = {}
 
     async def start(self) -> None:
@@ -106,16 +108,20 @@ class Runner:
         if invocation.name in self._plain_handlers:
             self._meters[task] = meter
         try:
-            async with PrivateFiles():
+            async with PrivateFiles() as files:
+                self._files[task] = files
                 return await self._run(invocation, runtime, replay, meter, on_start)
         finally:
             self._meters.pop(task, None)
+            self._files.pop(task, None)
             await meter.close()
 
-    def stop_model_calls(self, task: object) -> None:
-        """Stop the model calls of a plain handler, which cancelling its attempt's asyncio task does not reach."""
+    def unblock_threads(self, task: object) -> None:
+        """Stop the model calls and workspace programs for which the threads of a cancelled attempt may be waiting."""
         if meter := self._meters.get(task):
             meter.stop()
+        if (files := self._files.get(task)) and files.workspace:
+            files.workspace.stop()
 
     async def _run(
         self, invocation: Invocation, runtime: Runtime, replay: Replay, meter: Meter, on_start: Callable[[], object]

@@ -59,6 +59,8 @@ class PrivateFiles:
         self.links = Links()
         self.problem = ""
         """The limit that its programs broke outside a workspace."""
+        self.has_tracer_died: Callable[[], bool] | None = None
+        """Set by its first traced program."""
 
     async def __aenter__(self) -> Self:
         self._token = current_files.set(self)
@@ -72,6 +74,13 @@ class PrivateFiles:
             await in_thread(_remove, self._paths[0])
         if self.problem and kind is not asyncio.CancelledError:  # This explains any error about a killed program.
             raise PermanentError(f"stopped the task's programs: {self.problem}")
+        if kind is None:
+            self.check_tracer()
+
+    def check_tracer(self) -> None:
+        """Raise ChildProcessError if programs may have died with their tracer, so that half their work is not kept."""
+        if self.has_tracer_died and self.has_tracer_died():
+            raise ChildProcessError("the task's programs were killed, because the process that traces them has died")
 
     def fail(self, problem: str) -> None:
         """Have the programs killed because they broke a limit, and fail the open workspace or else the task."""

@@ -678,7 +678,7 @@ class _MemoryRuntime:
         if not self.has_ended:
             self.has_ended, self.stopped_by = True, cause
             self.stop_scope.reschedule(0)
-            self.tester._runner.stop_model_calls(self.running)
+            self.tester._runner.unblock_threads(self.running)
 
     async def call(self, request: Request[R]) -> R:
         if self.has_ended and not isinstance(request, SettleTokens):

@@ -9,7 +9,7 @@ import socket
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -23,7 +23,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.apps.workspace_programs import app
 from tests.support.cluster import unique_name
-from tests.support.waiting import WAIT_S
+from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.process.restrictions.kernel import SIGNALS_ABI, SOCKETS_ABI, landlock_abi
 from worker_agent.sdk.testing import AppTester
 
@@ -322,6 +322,31 @@ def test_a_hopping_program_dies_with_its_attempt(cluster: LocalCluster, end: str
             cluster.kill("w1")
     if end == "kill worker":
         cluster.restart("w1")
+
+
+def sleep_once(cluster: LocalCluster, **arguments: bool) -> tuple[Any, psutil.Process]:
+    task = cluster.client().tasks.submit("sleep_once", arguments, user=unique_name("ann"))
+    with closing(task.stream()) as outputs:
+        return task, psutil.Process(next(outputs))
+
+
+def test_cancelling_kills_the_program_that_a_thread_waits_for(cluster: LocalCluster) -> None:
+    """Another task keeps the handler process alive."""
+    other, *_ = hold(cluster, "true")
+    task, program = sleep_once(cluster, in_workspace=True, in_step=False)
+    task.cancel()
+    wait_until(lambda: not program.is_running(), "the program has ended")
+    other.signal("go")
+    other.result(WAIT_S)
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+@pytest.mark.parametrize("in_workspace", [False, True])
+def test_an_attempt_whose_tracer_dies_is_retried(cluster: LocalCluster, in_workspace: bool, in_step: bool) -> None:
+    task, program = sleep_once(cluster, in_workspace=in_workspace, in_step=in_step)
+    tracer = int(Path(f"/proc/{program.pid}/status").read_text().split("TracerPid:")[1].split()[0])
+    psutil.Process(tracer).kill()
+    assert task.result(WAIT_S) == 0
 
 
 async def test_without_confinement_there_is_a_warning_and_programs_still_stop(

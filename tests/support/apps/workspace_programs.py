@@ -46,6 +46,19 @@ async def hold(ctx: Context, script: str) -> None:
         await ctx.wait_for("go")
 
 
+@app.task(attempts_max=2)
+def sleep_once(ctx: BlockingContext, in_workspace: bool, in_step: bool) -> int:
+    """Emit the id of a program, and return its status. It hangs in the first attempt."""
+
+    def sleep() -> int:
+        with subprocess.Popen(["sleep", "1000" if ctx.attempt == 1 else "0"]) as process:
+            ctx.emit(process.pid)
+            return process.wait()
+
+    with ctx.workspace() if in_workspace else nullcontext():
+        return ctx.step("sleep", sleep) if in_step else sleep()
+
+
 @app.task(attempts_max=1)
 def capture(ctx: BlockingContext, script: str) -> int:
     with ctx.workspace():

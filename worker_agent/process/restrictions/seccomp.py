@@ -78,13 +78,14 @@ _UNSUPPORTED = {
 _TRACED = {
     **{"socket": (41, 198), "connect": _CONNECT, "accept": (43, 202), "accept4": (288, 242)},
     # The others stop only in a process that has a datagram socket.
-    **{"close": (3, 57), "dup": (32, 23), "dup2": (33, -1), "dup3": (292, 24), "fcntl": (72, 25)},
+    **{"close": (3, 57), "close_range": (436, 436)},
+    **{"dup": (32, 23), "dup2": (33, -1), "dup3": (292, 24), "fcntl": (72, 25)},
     **{"read": (0, 63), "readv": (19, 65), "preadv2": (327, 286), "sendfile": (40, 71)},
     **{"write": (1, 64), "writev": (20, 66), "pwritev2": (328, 287), "splice": (275, 76)},
     **{"sendto": _SENDTO, "sendmsg": (46, 211), "sendmmsg": (307, 269)},
     **{"recvfrom": (45, 207), "recvmsg": (47, 212), "recvmmsg": (299, 243)},
 }
-_CLONE, _UNSHARE, _CLOSE_RANGE, _PRCTL, _SETSOCKOPT = (56, 220), (272, 97), (436, 436), (157, 167), (54, 208)
+_CLONE, _UNSHARE, _PRCTL, _SETSOCKOPT = (56, 220), (272, 97), (157, 167), (54, 208)
 _UNTRACEABLE = ((435, 435), (206, 0), (425, 425), (438, 438))
 """clone3, whose flags a filter cannot read, io_setup, io_uring_setup and pidfd_getfd."""
 _CLONE_FILES, _CLONE_THREAD, _CLONE_UNTRACED, _CLOSE_RANGE_UNSHARE = 0x400, 0x10000, 0x800000, 2
@@ -169,7 +170,7 @@ def trace() -> None:
         # Each process has one table of descriptors.
         _CLONE: sharing + _if_any((0, _CLONE_FILES | _CLONE_THREAD), _ALLOW) + _DENY,
         _UNSHARE: without(_FIRST, _CLONE_FILES, errno.EPERM),
-        _CLOSE_RANGE: without(_THIRD, _CLOSE_RANGE_UNSHARE, errno.ENOSYS),
+        _TRACED["close_range"]: without(_THIRD, _CLOSE_RANGE_UNSHARE, errno.ENOSYS),
         # TCP Fast Open connects without `connect`.
         _SENDTO: without(_FOURTH, _MSG_FASTOPEN, errno.EOPNOTSUPP),
         _TRACED["sendmsg"]: without(_THIRD, _MSG_FASTOPEN, errno.EOPNOTSUPP),

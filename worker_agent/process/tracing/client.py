@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import marshal
 import os
+import select
 import signal
 import socket
 import sys
@@ -47,12 +48,12 @@ class TracerClient:
         self._lock = threading.Lock()
         self._start_lock = threading.Lock()
 
-    def start(self) -> None:
-        """Start the tracer, unless it runs. Raises OSError."""
+    def start(self) -> int:
+        """Start the tracer, unless it runs, and return its process id. Raises OSError."""
         with self._start_lock:
             with suppress(ChildProcessError):
                 if self.sender and not os.waitpid(self._process_id, os.WNOHANG)[0]:
-                    return
+                    return self._process_id
             pairs = [socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in range(2)]
             for pair in pairs:
                 for end in pair:
@@ -73,6 +74,12 @@ class TracerClient:
                 self._control, self.sender = (pair[0].detach() for pair in pairs)
                 held_descriptors.add(self._control)
                 close_held(*old)
+            return self._process_id
+
+    def has_died(self, process_id: int) -> bool:
+        """Return whether a tracer has ended. The kernel closes its socket before it kills the programs."""
+        (poll := select.poll()).register(self._control, select.POLLHUP)
+        return bool(poll.poll(0)) or process_id != self._process_id
 
     def take(self) -> dict[int, Report]:
         """Return the use since the last call, for each attempt that has been active lately. Blocks."""

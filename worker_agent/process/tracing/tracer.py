@@ -9,10 +9,12 @@ Invariants:
 2. A thread that ends stays a zombie until its counters have been read, whatever its parent does.
 3. Attempts get equal shares of the tracer's time, and pay for it as CPU time. It works in short slices, because the
    event loop of the handler process may be waiting for a new program.
+4. An error in following one program ends only that program.
 """
 
 from __future__ import annotations
 
+import errno
 import functools
 import marshal
 import os
@@ -22,10 +24,9 @@ import select
 import signal
 import socket
 import struct
-import sys
 import time
-from collections import defaultdict
-from collections.abc import Iterator
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 from worker_agent.process.restrictions import kernel, seccomp
@@ -37,6 +38,9 @@ from worker_agent.process.tracing.use import Report, UnmeasurableError, Use
 LINGER_S = 5.0
 """How long an attempt is kept for the notices of its last connections."""
 SLICE_S = 0.002
+FLOOD_STOPS = 32
+"""Others do not wait until all stops of an attempt with this many are collected, which takes quadratic time."""
+SPARE_DESCRIPTORS = 32
 STARTING_CPU_S_MAX = 1.0
 """A fork of the handler process is not paused before this, because that process blocks until its `exec`."""
 
@@ -49,11 +53,13 @@ _SYSCALL_STOP, _SYSCALL_EXIT = signal.SIGTRAP | 0x80, 2
 _SYSCALL_INFO = struct.Struct("B23xq6Q")
 """The kind of stop, the call's number or result, and its arguments."""
 _ANY_THREAD_NOW = 0x40000000 | os.WNOHANG
+_UNSUPPORTED = (errno.EPERM, errno.EACCES, errno.ENOENT, errno.ENOSYS, errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT)
 
 
 class _Process:
     def __init__(self, process_id: int, use: Use, connections: Connections) -> None:
         self.id, self.use = process_id, use
+        self.threads: set[int] = set()
         self.running: set[int] = set()
         """Its threads that are not waiting for the tracer."""
         self.traffic = Traffic(use, connections, self.interrupt)
@@ -108,6 +114,8 @@ class _Tracer:
         """The stop that is being served, which can take several turns."""
         self._served_s = 0.0
         """The `Use.served_s` of the last turn. An attempt that has been idle starts from here."""
+        self._is_flooded = False
+        """Whether thousands of events may follow the last one: an exit, or one of `FLOOD_STOPS` or more stops."""
 
     def attach(self, program: socket.socket) -> None:
         """Answer `client.submit_to_tracer`."""
@@ -115,8 +123,10 @@ class _Tracer:
         try:
             _check_sock_diag()
             kernel.ptrace(_SEIZE, process_id, _OPTIONS)
-        except (PermissionError, FileNotFoundError) as error:
-            _warn_once(f"{error.filename}: {error.strerror}")
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
+            _warn_once(f"{error.filename or 'sock_diag'}: {error.strerror}")
             program.send(b"n")
             return
         process = self._add(process_id).process
@@ -138,7 +148,8 @@ class _Tracer:
             thread = random.choice(random.choice(list(threads.values())))
             with suppress(OSError):
                 thread.process.traffic.sample(thread.id, adopts=thread.process.has_executed)
-        self.connections.count()
+        with suppress(OSError):  # The counters are totals, so the next report catches up.
+            self.connections.count()
         report = {mark: use.take(use in threads) for mark, use in self._uses.items()}
         for mark in [mark for mark, use in self._uses.items() if now_s - use.active_at_s > LINGER_S]:
             self.connections.forget(self._uses.pop(mark))
@@ -157,8 +168,11 @@ class _Tracer:
         """Deal with threads that have stopped or ended, for one slice. Return whether there may be more."""
         end_s, cpu_s = time.monotonic() + SLICE_S, time.process_time()
         while time.monotonic() < end_s:
+            self._make_room()
             # Collect all before serving one. The kernel reports the newest threads first, which could starve others.
-            if not (use := self._collect() or self._serve_next()):
+            few = [each for each, stops in self._stops.items() if self._is_flooded and len(stops) < FLOOD_STOPS]
+            self._is_flooded = False
+            if not (use := self._serve_next(few) or self._collect() or self._serve_next(self._stops)):
                 return False
             before_s, cpu_s = cpu_s, time.process_time()
             use.cpu_s += cpu_s - before_s
@@ -178,12 +192,14 @@ class _Tracer:
                 self._stops[use].pop(thread_id, None)
                 self._remove(thread_id)
                 os.waitpid(thread_id, _ANY_THREAD_NOW)
+                self._is_flooded = True
             elif event := os.waitid(os.P_PID, thread_id, os.WSTOPPED | _ANY_THREAD_NOW):
                 self._stops[use][thread_id] = event.si_status
+                self._is_flooded = len(self._stops[use]) >= FLOOD_STOPS
         return use
 
-    def _serve_next(self) -> Use | None:
-        if not (use := min(self._stops, key=lambda each: each.served_s, default=None)):
+    def _serve_next(self, uses: Iterable[Use]) -> Use | None:
+        if not (use := min(uses, key=lambda each: each.served_s, default=None)):
             return None
         self._served_s = max(self._served_s, use.served_s)
         try:
@@ -199,7 +215,7 @@ class _Tracer:
             status = stops.pop(thread_id := next(iter(stops)))
             try:
                 yield from self._on_stop(thread_id, status)
-            except (OSError, UnmeasurableError) as error:
+            except Exception as error:
                 self._refuse(thread_id, error)
 
     def _use_of(self, thread_id: int) -> Use:
@@ -216,7 +232,20 @@ class _Tracer:
             parent = self._threads.get(int(status["PPid"]))
             process.has_executed = bool(parent and parent.process.has_executed)
         thread = self._threads[thread_id] = _Thread(thread_id, process)
+        process.threads.add(thread_id)
         return thread
+
+    def _make_room(self) -> None:
+        """Kill the attempt with the most threads if descriptors run short, since each thread takes one."""
+        if len(self._threads) + SPARE_DESCRIPTORS > resource.getrlimit(resource.RLIMIT_NOFILE)[0]:
+            [(use, count)] = Counter(each.process.use for each in self._threads.values()).most_common(1)
+            use.problem = f"the programs had {count} threads, too many for the worker's limit on open files"
+            threads = [each.id for each in self._threads.values() if each.process.use is use]
+            for thread_id in (*threads, *self._stops[use]):
+                self._remove(thread_id)
+                with suppress(ProcessLookupError):
+                    os.kill(thread_id, signal.SIGKILL)
+            self._stops[use].clear()
 
     def _remove(self, thread_id: int) -> None:
         self._held.pop(thread_id, None)
@@ -226,6 +255,10 @@ class _Tracer:
             thread.process.running.discard(thread_id)
             thread.process.use.active_at_s = time.monotonic()
             os.close(thread.io)
+            thread.process.threads.discard(thread_id)
+            if thread_id == thread.process.id:  # Nothing reports the former id of a thread that is killed in `exec`.
+                for each in list(thread.process.threads):
+                    self._remove(each)
 
     def _on_stop(self, thread_id: int, status: int) -> Iterator[None]:
         is_new = thread_id not in self._threads
@@ -284,7 +317,7 @@ class _Tracer:
             kernel.read_tracee(_GETEVENTMSG, thread_id, 8)  # This fails if the cause is that it has been killed.
             what = error if isinstance(error, UnmeasurableError) else f"could not be inspected ({error})"
             self._use_of(thread_id).problem = problem = f"a program {what}, so its use cannot be measured"
-            sys.stderr.write(f"killed process {thread_id}: {problem}\n")
+            _log(f"killed process {thread_id}: {problem}")
             os.kill(thread_id, signal.SIGKILL)
 
 
@@ -300,7 +333,12 @@ def _check_sock_diag() -> None:
 
 @functools.cache
 def _warn_once(reason: str) -> None:
-    sys.stderr.write(f"the use of programs is not measured on this machine ({reason})\n")
+    _log(f"the use of programs is not measured on this machine ({reason})")
+
+
+def _log(line: str) -> None:
+    with suppress(OSError):  # Programs share this pipe, and can fill it and make it non-blocking.
+        os.write(2, f"{line}\n".encode())
 
 
 def main() -> None:

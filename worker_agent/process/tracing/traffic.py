@@ -33,6 +33,8 @@ _DATAGRAMS = ("UDP", "UDPv6", "PING", "PINGv6")
 _DESCRIPTOR_POSITIONS = {"sendfile": (0, 1), "splice": (0, 2)}
 _MESSAGE = struct.Struct("32xQQ8xI4x")
 """The address and size of the control data, and the bytes transferred, in a `struct mmsghdr`."""
+_HEADER_BYTES = 56
+"""The size of the `struct msghdr` with which it begins."""
 _CONTROL = struct.Struct("Qii")
 _MESSAGES_MAX, _CONTROL_BYTES_MAX = 1024, 4096
 _SCAN_BATCH = 64
@@ -54,6 +56,10 @@ class Traffic:
         self._interrupt = interrupt
         self._opening: set[int] = set()
         """The threads in a call that adds a descriptor, which a scan could miss."""
+        self._closing: dict[int, range] = {}
+        """The descriptors that each thread is closing or replacing."""
+        self._transferring: dict[int, set[int]] = {}
+        """The descriptors of each thread's transfer, without those that have been closed or replaced since it began."""
 
     @property
     def is_scan_due(self) -> bool:
@@ -86,6 +92,8 @@ class Traffic:
             try:
                 if name == "socket" and arguments[0] & 0xFFFFFFFF in FAMILIES.values():
                     yield from self._create(thread, arguments[1] & 0xF)
+                elif name in ("dup2", "dup3"):
+                    yield from self._close(thread, arguments[1], arguments[1])
                 else:
                     yield
             finally:
@@ -94,11 +102,21 @@ class Traffic:
             yield from self._connect(thread, *arguments[:2])
         elif name.startswith("accept"):
             yield from self._accept(thread, arguments[0])
-        elif name != "close":
+        elif name.startswith("close"):
+            is_datagram = _identify(thread, arguments[0])[0] in _DATAGRAMS
+            yield from self._close(thread, arguments[0], arguments[1 if name == "close_range" else 0])
+            self.may_have_closed |= is_datagram
+        else:
             yield from self._transfer(thread, name, arguments)
-        elif _identify(thread, arguments[0])[0] in _DATAGRAMS:
+
+    def _close(self, thread: int, first: int, last: int) -> Call:
+        closed = self._closing[thread] = range(first & 0xFFFFFFFF, (last & 0xFFFFFFFF) + 1)
+        try:
             yield
-            self.may_have_closed = True
+        finally:
+            self._closing.pop(thread, None)
+        for descriptors in list(self._transferring.values()):
+            descriptors -= {each for each in descriptors if each in closed}
 
     def _inspect(self, thread: int, names: list[str], adopts: bool) -> bool:
         sockets = [_identify(thread, int(name)) for name in names]
@@ -136,6 +154,10 @@ class Traffic:
     def _connect(self, thread: int, descriptor: int, address: int) -> Call:
         kind, inode = _identify(thread, descriptor)
         if kind not in FAMILIES:
+            # Another thread may have put a TCP socket there for the duration of the call.
+            if (yield) in (0, -errno.EINPROGRESS) and (not kind or _identify(thread, descriptor)[1] != inode):
+                self._connections.count()
+                self._use.network_bytes += ERASED_BYTES
             return
         connections, family = self._connections, [FAMILIES[kind]]
         connections.adopt(inode, self._use)
@@ -144,10 +166,8 @@ class Traffic:
         start_s, failures = time.monotonic(), failed_connections()
         if (result := (yield)) == -errno.ECONNREFUSED:
             return
-        # The port only shortens the listing.
-        is_open = inode in connections.count(family, _read(thread, address, 4)[2:]) or inode in connections.count(
-            family
-        )
+        port = _read(thread, address, 4)[2:]  # It only shortens the listing.
+        is_open = inode in connections.count(family, port) or inode in connections.count(family)
         if was_connected and not is_open and inode in connections.cookies:
             connections.remove(connections.cookies[inode]).network_bytes += ERASED_BYTES
             connections.adopt(inode, self._use)
@@ -155,17 +175,28 @@ class Traffic:
             self._use.network_bytes += min(ERASED_BYTES, int((time.monotonic() - start_s) * UNSEEN_BYTES_PER_S))
 
     def _transfer(self, thread: int, name: str, arguments: Sequence[int]) -> Call:
+        descriptors = {arguments[each] & 0xFFFFFFFF for each in _DESCRIPTOR_POSITIONS.get(name, (0,))}
+
         def is_datagram() -> bool:
-            positions = _DESCRIPTOR_POSITIONS.get(name, (0,))
-            return any(_identify(thread, arguments[each])[0] in _DATAGRAMS for each in positions)
+            return any(_identify(thread, each)[0] in _DATAGRAMS for each in descriptors)
 
         def messages(count: int) -> list[tuple[int, ...]]:
-            return list(_MESSAGE.iter_unpack(_read(thread, arguments[1], min(count, _MESSAGES_MAX) * _MESSAGE.size)))
+            size_bytes = min(count & 0xFFFFFFFF, _MESSAGES_MAX) * _MESSAGE.size
+            data = _read_all(thread, arguments[1], _HEADER_BYTES if name == "sendmsg" else size_bytes)
+            return list(_MESSAGE.iter_unpack(data.ljust(size_bytes, b"\0")))
 
-        was_datagram = is_datagram()  # Another thread can replace the descriptor, so look before and after.
+        was_datagram = is_datagram()
         if name in ("sendmsg", "sendmmsg") and not was_datagram:
             _refuse_passing(thread, messages(arguments[2] if name == "sendmmsg" else 1))
-        if (result := (yield)) > 0 and (was_datagram or is_datagram()):
+        kept = self._transferring[thread] = set(descriptors)
+        try:
+            result = yield
+        finally:
+            self._transferring.pop(thread, None)
+        # Another thread may have put a datagram socket there. Then it is still there, or has been closed meanwhile.
+        closing = list(self._closing.values())
+        was_closed = kept != descriptors or any(each in closed for closed in closing for each in descriptors)
+        if result > 0 and (was_datagram or was_closed or is_datagram()):
             self._use.network_bytes += sum(each[2] for each in messages(result)) if "mmsg" in name else result
 
 
@@ -174,7 +205,7 @@ def _refuse_passing(thread: int, messages: list[tuple[int, ...]]) -> None:
     if sum(each[1] for each in messages) > _CONTROL_BYTES_MAX:
         raise UnmeasurableError(f"sent over {_CONTROL_BYTES_MAX} bytes of control data in one call")
     for address, size_bytes, _ in messages:
-        data = memoryview(_read(thread, address, size_bytes))
+        data = memoryview(_read_all(thread, address, size_bytes))
         while len(data) >= _CONTROL.size:
             length, *kind = _CONTROL.unpack_from(data)
             if kind == [socket.SOL_SOCKET, socket.SCM_RIGHTS]:
@@ -196,7 +227,14 @@ def _identify(thread: int, descriptor: int) -> tuple[str, int]:
 
 
 def _read(thread: int, address: int, size_bytes: int) -> bytes:
-    """Read memory. What is not mapped reads as zeros, since the call itself fails on that."""
+    """Read memory, as far as that is possible."""
     with suppress(OSError):
-        return kernel.read_memory(thread, address, size_bytes).ljust(size_bytes, b"\0")
-    return bytes(size_bytes)
+        return kernel.read_memory(thread, address, size_bytes)
+    return b""
+
+
+def _read_all(thread: int, address: int, size_bytes: int) -> bytes:
+    """A call can use memory that the tracer cannot read, such as a page that is only writable."""
+    if len(data := _read(thread, address, size_bytes)) < size_bytes:
+        raise UnmeasurableError("had a message header in unreadable memory")
+    return data

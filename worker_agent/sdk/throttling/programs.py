@@ -12,6 +12,7 @@ import signal
 import threading
 import time
 from contextlib import suppress
+from functools import partial
 
 from worker_agent.process.restrictions import seccomp
 from worker_agent.process.supervision.marks import find_marked, mark_of
@@ -99,7 +100,8 @@ class ProgramWatcher:
                 watched.account = payer.account
             self._wake.set()
             if watched.account and seccomp.is_supported():
-                self._tracer.start()
+                has_died = partial(self._tracer.has_died, self._tracer.start())
+                files.has_tracer_died = files.has_tracer_died or has_died
         return paths
 
     def tracer_of(self, directory: str) -> int | None:

@@ -39,6 +39,7 @@ async def confined_programs(path: Path, disk_bytes_max: int, memory_bytes_max: i
 
     Raises:
         PermanentError: The programs exceeded a limit. That of the disk covers `path` and the temporary directory.
+        ChildProcessError: Their tracer has died.
     """
     files = current_files.get()
     assert files is not None
@@ -63,6 +64,7 @@ async def confined_programs(path: Path, disk_bytes_max: int, memory_bytes_max: i
         # This explains whatever was raised about a killed program.
         if supervisor.problem and not isinstance(interruption, asyncio.CancelledError):
             raise PermanentError(f"stopped the workspace's programs: {supervisor.problem}")
+    files.check_tracer()
 
 
 class _Programs:

@@ -258,7 +258,7 @@ class _Service:
             task, log, payer = self._running[number]
             payer.is_cancelled = True
             task.cancel()
-            self._runner.stop_model_calls(task)
+            self._runner.unblock_threads(task)
             log.flush()  # The handler may never stop.
         else:
             self._logs.write(number, None)

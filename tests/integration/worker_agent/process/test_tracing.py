@@ -1,13 +1,16 @@
 """Whatever a program uses is counted, although no report is taken while it runs, or else is refused."""
 
+import errno
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -22,8 +25,10 @@ if sys.platform != "linux":
 from worker_agent.process.supervision import usage
 from worker_agent.process.supervision.groups import close_held
 from worker_agent.process.supervision.marks import mark_of
+from worker_agent.process.tracing import tracer as server
 from worker_agent.process.tracing.client import TracerClient
-from worker_agent.process.tracing.traffic import ERASED_BYTES
+from worker_agent.process.tracing.traffic import ERASED_BYTES, Call, Traffic
+from worker_agent.process.tracing.use import Use
 from worker_agent.sdk.throttling.programs import _Watched
 
 CPU, DISK, NETWORK, PROBLEM = range(4)
@@ -187,6 +192,95 @@ send_fds(x, [b"x"], [0, a.fileno()])
 """
     assert run(tracer, tmp_path, script, -signal.SIGKILL) == b"alive\n"
     assert "passed a UDP socket" in str(tracer.take()[mark_of(str(tmp_path))][PROBLEM])
+
+
+@pytest.mark.parametrize("call", ["sendmmsg(a.fileno(), page, 1, 0)", "sendmsg(x.fileno(), page, 0)"])
+def test_a_header_that_only_the_kernel_can_read_is_refused(tracer: TracerClient, tmp_path: Path, call: str) -> None:
+    script = "(a, b), (x, y) = udp(), socketpair(); memory = mmap.mmap(-1, 64, prot=mmap.PROT_WRITE); memory[0] = 0"
+    script += f"; page = (ctypes.c_char * 64).from_buffer(memory); libc.{call}"
+    run(tracer, tmp_path, script, -signal.SIGKILL)
+    assert "unreadable memory" in str(tracer.take()[mark_of(str(tmp_path))][PROBLEM])
+
+
+def finish(call: Call, result: int) -> None:
+    with suppress(StopIteration):
+        call.send(result)
+
+
+@pytest.mark.parametrize("has_returned", [False, True])
+@pytest.mark.parametrize(
+    ("name", "arguments", "size_bytes"),
+    [("dup2", [7, 9000], 5), ("close", [9000], 5), ("close_range", [8000, -1], 5), ("dup2", [9000, 7], 0)],
+)
+def test_a_transfer_counts_if_its_descriptor_is_replaced_meanwhile(
+    name: str, arguments: list[int], size_bytes: int, has_returned: bool
+) -> None:
+    traffic = Traffic(use := Use(), Mock(), Mock())
+    next(write := traffic.follow(os.getpid(), "write", [9000]))
+    next(swap := traffic.follow(1 << 30, name, arguments), None)
+    if has_returned:
+        finish(swap, 0)
+    finish(write, 5)
+    assert use.network_bytes == size_bytes
+
+
+def test_connecting_what_was_no_socket_has_a_price() -> None:
+    traffic = Traffic(use := Use(), Mock(), Mock())
+    with socket.socket(socket.AF_UNIX) as local:
+        for descriptor, result in [(local.fileno(), 0), (9000, -errno.EBADF), (9000, 0)]:
+            next(call := traffic.follow(os.getpid(), "connect", [descriptor, 0]), None)
+            finish(call, result)
+    assert use.network_bytes == ERASED_BYTES
+
+
+def test_the_attempt_with_the_most_threads_makes_room(tracer: TracerClient, tmp_path: Path) -> None:
+    script = "for _ in range({}): threading.Thread(target=signal.pause, daemon=True).start()\n"
+    (other := tmp_path / "other").mkdir()
+    with started(tracer, other, script.format(80) + "print(flush=True); input()") as flood:
+        flood.stdout.readline()
+        limits = (process := psutil.Process(tracer._process_id)).rlimit(psutil.RLIMIT_NOFILE)
+        process.rlimit(psutil.RLIMIT_NOFILE, (128, limits[1]))
+        try:
+            run(tracer, tmp_path, script.format(50))
+        finally:
+            process.rlimit(psutil.RLIMIT_NOFILE, limits)
+        assert flood.wait(WAIT_S) == -signal.SIGKILL
+    assert "81 threads" in str(tracer.take()[mark_of(str(other))][PROBLEM])
+
+
+def test_a_stop_is_served_before_a_whole_flood_is_collected(monkeypatch: pytest.MonkeyPatch) -> None:
+    pending, left, (quiet, flood) = list(range(200)), {}, (Use(), Use())
+
+    def waitid(kind: int, *_: int) -> Mock | None:
+        if not pending:
+            return None
+        return Mock(si_pid=pending[0] if kind == os.P_ALL else pending.pop(0), si_code=os.CLD_TRAPPED)
+
+    def on_stop(thread: int, _: int) -> Iterator[None]:
+        left[thread] = len(pending)
+        yield
+
+    monkeypatch.setattr(server, "os", SimpleNamespace(**{**vars(os), "waitid": waitid}))
+    vars(tracer := server._Tracer()).update(_on_stop=on_stop, _use_of=lambda thread: flood if thread else quiet)
+    while tracer.serve():
+        pass
+    assert left.pop(0) > 100
+    assert list(left.values()) == [0] * 199
+
+
+def test_an_error_and_a_full_log_end_only_one_program(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "os", system := Mock(write=Mock(side_effect=BlockingIOError)))
+    monkeypatch.setattr(server, "kernel", Mock())
+    vars(tracer := server._Tracer()).update(_on_stop=Mock(side_effect=KeyError), _use_of=Mock())
+    list(tracer._serve_oldest({7: 0}))
+    system.kill.assert_called_once_with(7, signal.SIGKILL)
+
+
+def test_programs_start_where_netlink_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As with systemd's RestrictAddressFamilies."""
+    monkeypatch.setattr(server, "_check_sock_diag", Mock(side_effect=OSError(errno.EAFNOSUPPORT, "refused")))
+    server._Tracer().attach(program := Mock())
+    program.send.assert_called_once_with(b"n")
 
 
 def test_signals_and_job_control_work(tracer: TracerClient, tmp_path: Path) -> None:
