@@ -186,8 +186,9 @@ class Executor:
                 async with self._registering:
                     await self._cluster.internal.register_app(offered)
                     self._registered = offered
-                # This worker's dispatchers check arguments against its catalog.
-                catalog = await self._catalog.get(lambda _: False)
+                    # This worker's dispatchers check arguments against its catalog. The lock is held until the
+                    # switch, because the new catalog wakes `_follow_catalog`, which would register the old code.
+                    catalog = await self._catalog.get(lambda _: False)
                 if not all(pool in catalog.partitions for pool in registration.instance.slots):
                     raise CoordinatorError("cannot fetch the catalog from the masters")
         except BaseException:
@@ -370,13 +371,14 @@ class Executor:
         while True:
             try:
                 catalog = await self._catalog.get()
-                self._registered = own_part(self._registration, self._terms, catalog.tasks)
-                # Code that does not work must not change what callers may send. In development, a reload repairs it.
-                is_new = not self._has_attached.is_set() and not self._terminal
-                if is_new and (pools := changed_pools(self._registration, self._terms, catalog)):
-                    await self._was_checked.wait()
-                    self._registered.unless_healthy_pools[:] = [] if self._passes_checks else pools
-                await self._cluster.internal.register_app(self._registered)
+                async with self._registering:
+                    self._registered = own_part(self._registration, self._terms, catalog.tasks)
+                    # Broken code must not change what callers may send. In development, a reload repairs it.
+                    is_new = not self._has_attached.is_set() and not self._terminal
+                    if is_new and (pools := changed_pools(self._registration, self._terms, catalog)):
+                        await self._was_checked.wait()
+                        self._registered.unless_healthy_pools[:] = [] if self._passes_checks else pools
+                    await self._cluster.internal.register_app(self._registered)
                 instance = (await self._catalog.refresh()).instances.get(ours.id)
                 if instance is not None and instance.incarnation == ours.incarnation:
                     break

@@ -297,3 +297,13 @@ def test_no_field_or_class_is_silently_replaced(project: Project) -> None:
     project.client.queues.replay([task.id])
     with pytest.raises(TaskFailed, match=r"quote\.cents.*AliasChoices"):
         project.client.tasks.handle(task.id).result(WAIT_S)
+
+
+def test_dropping_a_pipeline_does_not_bring_back_the_old_definitions(project: Project) -> None:
+    """During the switch, a worker must not take the old code's pipeline for one that it has yet to register."""
+    task = "\n@app.task\nasync def {}(value: int = 0) -> int:\n    return value + 1\n"
+    project.save(SOURCE + task.format("add") + "app.pipeline('add_two', add, add)\n")
+    assert project.call("add_two") == 2
+    project.save(SOURCE + task.format("increase"))
+    assert project.call("increase") == 1
+    assert not project.client.tasks.catalog().pipelines
