@@ -11,6 +11,7 @@ import sysconfig
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
+from typing import Any, Protocol
 
 import psutil
 
@@ -38,6 +39,17 @@ def last_line(log: Path) -> str:
         return ""
 
 
+class Process(Protocol):
+    """What a `Daemon` uses of `subprocess.Popen`."""
+
+    pid: int
+    returncode: int | Any
+
+    def poll(self) -> int | None: ...
+    def wait(self, timeout: float | None = None) -> int: ...
+    def kill(self) -> None: ...
+
+
 class Daemon:
     """A child process with an id, a configuration file and a log. Override `command` to run other servers."""
 
@@ -49,7 +61,7 @@ class Daemon:
         """Extra arguments for the next start."""
         self.has_own_session = program_name == "coordinator"
         self._program_name = program_name
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: Process | None = None
 
     @property
     def command(self) -> list[str]:
@@ -76,8 +88,11 @@ class Daemon:
         if self.process_id is not None:
             return
         self.log.parent.mkdir(parents=True, exist_ok=True)
+        self._process = self._spawn()
+
+    def _spawn(self) -> Process:
         with open(self.log, "ab") as log:
-            self._process = subprocess.Popen(
+            return subprocess.Popen(
                 self.command,
                 stdin=subprocess.DEVNULL,
                 stdout=log,

@@ -81,6 +81,8 @@ def make_config(masters: int, workers: int, discovery: DiscoverySettings | None 
 class LocalCluster:
     """The masters and workers that share one directory."""
 
+    daemon_class = Daemon
+
     def __init__(
         self,
         directory: Path,
@@ -143,7 +145,7 @@ class LocalCluster:
             ensure_cluster(self.certificates, self.config, workers)
 
     def _daemon(self, program: str, daemon_id: str) -> Daemon:
-        return Daemon(program, daemon_id, self.config_path, self.directory / "logs" / f"{daemon_id}.log")
+        return self.daemon_class(program, daemon_id, self.config_path, self.directory / "logs" / f"{daemon_id}.log")
 
     # Processes
 

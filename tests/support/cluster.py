@@ -17,6 +17,7 @@ from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig, RaftSettings
 from coordinator.dev.local_cluster import LocalCluster
+from tests.support.forking import ForkedDaemon
 from tests.support.waiting import SLOWDOWN, WAIT_S
 
 RELAXED_RAFT = RaftSettings(
@@ -36,7 +37,9 @@ def unique_name(prefix: str) -> str:
 
 
 class Cluster(LocalCluster):
-    """A `LocalCluster` with the tests' time limits."""
+    """A `LocalCluster` with the tests' time limits, whose daemons are forked."""
+
+    daemon_class = ForkedDaemon
 
     def __init__(
         self,
