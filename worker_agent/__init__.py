@@ -18,7 +18,6 @@ __all__ = [
     "UrlRefused",
     "WaitCycle",
     "WorkspaceTooLarge",
-    "allow_unmetered",
     "current_context",
 ]
 
@@ -26,7 +25,6 @@ if TYPE_CHECKING:
     from worker_agent.sdk.app import App
     from worker_agent.sdk.context import BlockingContext, Context, current_context
     from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled, UrlRefused, WaitCycle, WorkspaceTooLarge
-    from worker_agent.sdk.metering.attribution import allow_unmetered
     from worker_agent.sdk.replay.inbox import PendingMessage
 else:
 
@@ -34,8 +32,5 @@ else:
         # Every Python cron run imports this package, so the SDK is loaded only on first use.
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        modules = (
-            import_module(f"worker_agent.sdk.{module}")
-            for module in ("errors", "context", "app", "metering.attribution")
-        )
+        modules = (import_module(f"worker_agent.sdk.{module}") for module in ("errors", "context", "app"))
         return next(getattr(module, name) for module in modules if hasattr(module, name))

@@ -90,6 +90,7 @@ class AttemptQuotas:
         while True:
             had_calls = bool(self._calls)
             request = self._request(task=self._assignment.name, model=call.model, usage=call.usage.to_proto())
+            request.is_sent = call.is_sent
             try:
                 reservation_id = await self._instance.reserve_tokens(request, call.tokens, call.cost_usd)
             except QuotaExceeded as error:

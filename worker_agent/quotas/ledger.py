@@ -241,15 +241,16 @@ class Ledger:
         for id_, superseded in self._superseded(request).items():
             self._expire(id_, superseded)
         accounts, required = [self._accounts[subject] for subject in subjects], dict(spend)
+        limited = [] if request.is_sent else [account for account in accounts if account.limits]
         if request.usage.unpriced_calls:
-            _refuse_unpriced(accounts, request.model)
+            _refuse_unpriced(limited, request.model)
         for resource, amount in hold.items():
             if request.is_slice:
                 left = min(account.available(resource) for account in accounts) - spend.get(resource, 0)
                 hold[resource] = math.floor(max(0, min(amount, SLICE_SHARE * left)))
             else:
                 required[resource] = spend.get(resource, 0) + amount
-        if shortages := [each for account in accounts if account.limits for each in account.shortages(required)]:
+        if shortages := [each for account in limited for each in account.shortages(required)]:
             self.budgets.on_refusal(shortages, self._now_ms)
             return self._refuse(max(shortages, key=lambda shortage: shortage.delay_ms))
         if len(self._open) >= RESERVATIONS_MAX:

@@ -11,7 +11,7 @@ from typing import Any
 from worker_agent.sdk.errors import PermanentError, Throttled, current_throttles
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.logs import AttemptLog, current_logs
-from worker_agent.sdk.metering.attribution import owned_by
+from worker_agent.sdk.metering.attribution import Owner, current_owner, owned_by
 from worker_agent.sdk.temporary import PrivateFiles
 
 
@@ -106,7 +106,7 @@ class Batcher:
         current_logs.set(tuple(log for item in items for log in item.logs))
         columns = {name: [item.arguments[name] for item in items] for name in items[0].arguments}
         async with PrivateFiles():
-            with owned_by():
+            with owned_by(Owner(current_owner.get().refuses_unattributed)):
                 results = await invoke(self._function, **columns)
         if not isinstance(results, list | tuple) or len(results) != len(items):
             raise PermanentError(f"the batch handler must return a list of {len(items)} results, one per task")

@@ -42,7 +42,7 @@ from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.client import Llm
 from worker_agent.sdk.llm.endpoint import Endpoint
 from worker_agent.sdk.llm.proxy import BlockingProxy
-from worker_agent.sdk.metering.attribution import current_owner, doubt
+from worker_agent.sdk.metering.attribution import current_owner
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.outbox import Outbox
 from worker_agent.sdk.payloads import ResultType, decoder, encode, encode_arguments
@@ -550,14 +550,10 @@ def current_context() -> Context:
     Raises:
         InvalidRequest: The caller is not part of a running task.
     """
-    owner = current_owner.get()
-    context = owner and owner.context
-    if owner and (problem := doubt(owner)):
-        raise InvalidRequest(f"current_context() was called {problem}")
-    if not isinstance(context, Context):
+    if not isinstance(context := current_owner.get().context, Context):
         raise InvalidRequest(
-            "current_context() was called outside a task; call it from a handler that is not a batch handler, and "
-            "start threads with asyncio.to_thread or contextvars.copy_context().run"
+            "current_context() was called outside a running task; call it from a handler that is not a batch handler, "
+            "or from work that the handler starts and waits for"
         )
     return context
 

@@ -7,13 +7,9 @@ import logging
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
 from typing import Any, TextIO
-
-from worker_agent.sdk.temporary import PrivateFiles, current_files
 
 LINE_CHARS_MAX = 8_192
 LOG_FORMAT = "%(levelname)s %(name)s: %(message)s"
@@ -112,22 +108,3 @@ def capture_output() -> None:
     """Route this process's logging, standard output and standard error to `current_logs`."""
     sys.stdout, sys.stderr = _RoutedStream(sys.stdout), _RoutedStream(sys.stderr)
     logging.basicConfig(level=logging.INFO, format=LOG_FORMAT)
-    # Threads do not inherit context variables. A pool's threads serve many attempts, so each call carries its own.
-    start, submit = threading.Thread.start, ThreadPoolExecutor.submit
-
-    def start_with_logs(self: threading.Thread) -> None:
-        if logs := current_logs.get():
-            self.run = partial(_call_with, logs, current_files.get(), self.run)  # type: ignore[method-assign]
-        start(self)
-
-    def submit_with_logs(self: ThreadPoolExecutor, function: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
-        return submit(self, _call_with, current_logs.get(), current_files.get(), partial(function, *args, **kwargs))
-
-    threading.Thread.start = start_with_logs  # type: ignore[method-assign]
-    ThreadPoolExecutor.submit = submit_with_logs  # type: ignore[method-assign, assignment]
-
-
-def _call_with(logs: tuple[AttemptLog, ...], files: PrivateFiles | None, function: Callable[[], Any]) -> Any:
-    current_logs.set(logs)
-    current_files.set(files)
-    return function()

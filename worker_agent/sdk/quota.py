@@ -18,9 +18,10 @@ _held: ContextVar[tuple[Reservation, ...]] = ContextVar("reservations", default=
 """What the current branch of a handler has reserved by hand. The branches that it starts inherit them."""
 
 
-def holds_reservation(runtime: Runtime) -> bool:
-    """Return whether the current code has an unsettled `ctx.quota.reserve` of an attempt."""
-    return any(each._runtime is runtime and not each._is_settled for each in _held.get())
+def holds_reservation(replay: Replay | None = None) -> bool:
+    """Return whether the current code has an unsettled `ctx.quota.reserve` of this attempt, or of any that runs."""
+    held = (each._replay for each in _held.get() if not each._is_settled)
+    return any(each is replay if replay else not each.is_closed for each in held)
 
 
 def _hold(reservation: Reservation) -> Reservation:
@@ -60,8 +61,9 @@ async def open_reservation(runtime: Runtime, replay: Replay, request: ReserveTok
 class Reservation:
     """Tokens held for one call. If it is still open when the attempt ends, the estimate is charged."""
 
-    def __init__(self, runtime: Runtime, reservation_id: str) -> None:
+    def __init__(self, runtime: Runtime, replay: Replay, reservation_id: str) -> None:
         self._runtime = runtime
+        self._replay = replay
         self._id = reservation_id
         self._is_settled = False
 
@@ -93,7 +95,8 @@ class Quota:
     async def reserve(self, tokens: float, *, cost_usd: float | None = None, model: str = "") -> Reservation:
         """Reserve an estimate of tokens and money, one request and one concurrent call.
 
-        It is for calls that are not metered. Until it is settled, a metered call raises InvalidRequest.
+        It is for calls that are not metered, which then do not count as unattributed. Until it is settled, a metered
+        call raises InvalidRequest.
 
         Args:
             tokens: The estimated tokens.
@@ -107,8 +110,9 @@ class Quota:
         check_model(model)
         request = ReserveTokens(tokens, cost_usd, usage_of_total(tokens, cost_usd, is_estimate=True), model, None)
         if self._replay.reads.is_behind and not self._replay.step_name:  # It was charged before the wait.
-            return _hold(Reservation(self._runtime, ""))
-        return _hold(Reservation(self._runtime, await open_reservation(self._runtime, self._replay, request)))
+            return _hold(Reservation(self._runtime, self._replay, ""))
+        reservation_id = await open_reservation(self._runtime, self._replay, request)
+        return _hold(Reservation(self._runtime, self._replay, reservation_id))
 
 
 class BlockingReservation(BlockingView[Reservation]):

@@ -25,7 +25,7 @@ from worker_agent.sdk.context import Context
 from worker_agent.sdk.errors import Suspended, Throttled
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.intercept import meter_clients
-from worker_agent.sdk.metering.attribution import owned_by
+from worker_agent.sdk.metering.attribution import Owner, owned_by
 from worker_agent.sdk.metering.call import CallRefused
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.replay.calls import Replay
@@ -34,6 +34,7 @@ from worker_agent.sdk.replay.inbox import Inbox
 from worker_agent.sdk.resources import Resources, SdkSettings
 from worker_agent.sdk.runtime import Changes, Invocation, Runtime
 from worker_agent.sdk.temporary import PrivateFiles
+from worker_agent.sdk.threads import carry_context
 from worker_agent.sdk.values import TaskBlobs, store_changes
 from worker_agent.sdk.workspace.copies import Copies
 
@@ -52,6 +53,8 @@ class Runner:
 
     def __init__(self, app: App, settings: SdkSettings, replay_type: type[Replay] = Replay) -> None:
         meter_clients()
+        carry_context()
+        self._refuses_unattributed = settings.llm.refuse_unattributed
         self._app = app
         self._replay_type = replay_type
         self._resources = Resources(settings)
@@ -72,7 +75,7 @@ class Runner:
     async def start(self) -> None:
         """Run the startup hooks, and launch the browsers if the app asks for them."""
         for hook in self._app.startup_hooks:
-            await _invoke_for_nobody(hook)
+            await self._invoke_for_nobody(hook)
         if self._app.launches_browser:
             await self._resources.get(BrowserPool).start()
 
@@ -81,7 +84,7 @@ class Runner:
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._resources.close)
             for hook in self._app.shutdown_hooks:
-                stack.push_async_callback(_invoke_for_nobody, hook)
+                stack.push_async_callback(self._invoke_for_nobody, hook)
 
     async def forget(self, user: str) -> None:
         """Drop what this process keeps for an erased user."""
@@ -132,7 +135,8 @@ class Runner:
         self._inboxes[invocation.task_id, invocation.attempt] = inbox
         context = replay.waits.ctx = Context(invocation, runtime, replay, self._resources, inbox, meter)
         span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
-        with span, owned_by(context, meter), replay.attempt(), closing(replay), self._decoder.holding(invocation):
+        owner = Owner(self._refuses_unattributed, context, meter)
+        with span, owned_by(owner), replay.attempt(), closing(replay), self._decoder.holding(invocation):
             if invocation.may_resume and invocation.attempt > 1:
                 await replay.load()  # Before the handler logs what it has logged before.
             text = await load_value(blobs := TaskBlobs(runtime), invocation.arguments)
@@ -190,29 +194,27 @@ class Runner:
             async with asyncio.timeout(timeout_s):
                 return (
                     "the check returned False"
-                    if await _invoke_for_nobody(self._app.health_checks[name]) is False
+                    if await self._invoke_for_nobody(self._app.health_checks[name]) is False
                     else ""
                 )
         except (Exception, Throttled) as error:
             return describe_error(error)
 
-
-async def _invoke_for_nobody(function: Callable[[], object]) -> object:
-    with owned_by():
-        try:
-            return await invoke(function)
-        except Exception as error:
-            if refusal := _wrapped_refusal(error):
-                raise refusal from None
-            raise
+    async def _invoke_for_nobody(self, function: Callable[[], object]) -> object:
+        with owned_by(Owner(self._refuses_unattributed)):
+            try:
+                return await invoke(function)
+            except Exception as error:
+                if refusal := _wrapped_refusal(error):
+                    raise refusal from None
+                raise
 
 
 def _wrapped_refusal(error: BaseException) -> BaseException | None:
     """Return the meter's refusal that a model client has reported as a connection error. A retry would not help."""
     seen: list[BaseException] = []
     while (cause := error.__cause__) and cause not in seen:
-        is_wrapper = type(error).__name__ in ("APIConnectionError", "ConnectionClosedError")
-        if is_wrapper and isinstance(cause, QuotaTooSmall | CallRefused):
+        if type(error).__name__ == "APIConnectionError" and isinstance(cause, QuotaTooSmall | CallRefused):
             return cause
         seen.append(error := cause)
     return None

@@ -283,6 +283,8 @@ class ReserveTokens(Request[tuple[str, float, str]]):
     """What to put in the journal then."""
     frees_space: bool = False
     """As in `StartStep`."""
+    is_sent: bool = False
+    """The call has been made already, so no limit refuses it."""
 
 
 @dataclass(frozen=True)

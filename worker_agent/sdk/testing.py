@@ -771,7 +771,7 @@ class _MemoryRuntime:
                 tester._signal(task_id, TaskSignal(**vars(signal)), self._scope)
                 return request.respond(None)
             case ReserveTokens(tokens):
-                if tester.tokens_used[user] + tokens > tester.token_budgets.get(user, math.inf):
+                if not request.is_sent and tester.tokens_used[user] + tokens > tester.token_budgets.get(user, math.inf):
                     return request.respond(("", 1.0, f"the token budget of user {user!r} is used up"))
                 tester.tokens_used[user] += tokens
                 self.estimates[reservation_id := secrets.token_hex(12)] = tokens

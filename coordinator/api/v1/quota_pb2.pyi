@@ -177,6 +177,7 @@ class ReserveQuota(_message.Message):
     MODEL_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
     CLAIMED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    IS_SENT_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """Empty for system work, which has no user limits and may use the system reserve."""
     instance: _builtins.str
@@ -195,6 +196,8 @@ class ReserveQuota(_message.Message):
     """The task that holds the reservation. Those of its earlier attempts expire at once, since their worker may be dead."""
     claimed_unix_ms: _builtins.int
     """Orders the attempts of `task_id`, whose numbers a broker can rewind. See TaskAssignment."""
+    is_sent: _builtins.bool
+    """The model call has been made already, so no limit refuses it."""
     @_builtins.property
     def spend(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
         """Amounts to charge now, by resource."""
@@ -224,10 +227,11 @@ class ReserveQuota(_message.Message):
         model: _builtins.str = ...,
         task_id: _builtins.str = ...,
         claimed_unix_ms: _builtins.int = ...,
+        is_sent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_unix_ms", b"claimed_unix_ms", "grant", b"grant", "hold", b"hold", "instance", b"instance", "is_slice", b"is_slice", "model", b"model", "spend", b"spend", "task", b"task", "task_id", b"task_id", "ttl_s", b"ttl_s", "usage", b"usage", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_unix_ms", b"claimed_unix_ms", "grant", b"grant", "hold", b"hold", "instance", b"instance", "is_sent", b"is_sent", "is_slice", b"is_slice", "model", b"model", "spend", b"spend", "task", b"task", "task_id", b"task_id", "ttl_s", b"ttl_s", "usage", b"usage", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

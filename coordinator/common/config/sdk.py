@@ -133,6 +133,8 @@ class LlmSettings:
     """Most prompts that ctx.llm.complete sends in one request; 1 disables batching."""
     recorded_prompt_chars_max: Annotated[int, Range(0, 128_000)] = 64_000
     """How much of each call's prompt the task's journal keeps for debugging; 0 for none."""
+    refuse_unattributed: bool = False
+    """Refuse model calls that would escape quotas, such as those made outside a task, instead of counting them."""
     prices: tuple[PriceSettings, ...] = ()
 
     def check(self, report: Report, path: KeyPath) -> None:

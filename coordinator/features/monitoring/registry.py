@@ -101,7 +101,7 @@ METRICS: dict[str, Metric] = {
         ("gpt_tokens_per_min", "/min", "sum", "Prompt and completion tokens."),
         ("gpt_throttled_per_min", "/min", "sum", "Requests that the provider refused with HTTP 429."),
         ("gpt_errors_per_min", "/min", "sum", "Model requests that failed for another reason."),
-        ("gpt_unmetered_per_min", "/min", "sum", "Model requests that could not be charged to a quota."),
+        ("gpt_unattributed_per_min", "/min", "sum", "Model requests that were made, but charged to no task."),
         ("gpt_response_time", "ms", "mean", "Duration of a model call."),
         ("gpt_first_token_time", "ms", "mean", "Time to the first token of a streamed model call."),
         ("gpt_thinking_time", "ms", "mean", "Time that the model spent before it began its answer."),

@@ -174,11 +174,23 @@ async def raise_in(ctx: Context, kind: str, place: str) -> None:
             await ctx.step("fail", fail)
         case "thread":
             await ctx.step("fail", throw, error)
-        case "task":
-            await asyncio.create_task(fail())
-        case "callback":
-            asyncio.get_running_loop().call_soon(throw, error)
-            await asyncio.sleep(0.001)
+
+
+@app.task
+async def swallow_cancellation(ctx: Context, path: str) -> str:
+    await ctx.emit("started")
+    try:
+        while not os.path.exists(path):  # noqa: ASYNC110, ASYNC240
+            await asyncio.sleep(0.01)
+    except asyncio.CancelledError:
+        return "partial"
+    return "complete"
+
+
+@app.task(attempts_max=1)
+async def meet_in_threads(count: int) -> None:
+    barrier = threading.Barrier(count, timeout=30)
+    await asyncio.gather(*(asyncio.to_thread(barrier.wait) for _ in range(count)))
 
 
 @app.task(attempts_max=1)
@@ -188,10 +200,14 @@ async def misbehave(ctx: Context, how: str) -> None:
         case "stop":
             asyncio.get_running_loop().stop()
         case "cancel all":
-            own = asyncio.create_task(asyncio.sleep(100))
-            for task in asyncio.all_tasks():
+            for task in asyncio.all_tasks() - {asyncio.current_task()}:
                 task.cancel()
-            await asyncio.wait([own])
+        case "exit in task":
+
+            async def leave() -> None:
+                sys.exit(1)
+
+            await asyncio.create_task(leave())
         case "close":
             sys.stdout.close()
             sys.stderr.close()

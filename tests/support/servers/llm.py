@@ -8,6 +8,7 @@ import os
 import sys
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
@@ -95,6 +96,20 @@ async def ask_openai(ctx: Context, failures: int = 0) -> str:
     if ctx.attempt <= failures:
         raise RuntimeError("failed after the call")
     return text
+
+
+@app.task(pool="gpt", attempts_max=1)
+async def block_loop() -> list[str]:
+    """Call the model on the event loop, and then from a thread for which the loop waits."""
+    import requests
+
+    def call() -> str:
+        url = f"{os.environ['TEST_MODEL_URL']}/chat/completions"
+        reply = requests.post(url, json={"model": "own", "messages": [HI]}, timeout=60)
+        return str(reply.json()["choices"][0]["message"]["content"])
+
+    with ThreadPoolExecutor() as pool:
+        return [call(), pool.submit(call).result()]
 
 
 @app.task(pool="gpt", attempts_max=1)

@@ -26,9 +26,9 @@ from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.foreground.effects import EffectGuard
 from worker_agent.sdk.foreground.live import run_task
 from worker_agent.sdk.foreground.replayed import replay_task, stop_replay
-from worker_agent.sdk.llm.intercept import meter_clients
 from worker_agent.sdk.loader import add_app_directory, app_frames, format_traceback, load_app
 from worker_agent.sdk.logs import LOG_FORMAT
+from worker_agent.sdk.threads import carry_context
 
 _NO_CLUSTER = 'masters.m1 = {grpc_address = "localhost:1", peer_address = "localhost:2", http_address = "localhost:3"}'
 """The smallest valid configuration, to which variables such as CLUSTER__LLM__MODEL apply."""
@@ -43,7 +43,7 @@ def main(job: Job) -> int:
     config = job.locator.load_config() or parse(_NO_CLUSTER, "environment", use_environment=True)
     config = replace(config, cache=CacheSettings())
     add_app_directory(job.app)
-    meter_clients()
+    carry_context()
     guard = EffectGuard(stop_replay) if job.replayed_id else None
     app, printer = load_app(job.app), ReplyPrinter()
     try:

@@ -15,13 +15,16 @@ import tempfile
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import wraps
 from typing import Any, NoReturn
 
 from worker_agent.process.restrictions import landlock, seccomp
-from worker_agent.sdk.llm.intercept import GRPC_EVENT
+from worker_agent.sdk.imports import patch_on_import
 from worker_agent.sdk.temporary import is_within
 
-_NETWORK = ("socket.connect", "socket.getaddrinfo", "socket.sendto", "socket.sendmsg", "syslog.syslog", GRPC_EVENT)
+_GRPC = "worker_agent.grpc"
+"""The audit event of a gRPC call. gRPC raises none itself."""
+_NETWORK = ("socket.connect", "socket.getaddrinfo", "socket.sendto", "socket.sendmsg", "syslog.syslog", _GRPC)
 _PROGRAMS = ("subprocess.Popen", "os.system", "os.posix_spawn", "os.spawn", "os.exec", "os.fork", "os.forkpty")
 _EFFECTS = {
     **dict.fromkeys(_NETWORK, "a network call"),
@@ -50,6 +53,7 @@ class EffectGuard:
         self.covers_libraries = False
         """Whether the kernel refuses the effects of compiled code."""
         sys.addaudithook(self._audit)
+        patch_on_import({"grpc._channel": _audit_grpc, "grpc.aio._channel": _audit_grpc})
 
     def disconnect(self) -> None:
         """Disable writing to the databases, files and connections that the import has left open."""
@@ -147,6 +151,20 @@ class EffectGuard:
             if os.path.samestat(status, os.stat(path := os.path.join(path, os.pardir), dir_fd=directory)):
                 return False
         return True
+
+
+def _audit_grpc(module: Any) -> None:
+    def auditing(call: Any) -> Any:
+        @wraps(call)
+        def audited(*arguments: Any, **options: Any) -> Any:
+            sys.audit(_GRPC)
+            return call(*arguments, **options)
+
+        return audited
+
+    for kind in [each for name, each in vars(module).items() if name.endswith("MultiCallable")]:
+        for name in vars(kind).keys() & {"__call__", "with_call", "future"}:
+            setattr(kind, name, auditing(getattr(kind, name)))
 
 
 def _descriptors() -> set[int]:

@@ -84,7 +84,7 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
 
     @property
     def in_durable_context(self) -> bool:
-        return current_owner.get() is not None
+        return current_owner.get().context is not None
 
     def get_durable_operation_backend(self) -> durable.DurableOperationBackend[Any]:
         return _Steps(self.name, self.default_model_id, records_events=not self._emits_text)
@@ -141,7 +141,7 @@ async def emit_text(_run: RunContext[Any], events: AsyncIterable[parts.AgentStre
             case (
                 parts.PartStartEvent(part=parts.TextPart(content=text))
                 | parts.PartDeltaEvent(delta=parts.TextPartDelta(content_delta=text))
-            ) if text and current_owner.get():
+            ) if text and current_owner.get().context:
                 await current_context().emit(text)
 
 

@@ -1,4 +1,4 @@
-"""Meter one request of an httpx or httpx2 client. The caller gets the provider's bytes unchanged.
+"""Meter one request of an httpx, httpx2 or requests client. The caller gets the provider's bytes unchanged.
 
 The caller may be in any thread or event loop, so a task on the attempt's loop holds the reservation. A stream is read
 ahead of the caller. One that is left unread therefore still ends, is counted, and frees its place in the quota.
@@ -8,33 +8,39 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import sys
 import threading
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from concurrent.futures import Future, wait
+from concurrent.futures import Future, InvalidStateError, wait
 from contextlib import nullcontext, suppress
-from contextvars import copy_context
 from functools import cache, partial
 from typing import Any
 
 from coordinator.common.model.errors import TaskCancelled
 from worker_agent.sdk.errors import Throttled
+from worker_agent.sdk.llm import requests_adapter
 from worker_agent.sdk.llm.endpoint import Endpoint
 from worker_agent.sdk.llm.framing import Framing
 from worker_agent.sdk.llm.health import OpenRequest, watch_request
 from worker_agent.sdk.llm.providers import Account, host_of, record_rate_limit, request_failure, safe_detail
 from worker_agent.sdk.llm.reading import MALFORMED, Reading
-from worker_agent.sdk.metering.call import CallRefused, ModelRequest
+from worker_agent.sdk.metering.call import ModelRequest
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.metrics import record
 
 DRAIN_S = 5.0
 """How long to wait for the usage of a reply whose reader has left."""
-_UNSENT = ("ConnectError", "ConnectTimeout", "PoolTimeout", "ProxyError", "UnsupportedProtocol", "LocalProtocolError")
+_UNSENT = (
+    *("ConnectError", "ConnectTimeout", "PoolTimeout", "ProxyError", "UnsupportedProtocol", "LocalProtocolError"),
+    "MaxRetryError",  # What requests wraps when it cannot connect.
+)
 _TEXT_OPERATIONS = ("chat", "text_completion")
 
 Failure = BaseException | None
+_log = logging.getLogger("task")
 _holders: set[asyncio.Task[Failure]] = set()
 
 
@@ -53,7 +59,9 @@ class Exchange:
         self._account = account
         self._provider_error = partial(request_failure, request, account)
         self._framing = Framing()
-        self._is_done = False
+        self._is_done = self._is_reserved = False
+        self._sent_first_at_s = 0.0
+        """When the request was sent without waiting for a reservation, or 0."""
         self._buffer = _Buffer()
         self._stop_reading: Callable[[], object] = lambda: None
 
@@ -65,7 +73,10 @@ class Exchange:
         """
         _call_soon(self._meter.loop, self._start_holder)
         try:
-            _raise(await asyncio.wrap_future(self._admitted))
+            if asyncio.get_running_loop() is self._meter.loop:
+                _raise(await asyncio.wrap_future(self._admitted))
+            else:
+                await asyncio.to_thread(self._admit_blocking)
             self._reading.is_billable = True
             response = await send()
             if self._is_stream(response):
@@ -83,28 +94,20 @@ class Exchange:
                 raise
         except BaseException as error:
             self._fail(error)
-            await asyncio.wrap_future(self._settled)
+            await self._settlement()
             raise
-        _raise_throttle(await asyncio.wrap_future(self._settled))
+        _raise_throttle(await self._settlement())
         return response
 
     def send_blocking(self, send: Callable[[], Any]) -> Any:
-        """Do what `send` does, in a thread. Raises CallRefused on the attempt's event loop."""
-        if asyncio._get_running_loop() is self._meter.loop:
-            raise CallRefused(
-                "a blocking model client was called in an async handler, where it would stall every task of the "
-                "process; use the async client, asyncio.to_thread, or a plain def handler"
-            )
+        """Do what `send` does, for a blocking client."""
         _call_soon(self._meter.loop, self._start_holder)
         try:
-            _raise(self._admitted.result())
+            self._admit_blocking()
             self._reading.is_billable = True
             response = send()
             if self._is_stream(response):
-                source = response.stream
-                pump = partial(copy_context().run, self._pump_blocking, response, source)
-                threading.Thread(target=pump, name="model stream", daemon=True).start()
-                response.stream = _stream_type(type(response).__module__)(source, self._buffer, self._close)
+                self._start_pump_thread(response)
                 return response
             try:
                 self._finish(response, response.read() if self._needs_body(response) else b"")
@@ -113,10 +116,41 @@ class Exchange:
                 raise
         except BaseException as error:
             self._fail(error)
-            self._settled.result()
+            self._settlement_blocking()
             raise
-        _raise_throttle(self._settled.result())
+        _raise_throttle(self._settlement_blocking())
         return response
+
+    def _admit_blocking(self) -> None:
+        if not self._meter.wait_in_thread(self._admitted):
+            self._meter.check(self._reading.request)
+            self._sent_first_at_s = time.perf_counter()
+            if not self._meter.sent_first:
+                _log.warning(
+                    "this async handler blocks the event loop during a model call, which stalls other tasks and is "
+                    "charged only afterwards; use the async client, asyncio.to_thread, or a plain def handler"
+                )
+            self._meter.sent_first.append(self._settled)
+            self._admit(None)
+        _raise(self._admitted.result())
+
+    def _admit(self, failure: Failure) -> bool:
+        """Let the request go, or refuse it. Return False if the holder or the caller has decided that already."""
+        try:
+            self._admitted.set_result(failure)
+        except InvalidStateError:
+            return False
+        return True
+
+    async def _settlement(self) -> Failure:
+        if asyncio.get_running_loop() is self._meter.loop:
+            return await asyncio.wrap_future(self._settled)
+        return await asyncio.to_thread(self._settlement_blocking)
+
+    def _settlement_blocking(self) -> Failure:
+        """Return how the call was settled, or None if that has to wait for the attempt's loop."""
+        may_wait = not self._sent_first_at_s and asyncio._get_running_loop() is not self._meter.loop
+        return self._settled.result() if may_wait and self._meter.wait_in_thread(self._settled) else None
 
     def _start_holder(self) -> None:
         self._holder = asyncio.create_task(self._hold())
@@ -126,18 +160,25 @@ class Exchange:
     def _on_settled(self, holder: asyncio.Task[Failure]) -> None:
         _holders.discard(holder)
         failure = TaskCancelled("the attempt has ended") if holder.cancelled() else holder.result()
-        if not self._admitted.done():
-            self._admitted.set_result(failure)
+        self._admit(failure)
         self._settled.set_result(failure)
 
     async def _hold(self) -> Failure:
+        if not self._admitted.done():
+            failure = await self._charge()
+            if self._is_reserved or self._admit(failure):
+                return failure
+        return await self._charge(self._sent_first_at_s)
+
+    async def _charge(self, sent_at_s: float = 0) -> Failure:
         reading = self._reading
         try:
-            async with self._providers.call(self._meter, reading, self._account):
+            async with self._providers.call(self._meter, reading, self._account, sent_at_s):
+                self._is_reserved = True
                 is_watched = self._providers.note_user(reading.request, self._account, self._meter.user)
                 with watch_request(host_of(reading.request)) if is_watched else nullcontext() as self._open:
                     record("gpt_requests_per_min")
-                    self._admitted.set_result(None)
+                    self._admit(None)
                     try:
                         conclude = await self._outcome
                     except asyncio.CancelledError:  # The attempt has ended.
@@ -210,7 +251,7 @@ class Exchange:
 
     def _fail(self, error: BaseException) -> None:
         if isinstance(error, Exception):
-            self._reading.is_billable &= type(error).__name__ not in _UNSENT
+            self._reading.is_billable &= not any(type(each).__name__ in _UNSENT for each in (error, *error.args))
             self._end(partial(self._provider_error, f"{type(error).__name__}: {error}"))
         else:
             self._leave(is_cancelled=True)
@@ -246,9 +287,25 @@ class Exchange:
             last = error if isinstance(error, Exception) else TaskCancelled("the attempt has ended")
             self._fail(error) if isinstance(error, Exception) else self._leave()
         finally:
-            self._settled.add_done_callback(lambda _: self._buffer.put(last))
+            if self._sent_first_at_s:
+                self._buffer.put(last)
+            else:
+                self._settled.add_done_callback(lambda _: self._buffer.put(last))
 
-    def _pump_blocking(self, response: Any, source: Any) -> None:
+    def _start_pump_thread(self, response: Any) -> None:
+        if isinstance(response, requests_adapter.Response):
+            pump = partial(self._pump_blocking, response.chunks(), iter, response.close)
+            response.redirect(_BufferedStream(None, self._buffer, self._close))
+        else:
+
+            def decode(chunks: Iterator[bytes]) -> Any:
+                return type(response)(200, headers=response.headers, content=chunks).iter_bytes()
+
+            pump = partial(self._pump_blocking, source := response.stream, decode, source.close)
+            response.stream = _stream_type(type(response).__module__)(source, self._buffer, self._close)
+        threading.Thread(target=pump, name="model stream", daemon=True).start()
+
+    def _pump_blocking(self, source: Any, decode: Callable[[Iterator[bytes]], Any], close: Callable[[], None]) -> None:
         def tee() -> Iterator[bytes]:
             for chunk in source:
                 if self._settled.done():  # Only this thread can safely close the connection.
@@ -260,15 +317,16 @@ class Exchange:
         last: Failure = None
         try:
             try:
-                for data in type(response)(200, headers=response.headers, content=tee()).iter_bytes():
+                for data in decode(tee()):
                     self._pass_on(data, arrived)
                 self._pass_on(b"", arrived)
                 self._complete()
             finally:
-                source.close()
+                close()
         except Exception as error:
             self._fail(last := error)
-        self._settled.add_done_callback(lambda _: self._buffer.put(last))
+        self._settlement_blocking()
+        self._buffer.put(last)
 
     def _pass_on(self, decoded: bytes, arrived: list[bytes]) -> None:
         """Meter some bytes before the caller sees them."""
@@ -291,10 +349,11 @@ class Exchange:
             self._leave(is_cancelled)
             pump.cancel()
         await asyncio.wait([pump])
-        await asyncio.wrap_future(self._settled)
+        await self._settlement()
 
     def _close(self) -> None:
-        if asyncio._get_running_loop() is self._meter.loop:  # The garbage collector closes streams in any thread.
+        # The garbage collector closes streams in any thread.
+        if self._sent_first_at_s or asyncio._get_running_loop() is self._meter.loop:
             self._leave()
             return
         if self._awaits_usage:

@@ -25,6 +25,7 @@ OPERATIONS = {
 """By the end of the path. The first match counts."""
 LIMIT_NAMES = ("max_tokens", "max_completion_tokens", "max_output_tokens")
 COUNT_MAX = 1_000_000_000
+_COUNTS = (*LIMIT_NAMES, "n", "best_of")
 _CONTENT = ("system", "instructions", "messages", "input", "prompt")
 _DEFINITIONS = ("tools", "functions", "response_format", "text", "output_config", "prediction", "suffix")
 
@@ -73,6 +74,11 @@ def describe(api: str, url: str, body: Mapping[str, Any], reply_tokens: int, upl
     )
 
 
+def without_invalid_counts(body: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a body without the values that `describe` refuses, such as llama.cpp's limit of -1."""
+    return {name: value for name, value in body.items() if name not in _COUNTS or _is_count(value)}
+
+
 def gemini_as_chat(body: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields of a generateContent request under the names that `describe` reads."""
 
@@ -99,9 +105,13 @@ def _as_list(value: object) -> list[Any]:
 def _count(body: Mapping[str, Any], name: str) -> int:
     if (value := body.get(name)) is None:
         return 0
-    if type(value) is not int or not 0 < value <= COUNT_MAX:
+    if not _is_count(value):
         raise CallRefused(f"{name} must be an integer from 1 to {COUNT_MAX:,}, got {value!r:.60}")
-    return value
+    return int(value)
+
+
+def _is_count(value: object) -> bool:
+    return type(value) is int and 0 < value <= COUNT_MAX
 
 
 def _messages(body: Mapping[str, Any]) -> list[Mapping[str, Any]]:

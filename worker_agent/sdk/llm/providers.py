@@ -70,18 +70,18 @@ class Providers:
         return not self._sole_users[key]
 
     @asynccontextmanager
-    async def call(self, meter: Meter, reading: Reading, account: Account) -> AsyncIterator[None]:
-        """Charge and measure the request that the block sends and reads into `reading`.
+    async def call(self, meter: Meter, reading: Reading, account: Account, sent_at_s: float = 0) -> AsyncIterator[None]:
+        """Charge and measure the request that the block sends, or that was sent at a `perf_counter`, into `reading`.
 
         Raises:
             Throttled: The model is paused. See also `Meter.call`.
         """
         request, key = reading.request, _pause_key(reading.request, account)
-        if left_s := self._pauses.left_s(key, time.monotonic()):
+        if not sent_at_s and (left_s := self._pauses.left_s(key, time.monotonic())):
             reason = f"the model endpoint at {host_of(request)} returned HTTP 429 for {request.model} a moment ago"
             raise Throttled(left_s, reason, pool=account.is_shared)
-        async with meter.call(request, reading.response):
-            started_s = time.perf_counter()
+        async with meter.call(request, reading.response, is_sent=bool(sent_at_s)):
+            started_s = sent_at_s or time.perf_counter()
             try:
                 yield
             except (Exception, Throttled) as error:

@@ -1,6 +1,6 @@
 """Tell model calls from other HTTP requests. Pure.
 
-A call that cannot be metered is refused, so a path that other services have too, such as /sessions, is not enough.
+An operator may refuse calls that cannot be metered, so a path that other services have too is not enough.
 """
 
 from __future__ import annotations
@@ -25,21 +25,15 @@ _UNMETERED = re.compile(
     r"|batchPredictionJobs|async-invoke|model-invocation-job)(?!.*/(?:cancel|hangup|reject|pause|archive)$)(?:/|$)"
 )
 """What else makes a provider run a model. Stopping that work is always allowed."""
-_SOCKETS = re.compile(r"[/.](?P<api>realtime|live|responses|BidiGenerate\w+)\b")
 _HOSTS = re.compile(
     r"(?:^|[.-])(?:api\.(?:openai|anthropic)|(?:openai|services\.ai)\.azure|bedrock[\w.-]+\.amazonaws"
     r"|(?:aiplatform|generativelanguage)\.googleapis)\.com(?::\d+)?$"
-)
-_RPCS = re.compile(
-    r"/(?:google\.(?:ai\.generativelanguage|cloud\.aiplatform)\.[\w.]+/(?!Get|List|Cancel|Delete|Update)"
-    r"\w*(?:Generate(?:Content|Text|Message|Answer)|Embed|Predict|ChatCompletions|TuningJob|CreateTunedModel)"
-    r"|xai_api\.\w+/(?:GetCompletion|StartDeferred|Compact|Sample|Embed|Generate|Extend|AddBatchRequests))"
 )
 _CLIENTS = re.compile(r"\w*(?:OpenAI|Anthropic)\w*/Python")
 
 
 def meterable(request: Any) -> tuple[str, dict[str, Any]] | None:
-    """Return the key in OPERATIONS and the fields of an httpx POST request, if the meter can read it."""
+    """Return the key in OPERATIONS and the fields of a POST request, if the meter can read it."""
     path = request.url.path
     found = _METERED.search(path) or _BEDROCK.search(path) or _GOOGLE.search(path)
     if not found or (body := _fields(request)) is None:
@@ -64,17 +58,6 @@ def billed_api(host: str, path: str, user_agent: str = "") -> str:
     found = None if "/threads/" in path else _METERED.search(path)
     found = found or _BEDROCK.search(path) or _GOOGLE.search(path) or _UNMETERED.search(path)
     return found["api"] if found else ""
-
-
-def billed_socket(host: str, target: str, user_agent: str = "") -> str:
-    """Return the name of the model API that a WebSocket opens, or "". `target` is its path and query."""
-    found = _SOCKETS.search(target)
-    return found["api"] if found and (_is_provider(host, user_agent) or "/realtime?model=" in target) else ""
-
-
-def billed_rpc(method: str) -> str:
-    """Return the name of the model API that a gRPC method, such as "/xai_api.Chat/GetCompletion", calls, or ""."""
-    return method[1:] if _RPCS.match(method) else ""
 
 
 def _is_provider(host: str, user_agent: str) -> bool:

@@ -2,13 +2,18 @@
 
 It reserves the most that it can use. While it runs, the executor and then the ledger learn what it has used so far.
 The first of these that is still alive closes the reservation: this process, the executor, or the ledger by expiry.
+
+A reservation needs the attempt's event loop. An async handler blocks that loop if it calls a blocking client, or joins
+a thread that does. Such a call is sent first, and reserved regardless of limits when the loop runs again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import sys
+import time
 from collections.abc import AsyncIterator, Callable
+from concurrent.futures import Future, wait
 from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import cached_property
@@ -30,6 +35,8 @@ from worker_agent.sdk.resources import Resources
 from worker_agent.sdk.runtime import ReportUsage, ReserveTokens, Runtime, SettleTokens
 
 REPORT_INTERVAL_S = 0.25
+BLOCKED_S = 1.0
+"""A loop that runs no callback for this long may be waiting for the thread that waits for it."""
 REPLY_CHARS_MAX = 40_000
 """With the longest prompt, and six bytes of JSON for each character, a record still fits one row of 1 MiB."""
 
@@ -47,6 +54,9 @@ class Meter:
         self._is_closed = False
         self._open: dict[asyncio.Timeout, tuple[asyncio.Task[Any] | None, asyncio.Event]] = {}
         """For each call in progress: what stops it, who makes it, and whether it is settled."""
+        self.sent_first: list[Future[Any]] = []
+        """The settlements of the calls that did not wait for a reservation."""
+        self._pinged_at_s = 0.0
 
     @property
     def is_cancelled(self) -> bool:
@@ -61,29 +71,61 @@ class Meter:
     def _transcript(self) -> Transcript:
         return Transcript(self.resources.settings.llm.recorded_prompt_chars_max)
 
-    @asynccontextmanager
-    async def call(self, request: ModelRequest, observe: Callable[[], ModelResponse]) -> AsyncIterator[None]:
-        """Meter the request that the block sends. `observe` returns what has arrived, at any time and without raising.
-
-        Raises:
-            InvalidRequest: The model's name is invalid, or the caller has reserved for the call by hand.
-            Throttled: A limit is reached.
-            QuotaTooSmall: A limit can never allow the call, or a budget in money applies and the price is unknown.
-            TaskCancelled: The attempt has ended.
-        """
+    def check(self, request: ModelRequest) -> None:
+        """Raise InvalidRequest if the model's name is invalid, or the caller has reserved for the call by hand."""
         check_model(request.model)
-        if holds_reservation(self._runtime):
+        if holds_reservation(self._replay):
             raise CallRefused(
                 f"the call to {request.model!r} is metered, so the open ctx.quota.reserve would charge it twice; "
                 "remove that reservation, or settle it first if it is for something else"
             )
+
+    def wait_in_thread(self, future: Future[Any]) -> bool:
+        """Wait for a future that the attempt's loop resolves, unless that loop is blocked. Return whether it is done.
+
+        Raises:
+            CallRefused: This is the loop's own thread, and the operator requires a reservation for every call.
+        """
+        is_strict = self.resources.settings.llm.refuse_unattributed
+        if asyncio._get_running_loop() is self.loop:
+            if is_strict:
+                raise CallRefused(
+                    "a blocking model client in an async handler cannot wait for its quota, and "
+                    "llm.refuse_unattributed is set; use the async client, asyncio.to_thread, or a plain def handler"
+                )
+            return future.done()
+        while not future.done():
+            if not (pinged_at_s := self._pinged_at_s):
+                self._pinged_at_s = time.monotonic()
+                with suppress(RuntimeError):  # The loop is closed.
+                    self.loop.call_soon_threadsafe(setattr, self, "_pinged_at_s", 0.0)
+            elif time.monotonic() - pinged_at_s > BLOCKED_S and not is_strict:
+                return False
+            wait([future], BLOCKED_S / 4)
+        return True
+
+    @asynccontextmanager
+    async def call(
+        self, request: ModelRequest, observe: Callable[[], ModelResponse], is_sent: bool = False
+    ) -> AsyncIterator[None]:
+        """Meter the request that the block sends. `observe` returns what has arrived, at any time and without raising.
+
+        If the request `is_sent` already, no limit refuses it.
+
+        Raises:
+            InvalidRequest: See `check`.
+            Throttled: A limit is reached.
+            QuotaTooSmall: A limit can never allow the call, or a budget in money applies and the price is unknown.
+            TaskCancelled: The attempt has ended.
+        """
+        if not is_sent:
+            self.check(request)
         await self._prices.load()
         most = self._prices.price(request, ModelResponse(Usage(request.input_tokens_max, 0, request.output_tokens_max)))
         least = self._prices.price(request, ModelResponse(Usage(request.input_tokens, is_estimate=True)))
         record, prefixes = self._transcript.describe(request)
-        reservation_id = await open_reservation(
-            self._runtime, self._replay, ReserveTokens(most.tokens, most.cost_usd, least, request.model, record)
-        )
+        reserve = ReserveTokens(most.tokens, most.cost_usd, least, request.model, record, is_sent=is_sent)
+        reservation_id = await open_reservation(self._runtime, self._replay, reserve)
         is_traced, failure = "opentelemetry.trace" in sys.modules, None
         reporting = asyncio.create_task(self._report(reservation_id, request, observe))
         stop, settled = asyncio.timeout(None), asyncio.Event()
@@ -91,7 +133,9 @@ class Meter:
         try:
             with model_span(request, self._prices.provider(request.url), observe) if is_traced else nullcontext():
                 async with stop:
-                    if self._is_closed:
+                    if self._is_closed and is_sent:
+                        stop.reschedule(0)  # The block still gets a reply that is complete.
+                    elif self._is_closed:
                         raise TaskCancelled("the attempt has ended")
                     yield
         except BaseException as error:
@@ -131,6 +175,8 @@ class Meter:
         self.stop()
         for _, settled in list(self._open.values()):
             await settled.wait()
+        for settlement in list(self.sent_first):
+            await asyncio.wrap_future(settlement)
 
     async def _report(self, reservation_id: str, request: ModelRequest, observe: Callable[[], ModelResponse]) -> None:
         reported = Usage()

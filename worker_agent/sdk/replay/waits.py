@@ -26,6 +26,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.waits import SIGNALS_MAX, WAITS_MAX
 from worker_agent.sdk.errors import NonDeterministic, Suspended, Throttled
 from worker_agent.sdk.invoke import current_caller
+from worker_agent.sdk.metering.attribution import own_tasks
 from worker_agent.sdk.replay.branches import Snapshot, take_snapshot
 from worker_agent.sdk.replay.reads import Reads
 from worker_agent.sdk.runtime import (
@@ -244,7 +245,7 @@ class Waits:
     def _start_monitor(self) -> None:
         self._wake_monitor()
         if not self._monitor:
-            # Without the handler's context, the handler's `asyncio.all_tasks` does not show it.
+            # Without the handler's context, it is not one of the handler's own tasks.
             self._monitor = asyncio.create_task(self._run(), context=Context())
 
     def _wake_monitor(self) -> None:
@@ -289,13 +290,13 @@ class Waits:
 
     def has_branches(self) -> bool:
         """Return whether the handler has a task or thread that could run while the current one awaits something."""
-        branches = take_snapshot(list(self._callers), asyncio.all_tasks(), self.ctx, ()).awaited
+        branches = take_snapshot(list(self._callers), own_tasks(), self.ctx, ()).awaited
         return any(each not in (asyncio.current_task(), current_caller()) for each in branches)
 
     def _snapshot(self) -> Snapshot:
         waiting = {caller for each in self._pending if not each.future.done() for caller in each.callers}
         assert self._context is not None
-        return take_snapshot(list(self._callers), self._context.run(asyncio.all_tasks), self.ctx, waiting)
+        return take_snapshot(list(self._callers), self._context.run(own_tasks), self.ctx, waiting)
 
     async def _settle(self) -> Activity:
         """Let the handler run until it has nothing more to do at once, and return what it does then."""

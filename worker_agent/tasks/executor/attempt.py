@@ -410,7 +410,10 @@ class Attempt:
 
     async def serve(self, request: RuntimeRequest) -> Response:
         """Serve a request in the current task, which is cancelled if the attempt ends first."""
-        if self._stopped is not None and not isinstance(request, ReportUsage | SettleTokens):
+        is_charge = isinstance(request, ReportUsage | SettleTokens) or (
+            isinstance(request, ReserveTokens) and request.is_sent
+        )
+        if self._stopped is not None and not is_charge:
             raise TaskCancelled(self._stopped.error)
         call = asyncio.current_task()
         assert call is not None
@@ -474,7 +477,7 @@ class Attempt:
                 await self._router.signal(task_id, task_pb2.TaskSignal(**vars(signal)))
                 return request.respond(None)
             case ReserveTokens():
-                if not request.frees_space:
+                if not request.frees_space and not request.is_sent:
                     await self._check_room()
                 return request.respond(await self._reserve_tokens(request))
             case ReportUsage(reservation_id, usage):

@@ -96,6 +96,7 @@ class Channel:
         self._numbers = itertools.count()
         self._replies: dict[int, tuple[type, asyncio.Future[Any]]] = {}
         self._serving: dict[int, asyncio.Task[None]] = {}
+        self._running: asyncio.Task[Any] | None = None
         self._unsent: list[str] = []
         self._unsent_bytes = 0
 
@@ -127,6 +128,7 @@ class Channel:
 
     async def run(self) -> None:
         """Handle messages until the connection ends or carries an invalid frame, then fail the pending calls."""
+        self._running = asyncio.current_task()
         try:
             with contextlib.suppress(OSError, EOFError, ValueError, TypeError, KeyError):
                 while (size := int.from_bytes(await self._reader.readexactly(4))) <= FRAME_BYTES_MAX:
@@ -184,7 +186,8 @@ class Channel:
 
     def send_frame(self, frame: bytes) -> None:
         """Send a frame at once, unless the connection has ended."""
-        if not self._writer.is_closing():
+        # If a handler cancels all asyncio tasks, another one may swallow that. What it sends then must not count.
+        if not self._writer.is_closing() and not (self._running and self._running.cancelling()):
             self._writer.write(len(frame).to_bytes(4) + frame)
 
     def _flush(self) -> None:

@@ -17,6 +17,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
@@ -33,14 +34,15 @@ from worker_agent.sdk.llm import health
 from worker_agent.sdk.llm.intercept import meter_clients
 from worker_agent.sdk.loader import format_traceback, load_app, locate_error, skip_breakpoints
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
-from worker_agent.sdk.metering.attribution import is_handler_process, may_serve_others
+from worker_agent.sdk.metering.attribution import PROCESS, create_owned_task
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
 from worker_agent.sdk.runtime import Changes, Invocation, R, Request, Response, Result, Wait
 from worker_agent.sdk.temporary import guard_new_entries, guard_open, redirect_tempfile
+from worker_agent.sdk.threads import carry_context
 from worker_agent.sdk.throttling.files import measure_files
 from worker_agent.sdk.throttling.network import measure_network
-from worker_agent.sdk.throttling.payers import Accounts, DefaultPool, Payer, charged_to, follow_threads
+from worker_agent.sdk.throttling.payers import Accounts, Payer, charged_to, follow_threads
 from worker_agent.sdk.workspace.programs import adapt_starters
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, RequestDecoder
 from worker_agent.tasks.executor.commands import (
@@ -72,12 +74,13 @@ from worker_agent.tasks.executor.data_files import DataFileReporter
 from worker_agent.tasks.executor.log_pipe import LogWriter
 from worker_agent.tasks.executor.pinning import PinnedCode
 from worker_agent.tasks.executor.preload import Preload
-from worker_agent.tasks.executor.shared_loop import new_shared_loop, run_to_end
 from worker_agent.tasks.executor.webhooks import serve_webhook
 
 DELAY_S_MAX = 1e9
 """Beyond every delay that the dispatcher accepts, and small enough for any arithmetic."""
 SHOWN_ARGUMENTS_CHARS_MAX = 500
+THREADS_MAX = 1_024
+"""For `asyncio.to_thread` in all slots together. asyncio allows four more than the CPUs. They start on demand."""
 
 _COMMANDS = RequestDecoder[Command](Command)
 _invocation: ContextVar[Invocation | None] = ContextVar("invocation", default=None)
@@ -113,7 +116,7 @@ class _Service:
         self._data_files = data_files
         self._logs = logs
         self._watch_programs = watch_programs
-        self._accounts = Accounts(may_serve_others)
+        self._accounts = Accounts(lambda _: False)
         self._collections = metrics.CollectionCounter()
         self._running: dict[int, tuple[asyncio.Task[Any], AttemptLog, Payer]] = {}
         self._starts: dict[int, float] = {}
@@ -183,6 +186,7 @@ class _Service:
             sys.stderr.write(
                 "the programs that tasks start are not measured or limited, because they are not confined\n"
             )
+        PROCESS.refuses_unattributed = settings.llm.refuse_unattributed
         self._runner = Runner(app, settings)
         tasks = [handler.definition for handler in app.handlers.values()]
         self._pools = {task.name: task.pool for task in tasks}
@@ -323,6 +327,19 @@ async def _serve(create: Callable[..., _Service], connection: socket.socket) -> 
     await create(*await asyncio.streams.open_connection(sock=connection)).channel.run()  # This name is not measured.
 
 
+def _new_loop() -> asyncio.AbstractEventLoop:
+    loop: asyncio.AbstractEventLoop
+    try:
+        from uvloop import new_event_loop
+    except ImportError:
+        loop = asyncio.new_event_loop()
+    else:
+        loop = new_event_loop()
+    loop.set_task_factory(create_owned_task)
+    loop.set_default_executor(ThreadPoolExecutor(THREADS_MAX, "asyncio"))
+    return loop
+
+
 def main(target: str) -> None:
     """Serve the app until the executor closes the connection."""
     endpoint = os.environ.pop(ENDPOINT_VARIABLE)
@@ -331,12 +348,11 @@ def main(target: str) -> None:
         memory.hide_from_programs()
     logs = LogWriter(os.dup(sys.stdout.fileno()))  # The app may close or redirect the original.
     capture_output()
-    loop = new_shared_loop()
+    loop = _new_loop()
     connection, is_spare = _connect(endpoint), SPARE_ARGUMENT in sys.argv
     code = PinnedCode(target, b"" if is_spare else _receive_code(connection))
     skip_breakpoints(_debugging_advice)
     follow_threads()
-    loop.set_default_executor(DefaultPool())
     measure_files()
     measure_network()
     watch_programs = None
@@ -355,7 +371,7 @@ def main(target: str) -> None:
         programs.protect_import_path()
         programs.confine_children()
         adapt_starters()  # Before the app can import one of them by name.
-    is_handler_process.set()
+    carry_context()
     meter_clients()  # Before the import, which may call a model too.
     data_files = DataFileReporter(code.is_library)
     app: App | ConfigError
@@ -371,7 +387,9 @@ def main(target: str) -> None:
         programs.protect_import_path()
         programs.guard_file_tools()
     gc.freeze()
-    run_to_end(loop, _serve(partial(_Service, app, code, data_files, logs, watch_programs), connection))
+    asyncio.set_event_loop(loop)
+    with asyncio.Runner(loop_factory=lambda: loop):  # It cancels the remaining tasks and closes the loop.
+        loop.run_until_complete(_serve(partial(_Service, app, code, data_files, logs, watch_programs), connection))
 
 
 if __name__ == "__main__":

@@ -12,7 +12,6 @@ from worker_agent.process.restrictions import kernel
 SETUP = """
 import ctypes, io, os, pathlib, shutil, socket, sqlite3, struct, subprocess, sys, tempfile, threading
 from worker_agent.sdk.foreground.effects import EffectGuard
-from worker_agent.sdk.llm.intercept import meter_clients
 
 def stop(reason):
     reasons.append(reason)
@@ -20,7 +19,6 @@ def stop(reason):
 
 server, reasons, libc = socket.create_server(("127.0.0.1", 0)), [], ctypes.CDLL(None)
 address = struct.pack("H", socket.AF_INET) + struct.pack("!H4B8x", server.getsockname()[1], 127, 0, 0, 1)
-meter_clients()
 guard = EffectGuard(stop)
 log, both, database = open("file", "ab", 0), open("file", "r+b", 0), sqlite3.connect("db")
 database.execute("CREATE TABLE t (a)")

@@ -168,16 +168,16 @@ def test_the_last_line_survives_the_process(client: ClusterClient, how: str) -> 
     assert log_of(handle) == "last words\n"
 
 
-def test_nothing_that_a_handler_raises_or_calls_ends_another_task(client: ClusterClient, tmp_path: Path) -> None:
+def test_nothing_that_a_handler_raises_ends_another_task(client: ClusterClient, tmp_path: Path) -> None:
     """A task in the same process finishes in its first attempt."""
     other = client.tasks.submit("wait_for", {"path": str(tmp_path / "go")})
     first_output(other)
     for kind in ("interrupt", "exit", "generator"):
-        for place in ("handler", "step", "thread", "task", "callback"):
+        for place in ("handler", "step", "thread"):
             handle = client.tasks.submit("raise_in", {"kind": kind, "place": place})
-            assert outcomes(handle) == ["succeeded" if place == "callback" else "failed"], (kind, place)
+            assert outcomes(handle) == ["failed"], (kind, place)
     for outcome, cases in {
-        "succeeded": ["stop", "cancel all", "close", "cancel call"],
+        "succeeded": ["close", "cancel call"],
         "failed": ["unprintable", "huge", "nan delay", "huge delay", "text delay"],
         "rejected": ["surrogate", "type", "nan", "nan tokens"],
     }.items():
@@ -185,6 +185,23 @@ def test_nothing_that_a_handler_raises_or_calls_ends_another_task(client: Cluste
             assert outcomes(client.tasks.submit("misbehave", {"how": how})) == [outcome], how
     (tmp_path / "go").touch()
     assert outcomes(other) == ["succeeded"]
+
+
+@pytest.mark.parametrize("how", ["cancel all", "stop", "exit in task"])
+def test_a_handler_that_ends_the_event_loop_makes_the_others_retry(
+    client: ClusterClient, tmp_path: Path, how: str
+) -> None:
+    """What another task returns after it has swallowed the cancellation does not count."""
+    other = client.tasks.submit("swallow_cancellation", {"path": str(tmp_path / "go")})
+    first_output(other)
+    assert outcomes(client.tasks.submit("misbehave", {"how": how})) == ["crashed"]
+    (tmp_path / "go").touch()
+    assert (other.result(WAIT_S), outcomes(other)) == ("complete", ["crashed", "succeeded"])
+
+
+def test_blocking_calls_do_not_queue_for_a_few_threads(client: ClusterClient) -> None:
+    """All of them must run at once to pass a barrier."""
+    assert outcomes(client.tasks.submit("meet_in_threads", {"count": 100})) == ["succeeded"]
 
 
 def test_children_pipelines_and_batches_work_together(client: ClusterClient) -> None:

@@ -18,7 +18,7 @@ KEY = "sk-secret"
 class Tasks(AppTester):
     """Runs functions without arguments as tasks. Plain ones run in a thread."""
 
-    def __init__(self, provider: Provider) -> None:
+    def __init__(self, provider: Provider, refuse_unattributed: bool = False) -> None:
         self._functions: list[Callable[[], Any]] = []
         self._results: dict[int, Any] = {}
         app = App()
@@ -27,7 +27,8 @@ class Tasks(AppTester):
         async def call(number: int) -> None:
             self._results[number] = await invoke(self._functions[number])
 
-        super().__init__(app, ClusterConfig(llm=LlmSettings(base_url=provider.url)), replay=False)
+        llm = LlmSettings(base_url=provider.url, refuse_unattributed=refuse_unattributed)
+        super().__init__(app, ClusterConfig(llm=llm), replay=False)
 
     async def call(self, function: Callable[[], Any], user: str = "ann", task_id: str = "") -> Any:
         self._functions.append(function)

@@ -177,6 +177,13 @@ def test_a_budget_in_money_refuses_dear_and_unpriced_calls(client: ClusterClient
     assert not provider.requests
 
 
+def test_a_call_that_blocks_the_event_loop_is_charged_beyond_a_limit(client: ClusterClient) -> None:
+    client.quotas.set("user", "max", limits={"tokens_per_day": 1})
+    wait_until(lambda: client.quotas.usage("max").accounts[0].limits.get("tokens_per_day") == 1, "the limit applies")
+    assert client.tasks.submit("block_loop", user="max").result(WAIT_S) == ["HI", "HI"]
+    assert settled_tokens(client, "max") == 2 * TOKENS
+
+
 @pytest.mark.campaign
 def test_the_stream_of_a_killed_worker_is_charged_what_it_used(cluster: LocalCluster, client: ClusterClient) -> None:
     task = client.tasks.submit("stall", user="kim")

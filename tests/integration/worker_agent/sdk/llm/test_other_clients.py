@@ -2,41 +2,31 @@
 
 import asyncio
 import base64
-import contextvars
 import gzip
 import json
 import struct
-import urllib.request
-from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
-import aiohttp
 import anthropic
-import grpc
 import httpx
 import openai
 import pytest
 from aiohttp import web
-from websockets.asyncio.client import connect
-from websockets.exceptions import InvalidStatus
 
 from coordinator.common.model.errors import InvalidRequest
 from tests.integration.worker_agent.sdk.llm.conftest import Tasks
 from tests.support.servers.llm import HI, TOKENS, USAGE, HeldStream, Provider, failure, sse, stream_of
-from worker_agent import App, Context, Throttled, allow_unmetered, current_context
+from worker_agent import Throttled, current_context
 from worker_agent.sdk import metrics
-from worker_agent.sdk.testing import AppTester
 
 CHAT: dict[str, Any] = {"model": "gpt-5.2", "messages": [HI]}
 CLAUDE: dict[str, Any] = {"model": "claude-haiku-4-5", "messages": [HI], "max_tokens": 50}
 WORD = {"choices": [{"index": 0, "delta": {"content": "word" * 100}, "finish_reason": "stop"}]}
 CLAUDE_USAGE = {"input_tokens": 10, "cache_read_input_tokens": 15, "cache_creation_input_tokens": 5, "output_tokens": 1}
 MESSAGE = {"type": "message", "role": "assistant", "content": [], "usage": CLAUDE_USAGE}
-JOBS = deque[contextvars.Context | None]()
 RESPONSE = {
     "status": "completed",
     "output": [{"type": "message", "content": [{"type": "output_text", "text": "HI"}]}],
@@ -252,12 +242,12 @@ async def test_an_abandoned_stream_is_not_cheaper(
 @pytest.mark.parametrize(
     "limit", [{"max_tokens": 1e6}, {"max_tokens": "9"}, {"max_tokens": -1}, {"extra_body": {"n": 2.0}}]
 )
-async def test_a_strange_limit_is_refused(
+async def test_a_strange_limit_is_left_to_the_provider(
     tasks: Tasks, provider: Provider, claude: anthropic.AsyncAnthropic, limit: dict[str, Any]
 ) -> None:
-    with pytest.raises(InvalidRequest, match="must be an integer"):
-        await tasks.call(lambda: claude.with_options(max_retries=0).messages.create(**CLAUDE | limit, timeout=60))
-    assert not provider.requests
+    provider.script.append(web.json_response(MESSAGE))
+    await tasks.call(lambda: claude.with_options(max_retries=0).messages.create(**CLAUDE | limit, timeout=60))
+    assert tasks.tokens_used["ann"] == 31
 
 
 async def test_every_choice_is_reserved(tasks: Tasks, client: openai.AsyncOpenAI) -> None:
@@ -366,236 +356,6 @@ async def test_other_errors_stay_the_clients(tasks: Tasks, provider: Provider, c
             lambda: client.with_options(base_url=Provider().url, max_retries=0).chat.completions.create(**CHAT)
         )
     assert (len(tasks.model_calls), tasks.tokens_used["ann"]) == (3, 0)
-
-
-async def test_calls_of_an_unknown_user_are_refused(
-    tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI, blocking: openai.OpenAI
-) -> None:
-    ended, left, call = asyncio.Event(), [], partial(blocking.chat.completions.create, **CHAT)
-
-    async def later() -> None:
-        await ended.wait()
-        await client.chat.completions.create(**CHAT)
-
-    async def leave() -> None:
-        left.append(asyncio.create_task(later()))
-
-    async def bare_thread() -> None:
-        await asyncio.get_running_loop().run_in_executor(None, call)
-
-    async def on_the_loop() -> None:
-        call()
-
-    await tasks.call(leave)
-    ended.set()
-    with pytest.raises(InvalidRequest, match="whose task has ended"):
-        await left[0]
-    for handler, message in ((bare_thread, "does not know its task"), (on_the_loop, "blocking model client")):
-        with pytest.raises(InvalidRequest, match=message):
-            await tasks.call(handler)
-    assert not provider.requests
-
-
-@pytest.mark.parametrize("passes_context", [False, True])
-async def test_a_queue_worker_does_not_charge_the_user_who_started_it(
-    tasks: Tasks, client: openai.AsyncOpenAI, passes_context: bool
-) -> None:
-    jobs = asyncio.Queue[tuple[contextvars.Context, asyncio.Future[Any]]]()
-
-    async def work() -> None:
-        context, done = await asyncio.wait_for(jobs.get(), 60)
-        call = asyncio.create_task(client.chat.completions.create(**CHAT), context=context if passes_context else None)
-        await asyncio.wait([call])
-        done.set_result(call)
-
-    async def start() -> None:
-        await asyncio.create_task(work())
-        await client.chat.completions.create(**CHAT)
-
-    async def ask() -> bool:
-        await jobs.put((contextvars.copy_context(), done := asyncio.Future[Any]()))
-        return "through a queue" in str((await done).exception())
-
-    _, was_refused = await asyncio.gather(tasks.call(start, "ann"), tasks.call(ask, "bob"))
-    assert (was_refused, tasks.tokens_used["ann"], tasks.tokens_used["bob"]) == (
-        not passes_context,
-        TOKENS,
-        TOKENS * passes_context,
-    )
-
-
-@pytest.mark.parametrize("kind", ["direct", "wait_for", "thread", "with context"])
-async def test_a_deque_worker_does_not_charge_the_user_who_started_it(
-    tasks: Tasks, client: openai.AsyncOpenAI, blocking: openai.OpenAI, kind: str
-) -> None:
-    jobs, has_both = deque[Any](), asyncio.Event()
-
-    async def work() -> None:
-        while jobs:
-            context, done = jobs.popleft()
-            call: Any = client.chat.completions.create(**CHAT)
-            call = asyncio.create_task(call, context=context) if context else call
-            try:
-                done.set_result(await (asyncio.wait_for(call, 60) if kind == "wait_for" else call))
-            except InvalidRequest as error:
-                done.set_result(error)
-
-    def work_in_thread() -> None:
-        while jobs:
-            job = jobs.popleft()
-            try:
-                job[1].set_result(blocking.chat.completions.create(**CHAT))
-            except InvalidRequest as error:
-                job[1].set_result(error)
-
-    async def ask() -> bool:
-        done: Any = Future() if kind == "thread" else asyncio.Future()
-        jobs.append((contextvars.copy_context() if kind == "with context" else None, done))
-        if len(jobs) == 2:
-            has_both.set()
-        if current_context().user == "ann":
-            await has_both.wait()
-            await asyncio.create_task(asyncio.to_thread(work_in_thread) if kind == "thread" else work())
-        return "takes work from other tasks" in str(await asyncio.wrap_future(done))
-
-    assert list(await asyncio.gather(tasks.call(ask, "ann"), tasks.call(ask, "bob"))) == [False, kind != "with context"]
-    assert (tasks.tokens_used["ann"], tasks.tokens_used["bob"]) == (TOKENS, TOKENS * (kind == "with context"))
-
-
-async def test_a_worker_whose_jobs_have_no_reply_is_refused(
-    tasks: Tasks, client: openai.AsyncOpenAI, blocking: openai.OpenAI
-) -> None:
-    async def work() -> None:
-        while JOBS:
-            context = JOBS.popleft()
-            await asyncio.create_task(client.chat.completions.create(**CHAT), context=context)
-
-    def work_in_thread() -> None:
-        while JOBS:
-            JOBS.pop()
-            blocking.chat.completions.create(**CHAT)
-
-    async def with_context() -> None:
-        JOBS.append(contextvars.copy_context())
-        await work()
-
-    for worker in (work, lambda: asyncio.to_thread(work_in_thread)):
-        await tasks.call(lambda: JOBS.append(None), "bob")
-        with pytest.raises(InvalidRequest, match="takes work from other tasks"):
-            await tasks.call(worker, "ann")
-    await tasks.call(with_context, "bob")
-    assert (tasks.tokens_used["ann"], tasks.tokens_used["bob"]) == (0, TOKENS)
-
-
-async def test_a_worker_that_is_not_recognized_is_reported(
-    tasks: Tasks, client: openai.AsyncOpenAI, caplog: pytest.LogCaptureFixture
-) -> None:
-    has_called, workers = asyncio.Event(), []
-
-    async def work() -> None:
-        while True:
-            await client.chat.completions.create(**CHAT)
-            has_called.set()
-            await asyncio.Future()
-
-    async def start() -> None:
-        workers.append(asyncio.create_task(work()))
-        await has_called.wait()
-
-    await tasks.call(start)
-    workers[0].cancel()
-    assert "work() running, and was charged" in caplog.text
-
-
-@pytest.mark.parametrize(
-    "method", ["/xai_api.Chat/GetCompletion", "/google.ai.generativelanguage.v1beta.GenerativeService/GenerateContent"]
-)
-async def test_a_call_through_grpc_is_refused(tasks: Tasks, method: str) -> None:
-    def call_blocking(name: str = method) -> None:
-        with grpc.insecure_channel("127.0.0.1:1") as channel:
-            channel.unary_unary(name, bytes).with_call(b"")
-
-    async def call() -> None:
-        async with grpc.aio.insecure_channel("127.0.0.1:1") as channel:
-            await channel.unary_stream(method, bytes)(b"").read()
-
-    for handler in (call, call_blocking):
-        with pytest.raises(InvalidRequest, match="through gRPC"):
-            await tasks.call(handler)
-    with pytest.raises(grpc.RpcError):
-        await tasks.call(partial(call_blocking, "/xai_api.Models/ListEmbeddingModels"))
-
-
-async def test_a_queue_that_is_a_pool_is_no_obstacle(tasks: Tasks, client: openai.AsyncOpenAI) -> None:
-    (pool := asyncio.Queue[openai.AsyncOpenAI]()).put_nowait(client)
-
-    async def handler() -> None:
-        await (taken := await pool.get()).chat.completions.create(**CHAT)
-        pool.put_nowait(taken)
-
-    await asyncio.gather(*(tasks.call(handler, user) for user in "abc"))
-    assert tasks.tokens_used == dict.fromkeys("abc", TOKENS)
-
-
-async def test_what_cannot_be_metered_must_be_allowed(
-    tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI
-) -> None:
-    url = f"{provider.url}/chat/completions"
-
-    async def realtime() -> None:
-        with suppress(InvalidStatus):
-            await connect(f"ws{provider.url[4:]}/realtime?model=gpt-realtime", proxy=None)
-
-    async def through_aiohttp() -> None:
-        async with aiohttp.request("POST", url, json=CHAT):
-            pass
-
-    async def allowed(call: Callable[[], Any]) -> None:
-        with allow_unmetered():
-            await call()
-
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    calls: list[Callable[[], Any]] = [
-        lambda: client.batches.create(completion_window="24h", endpoint="/v1/responses", input_file_id="f"),
-        lambda: client.post("/videos", body={}, cast_to=object),
-        lambda: asyncio.to_thread(lambda: opener.open(url, b"").close()),
-        realtime,
-        through_aiohttp,
-    ]
-    metrics.drain()
-    for call in calls:
-        provider.script.append(web.json_response({}))
-        with pytest.raises(InvalidRequest, match="allow_unmetered"):
-            await tasks.call(call)
-        await tasks.call(partial(allowed, call))
-    assert recorded("gpt_unmetered_per_min") == len(provider.requests) == len(calls)
-    await tasks.call(partial(allowed, lambda: client.chat.completions.create(**CHAT)))
-    assert tasks.tokens_used["ann"] == TOKENS
-
-
-async def test_hooks_and_batch_handlers_must_allow_their_calls(
-    provider: Provider, claude: anthropic.AsyncAnthropic
-) -> None:
-    app, call = App(), partial(claude.with_options(max_retries=0).messages.create, **CLAUDE)
-
-    @app.batch(size=1)
-    async def batch(ctx: list[Context], is_allowed: list[bool]) -> list[None]:
-        if not is_allowed[0]:
-            await call()
-        await ctx[0].quota.reserve(5)
-        with allow_unmetered():
-            await call()
-        return [None]
-
-    async with AppTester(app) as tester:
-        with pytest.raises(InvalidRequest, match="by a batch handler"):
-            await tester.run("batch", {"is_allowed": False}, user="ann")
-        await tester.run("batch", {"is_allowed": True}, user="ann")
-    app.on_startup(lambda: call())
-    with pytest.raises(InvalidRequest, match="a hook"):
-        async with AppTester(app):
-            pass
-    assert (len(provider.requests), tester.tokens_used["ann"]) == (1, 5)
 
 
 def langgraph_agent(client: openai.AsyncOpenAI, is_stream: bool) -> Callable[[], Any]:

@@ -4,7 +4,7 @@ import httpx
 import pytest
 
 from worker_agent.sdk.llm.providers import keys_of
-from worker_agent.sdk.llm.recognition import billed_api, billed_socket, meterable
+from worker_agent.sdk.llm.recognition import billed_api, meterable
 
 
 @pytest.mark.parametrize(
@@ -23,15 +23,10 @@ from worker_agent.sdk.llm.recognition import billed_api, billed_socket, meterabl
         ("localhost/v1/models/spam:predict", ""),
     ],
 )
-def test_only_billed_requests_are_refused(url: str, api: str) -> None:
+def test_only_billed_requests_are_counted(url: str, api: str) -> None:
     """Free requests pass, and so do other services with similar paths and clients."""
     request = httpx.Request("POST", f"https://{url}", json={}, headers={"x-stainless-lang": "python"})
     assert (meterable(request), billed_api(request.url.host, request.url.path)) == (None, api)
-
-
-def test_only_a_providers_socket_is_refused() -> None:
-    """Other services have a realtime path too."""
-    assert [billed_socket(host, "/v1/realtime") for host in ("api.openai.com", "db.example")] == ["realtime", ""]
 
 
 def test_an_aws_account_is_its_access_key() -> None:

@@ -1,0 +1,230 @@
+"""Model calls run from any ordinary code. They are charged to the task that makes them, or counted as unattributed."""
+
+import asyncio
+import json
+import threading
+import urllib.request
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
+
+import aiohttp
+import openai
+import pytest
+import requests
+from aiohttp import web
+from anyio.from_thread import start_blocking_portal
+
+from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import InvalidRequest
+from tests.integration.worker_agent.sdk.llm.conftest import Tasks
+from tests.support.servers.llm import HI, TOKENS, Provider, failure
+from worker_agent import App, Context, Throttled, current_context
+from worker_agent.sdk import metrics
+from worker_agent.sdk.metering import meter
+from worker_agent.sdk.testing import AppTester
+
+CHAT: dict[str, Any] = {"model": "gpt-5.2", "messages": [HI]}
+KEYS = deque(["sk-1", "sk-2"])
+
+
+@pytest.fixture
+def provider() -> Iterator[Provider]:
+    """Serve from another thread, because some handlers block the test's event loop."""
+    with start_blocking_portal() as portal, portal.wrap_async_context_manager(Provider().serving()) as serving:
+        yield serving
+
+
+@pytest.fixture
+def blocking(provider: Provider) -> Iterator[openai.OpenAI]:
+    with openai.OpenAI(base_url=provider.url, api_key="sk-own", max_retries=0) as shared:
+        yield shared
+
+
+@pytest.fixture
+async def strict(provider: Provider) -> AsyncIterator[Tasks]:
+    async with Tasks(provider, refuse_unattributed=True) as running:
+        yield running
+
+
+def unattributed() -> float:
+    return sum(total for _, name, total, _ in metrics.drain() if name == "gpt_unattributed_per_min")
+
+
+def callers(provider: Provider, client: openai.OpenAI) -> list[Callable[[], str]]:
+    """Return blocking functions that each make one call, and return its text."""
+    post = partial(requests.post, f"{provider.url}/chat/completions", timeout=60)
+
+    def stream() -> str:
+        chunks = client.chat.completions.create(model="gpt-5.2", messages=[HI], stream=True)
+        return "".join(each.choices[0].delta.content or "" for each in chunks if each.choices and each.choices[0].delta)
+
+    def stream_with_requests() -> str:
+        with post(json=CHAT | {"stream": True}, stream=True) as response:
+            events = [json.loads(line[6:]) for line in response.iter_lines() if line.startswith(b"data: {")]
+        return "".join(choice.get("delta", {}).get("content", "") for each in events for choice in each["choices"])
+
+    def rotate_keys() -> str:
+        while KEYS:
+            KEYS.rotate()
+            return str(client.with_options(api_key=KEYS[0]).chat.completions.create(**CHAT).choices[0].message.content)
+        return ""
+
+    return [
+        rotate_keys,
+        stream,
+        stream_with_requests,
+        lambda: post(json=CHAT).json()["choices"][0]["message"]["content"],
+    ]
+
+
+def in_thread(call: Callable[[], str]) -> str:
+    replies: list[str] = []
+    (thread := threading.Thread(target=lambda: replies.append(call()))).start()
+    thread.join()
+    return replies[0]
+
+
+async def test_calls_in_threads_are_charged_and_limited(
+    tasks: Tasks, provider: Provider, blocking: openai.OpenAI
+) -> None:
+    """Two users share a pool whose threads the first one has started."""
+    calls = callers(provider, blocking)
+
+    async def in_executor() -> list[str]:
+        return [await asyncio.get_running_loop().run_in_executor(None, call) for call in calls]
+
+    metrics.drain()
+    with ThreadPoolExecutor(2) as pool:
+        handlers = [lambda: list(pool.map(lambda call: call(), calls)), lambda: [*map(in_thread, calls)], in_executor]
+        for handler in handlers:
+            assert list(await asyncio.gather(*(tasks.call(handler, user) for user in "ab"))) == 2 * [4 * ["HI"]]
+    assert (tasks.tokens_used, unattributed()) == (dict.fromkeys("ab", 12 * TOKENS), 0)
+    tasks.token_budgets["a"] = 0
+    for call in calls:
+        with pytest.raises(Throttled, match="budget"):
+            await tasks.call(call, "a")
+    assert len(provider.requests) == 24
+
+
+@pytest.mark.parametrize("place", ["loop", "thread", "other loop"])
+async def test_calls_that_block_the_event_loop_are_charged_afterwards(
+    tasks: Tasks, provider: Provider, blocking: openai.OpenAI, place: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No limit can stop them, so the exhausted budget must not lose their charge."""
+    monkeypatch.setattr(meter, "BLOCKED_S", 0.05)
+    calls, tasks.token_budgets["ann"] = callers(provider, blocking), 0
+
+    async def ask() -> str:
+        async with openai.AsyncOpenAI(base_url=provider.url, api_key="sk-own") as client:
+            chunks = await client.chat.completions.create(model="gpt-5.2", messages=[HI], stream=True)
+            return "HI" if [each async for each in chunks] else ""
+
+    async def handler() -> list[str]:
+        if place == "other loop":
+            return [in_thread(lambda: asyncio.run(ask())) for _ in calls]
+        return [call() if place == "loop" else in_thread(call) for call in calls]
+
+    assert await tasks.call(handler) == 4 * ["HI"]
+    assert (tasks.tokens_used["ann"], [(each.reply, each.error) for each in tasks.model_calls]) == (
+        4 * TOKENS,
+        4 * [("HI", "")],
+    )
+
+
+async def test_requests_keeps_its_own_errors(tasks: Tasks, provider: Provider) -> None:
+    """A refusal and a failed connection are free, and a rate limit throttles the task."""
+
+    def post(url: str = provider.url) -> int:
+        return requests.post(f"{url}/chat/completions", json=CHAT, timeout=60).status_code
+
+    provider.script += [failure(400), failure(429, retry_after="9")]
+    assert await tasks.call(post) == 400
+    with pytest.raises(requests.ConnectionError):
+        await tasks.call(partial(post, Provider().url))
+    with pytest.raises(Throttled, match="429"):
+        await tasks.call(post)
+    assert tasks.tokens_used["ann"] == 0
+
+
+async def test_a_thread_that_outlives_its_task_is_unattributed(
+    tasks: Tasks, strict: Tasks, provider: Provider, blocking: openai.OpenAI
+) -> None:
+    """The operator can have its calls refused instead."""
+    outcomes: list[object] = []
+
+    def later(ended: threading.Event) -> None:
+        ended.wait()
+        try:
+            outcomes.append(callers(provider, blocking)[-1]())
+        except InvalidRequest as error:
+            outcomes.append("outside a running task" in str(error))
+
+    def leave(ended: threading.Event) -> threading.Thread:
+        (thread := threading.Thread(target=later, args=[ended])).start()
+        return thread
+
+    metrics.drain()
+    for each in (tasks, strict):
+        thread = await each.call(partial(leave, ended := threading.Event()))
+        ended.set()
+        await asyncio.to_thread(thread.join)
+    assert (outcomes, unattributed(), tasks.tokens_used["ann"]) == (["HI", True], 1, 0)
+
+
+async def test_what_cannot_be_metered_is_unattributed_unless_the_app_reserves(
+    tasks: Tasks, strict: Tasks, provider: Provider, blocking: openai.OpenAI
+) -> None:
+    """The operator can have it refused, and a blocking client on the event loop too."""
+    url, opener = f"{provider.url}/chat/completions", urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+    async def through_aiohttp() -> None:
+        async with aiohttp.request("POST", url, json=CHAT):
+            pass
+
+    async def reserved(call: Callable[[], Any]) -> None:
+        await current_context().quota.reserve(5)
+        await call()
+
+    async def on_the_loop() -> None:
+        blocking.chat.completions.create(**CHAT)
+
+    calls: list[Callable[[], Any]] = [
+        lambda: asyncio.to_thread(blocking.post, "/videos", body={}, cast_to=object),
+        lambda: asyncio.to_thread(lambda: opener.open(url, b"").close()),
+        through_aiohttp,
+    ]
+    metrics.drain()
+    for call in calls:
+        provider.script += [web.json_response({}), web.json_response({})]
+        await tasks.call(call)
+        await strict.call(partial(reserved, call))
+    for call in (*calls, on_the_loop):
+        with pytest.raises(InvalidRequest, match="refuse_unattributed"):
+            await strict.call(call)
+    assert (unattributed(), len(provider.requests), strict.tokens_used["ann"]) == (3, 6, 15)
+
+
+async def test_hooks_and_batch_handlers_belong_to_no_task(provider: Provider, blocking: openai.OpenAI) -> None:
+    """A batch handler can reserve for its tasks."""
+    app, call = App(), partial(blocking.chat.completions.create, **CHAT)
+    app.on_startup(lambda: call())
+
+    @app.batch(size=1)
+    async def batch(ctx: list[Context], reserves: list[bool]) -> list[None]:
+        if reserves[0]:
+            await ctx[0].quota.reserve(5)
+        await asyncio.to_thread(call)
+        return [None]
+
+    metrics.drain()
+    async with AppTester(app, replay=False) as tester:
+        for reserves in (False, True):
+            await tester.run("batch", {"reserves": reserves}, user="ann")
+    with pytest.raises(InvalidRequest, match="outside a running task"):
+        async with AppTester(app, ClusterConfig(llm=LlmSettings(refuse_unattributed=True))):
+            pass
+    assert (unattributed(), len(provider.requests), tester.tokens_used["ann"]) == (2, 3, 5)

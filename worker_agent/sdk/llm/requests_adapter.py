@@ -1,0 +1,91 @@
+"""Present the requests and responses of the `requests` library like those of httpx, which the meter reads."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+from typing import Any
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+CHUNK_BYTES = 512
+"""As in `iter_lines`. A stream without chunked encoding is passed on only when this much has arrived."""
+
+
+class Url:
+    """The attributes of `httpx.URL` that the meter reads."""
+
+    def __init__(self, text: str) -> None:
+        self._text, parts = text, urlsplit(text)
+        self.scheme, self.host, self.port = parts.scheme, parts.hostname or "", parts.port
+        self.netloc = parts.netloc.rpartition("@")[2].encode()
+        self.path, self.params = unquote(parts.path), dict(parse_qsl(parts.query))
+
+    def __str__(self) -> str:
+        return self._text
+
+
+class Request:
+    """A `PreparedRequest`."""
+
+    stream = None
+
+    def __init__(self, prepared: Any) -> None:
+        self.method, self.url = prepared.method, Url(prepared.url)
+        self.headers = {
+            name.lower(): value.decode("latin-1") if isinstance(value, bytes) else value
+            for name, value in prepared.headers.items()
+            if isinstance(name, str)
+        }
+        self.content = prepared.body if isinstance(prepared.body, bytes | str) else b""
+
+
+class Response:
+    """A `requests.Response` whose body is unread."""
+
+    is_closed = False
+
+    def __init__(self, original: Any) -> None:
+        self.original, self._raw = original, original.raw
+        self.status_code, self.headers = original.status_code, original.headers
+        self.is_success = 200 <= original.status_code < 300
+
+    def read(self) -> bytes:
+        """Return the body, which the original keeps."""
+        return bytes(self.original.content)
+
+    def chunks(self) -> Iterator[bytes]:
+        """Return the decoded body as it arrives."""
+        source = type(self.original)()
+        source.raw = self._raw
+        return iter(source.iter_content(CHUNK_BYTES))  # It translates urllib3's exceptions.
+
+    def redirect(self, body: Any) -> None:
+        """Make the original read from an iterable of bytes that has a `close` method."""
+        self.original.raw = _Raw(self._raw, body)
+
+    def close(self) -> None:
+        """Release the connection."""
+        self._raw.close()
+        self._raw.release_conn()
+
+
+class _Raw(io.RawIOBase):
+    """Stands for urllib3's response."""
+
+    def __init__(self, source: Any, body: Any) -> None:
+        self._body, self._chunks, self._rest = body, iter(body), b""
+        self._original_response = getattr(source, "_original_response", None)  # It has the cookies.
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        data = self._rest or next(self._chunks, b"")
+        size = min(len(data), len(buffer))
+        buffer[:size], self._rest = data[:size], data[size:]
+        return size
+
+    def close(self) -> None:
+        if not self.closed:
+            super().close()
+            self._body.close()
