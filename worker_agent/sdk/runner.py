@@ -135,7 +135,8 @@ class Runner:
         self._inboxes[invocation.task_id, invocation.attempt] = inbox
         context = replay.waits.ctx = Context(invocation, runtime, replay, self._resources, inbox, meter)
         span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
-        owner = Owner(self._refuses_unattributed, context, meter)
+        package = str(getattr(handler.function, "__module__", "")).partition(".")[0]
+        owner = Owner(self._refuses_unattributed, context, meter, package)
         with span, owned_by(owner), replay.attempt(), closing(replay), self._decoder.holding(invocation):
             if invocation.may_resume and invocation.attempt > 1:
                 await replay.load()  # Before the handler logs what it has logged before.

@@ -23,6 +23,8 @@ class Owner:
     refuses_unattributed: bool = False
     context: object = None
     meter: Meter | None = None
+    package: str = ""
+    """The top-level package of the handler."""
     tasks: WeakSet[asyncio.Task[Any]] = field(default_factory=WeakSet)
     """The asyncio tasks that it has started, if the loop's task factory is `create_owned_task`."""
 

@@ -42,7 +42,7 @@ def snapshot(root: object) -> Snapshot:
             unvisited += [((*path, (key,)), each) for key, each in list(value.items())]
         elif isinstance(value, list | tuple | deque):
             unvisited += [((*path, (index,)), each) for index, each in enumerate(list(value))]
-        elif _is_inspected(type(value), package):  # type: ignore[arg-type]
+        elif is_app_class(type(value), package):  # type: ignore[arg-type]
             unvisited += [((*path, name), each) for name, each in _attributes(value).items()]
     return parts
 
@@ -64,7 +64,8 @@ def _package(kind: type) -> str:
 
 
 @lru_cache(1024)
-def _is_inspected(kind: type, package: str) -> bool:
+def is_app_class(kind: type, package: str) -> bool:
+    """Return whether a class is in the app's top-level package, or else is not part of an installed library."""
     if kind is SimpleNamespace or _package(kind) == package:
         return True
     file = getattr(sys.modules.get(kind.__module__), "__file__", None)

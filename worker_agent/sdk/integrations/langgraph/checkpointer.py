@@ -17,6 +17,7 @@ from langgraph.checkpoint.base import (
     get_checkpoint_id,
     get_checkpoint_metadata,
 )
+from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.types import (
     ERROR,
     INTERRUPT,
@@ -30,6 +31,7 @@ from langgraph.checkpoint.serde.types import (
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent.sdk.integrations.langgraph.pieces import Pieces, Ref
 from worker_agent.sdk.integrations.langgraph.run import current_run, graph_owner
+from worker_agent.sdk.integrations.langgraph.serializer import StrictSerializer
 from worker_agent.sdk.integrations.langgraph.storage import Threads, block_on
 from worker_agent.sdk.integrations.langgraph.thread import CHECKPOINT, METADATA, VALUE, Row, Thread
 
@@ -41,6 +43,8 @@ class Checkpointer(BaseCheckpointSaver[int]):
 
     A thread id has a meaning only within one user. Changes commit with the task's other changes.
     """
+
+    serde: SerializerProtocol = StrictSerializer()
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Return the checkpoint that `config` names, or else the latest one."""

@@ -16,6 +16,7 @@ from weakref import WeakSet
 from langchain_core.runnables import RunnableConfig
 from langgraph._internal._config import ensure_config, patch_configurable
 from langgraph._internal._constants import CONFIG_KEY_CHECKPOINTER, CONFIG_KEY_RUNTIME, INTERRUPT, NULL_TASK_ID
+from langgraph._internal._serde import build_serde_allowlist
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.pregel import Pregel
 from langgraph.pregel._utils import is_xxh3_128_hexdigest
@@ -29,6 +30,7 @@ from worker_agent.sdk.errors import PermanentError
 from worker_agent.sdk.integrations.langgraph.abandoned import with_tool_results
 from worker_agent.sdk.integrations.langgraph.checkpointer import DEFAULT_THREAD_ID, Checkpointer
 from worker_agent.sdk.integrations.langgraph.run import Run, current_run
+from worker_agent.sdk.integrations.langgraph.serializer import make_strict
 from worker_agent.sdk.integrations.langgraph.storage import Threads, block_on
 from worker_agent.sdk.integrations.langgraph.store import Store
 from worker_agent.sdk.integrations.langgraph.tools import record_tool_calls
@@ -53,7 +55,7 @@ def durable(graph: Graph, *, waits: bool = True) -> Graph:
             its value. If false, the call returns at an interrupt, and this or a later task passes `Command(resume=)`.
 
     Raises:
-        InvalidRequest: The graph is not compiled, or its `InMemoryStore` holds items.
+        InvalidRequest: The graph is not compiled, its `InMemoryStore` holds items, or its serializer uses pickle.
 
     Examples:
         ```python
@@ -72,6 +74,8 @@ def durable(graph: Graph, *, waits: bool = True) -> Graph:
             raise InvalidRequest("the graph's InMemoryStore holds items, which no user would see; put them in a task")
         store = Store(index=store.index_config)
     serde = graph.checkpointer.serde if isinstance(graph.checkpointer, BaseCheckpointSaver) else None
+    graphs = [graph, *(each for _, each in graph.get_subgraphs(recurse=True) if isinstance(each, Pregel))]
+    serde = make_strict(serde, {name for each in graphs for name in build_serde_allowlist(channels=each.channels)})
     record_tool_calls(graph)
     result = graph.copy({"checkpointer": Checkpointer(serde=serde), "store": store})
     bases = (type(graph),) if isinstance(graph, _Durable) else (_Durable, type(graph))
