@@ -19,7 +19,8 @@ from worker_agent.sdk.metering.attribution import PROCESS, current_owner
 @cache
 def carry_context() -> None:
     """Replace `Thread.start` and `ThreadPoolExecutor.submit`."""
-    start, submit = threading.Thread.start, ThreadPoolExecutor.submit
+    start = threading.Thread.start
+    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
 
     @wraps(start)
     def start_in_context(self: threading.Thread) -> None:

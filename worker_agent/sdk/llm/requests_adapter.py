@@ -76,6 +76,11 @@ class _Raw(io.RawIOBase):
         self._body, self._chunks, self._rest = body, iter(body), b""
         self._original_response = getattr(source, "_original_response", None)  # It has the cookies.
 
+    def stream(self, size_bytes: int | None = None, decode_content: bool = True) -> Iterator[bytes]:
+        """Yield what has arrived, for `iter_content`."""
+        while data := self.read(size_bytes or io.DEFAULT_BUFFER_SIZE):
+            yield data
+
     def readable(self) -> bool:
         return True
 

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
-from weakref import WeakSet
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from worker_agent.sdk.metering.meter import Meter
@@ -25,8 +23,6 @@ class Owner:
     meter: Meter | None = None
     package: str = ""
     """The top-level package of the handler."""
-    tasks: WeakSet[asyncio.Task[Any]] = field(default_factory=WeakSet)
-    """The asyncio tasks that it has started, if the loop's task factory is `create_owned_task`."""
 
 
 PROCESS = Owner()
@@ -57,19 +53,3 @@ def owned_by(owner: Owner) -> Iterator[None]:
     finally:
         owner.context = owner.meter = None
         current_owner.reset(token)
-
-
-def create_owned_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
-    """Create an asyncio task, and add it to its owner's."""
-    task, context = asyncio.Task(coroutine, loop=loop, **options), options.get("context")
-    owner = current_owner.get() if context is None else context.get(current_owner, PROCESS)
-    if owner.meter:
-        owner.tasks.add(task)
-    return task
-
-
-def own_tasks() -> set[asyncio.Task[Any]]:
-    """Return the current attempt's unfinished asyncio tasks, or those of the whole loop if it does not track them."""
-    if asyncio.get_running_loop().get_task_factory() is not create_owned_task:
-        return asyncio.all_tasks()
-    return {task for task in current_owner.get().tasks if not task.done()}

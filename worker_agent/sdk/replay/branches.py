@@ -12,12 +12,31 @@ import gc
 import threading
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from contextvars import ContextVar
 from types import AsyncGeneratorType, CellType, MethodType
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 _PASSIVE_MODULES = frozenset({"asyncio.locks", "asyncio.queues", "asyncio.taskgroups"})
 """A task that is suspended in one of these waits for another task of its handler."""
 _GENERATOR_CALLS = frozenset({"async_generator_asend", "async_generator_athrow", "anext_awaitable"})
+
+started_tasks: ContextVar[WeakSet[asyncio.Task[Any]] | None] = ContextVar("started_tasks", default=None)
+"""Set for each attempt on a loop that uses `create_task`, so that a snapshot need not read every task of the loop."""
+
+
+def create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+    """Create an asyncio task, and add it to `started_tasks`."""
+    task, context = asyncio.Task(coroutine, loop=loop, **options), options.get("context")
+    if (tasks := started_tasks.get() if context is None else context.get(started_tasks)) is not None:
+        tasks.add(task)
+    return task
+
+
+def own_tasks() -> set[asyncio.Task[Any]]:
+    """Return the unfinished asyncio tasks that may belong to the current attempt."""
+    tasks = started_tasks.get()
+    return asyncio.all_tasks() if tasks is None else {task for task in tasks if not task.done()}
 
 
 class Snapshot(NamedTuple):

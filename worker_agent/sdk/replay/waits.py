@@ -26,8 +26,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.waits import SIGNALS_MAX, WAITS_MAX
 from worker_agent.sdk.errors import NonDeterministic, Suspended, Throttled
 from worker_agent.sdk.invoke import current_caller
-from worker_agent.sdk.metering.attribution import own_tasks
-from worker_agent.sdk.replay.branches import Snapshot, take_snapshot
+from worker_agent.sdk.replay.branches import Snapshot, own_tasks, take_snapshot
 from worker_agent.sdk.replay.reads import Reads
 from worker_agent.sdk.runtime import (
     Activity,

@@ -22,6 +22,7 @@ from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple, assert_never
+from weakref import WeakSet
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest
@@ -34,7 +35,8 @@ from worker_agent.sdk.llm import health
 from worker_agent.sdk.llm.intercept import meter_clients
 from worker_agent.sdk.loader import format_traceback, load_app, locate_error, skip_breakpoints
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
-from worker_agent.sdk.metering.attribution import PROCESS, create_owned_task
+from worker_agent.sdk.metering.attribution import PROCESS
+from worker_agent.sdk.replay import branches
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
 from worker_agent.sdk.runtime import Changes, Invocation, R, Request, Response, Result, Wait
@@ -209,6 +211,7 @@ class _Service:
         assert task is not None
         self._running[number] = task, log, payer
         current_logs.set((log,))
+        branches.started_tasks.set(WeakSet())
         try:
             with charged_to(payer), contextlib.closing(payer):
                 result, changes = await self._run(number, invocation, log)
@@ -335,7 +338,7 @@ def _new_loop() -> asyncio.AbstractEventLoop:
         loop = asyncio.new_event_loop()
     else:
         loop = new_event_loop()
-    loop.set_task_factory(create_owned_task)
+    loop.set_task_factory(branches.create_task)
     loop.set_default_executor(ThreadPoolExecutor(THREADS_MAX, "asyncio"))
     return loop
 

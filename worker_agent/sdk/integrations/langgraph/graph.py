@@ -74,7 +74,7 @@ def durable(graph: Graph, *, waits: bool = True) -> Graph:
             raise InvalidRequest("the graph's InMemoryStore holds items, which no user would see; put them in a task")
         store = Store(index=store.index_config)
     serde = graph.checkpointer.serde if isinstance(graph.checkpointer, BaseCheckpointSaver) else None
-    graphs = [graph, *(each for _, each in graph.get_subgraphs(recurse=True) if isinstance(each, Pregel))]
+    graphs: list[Any] = [graph, *(each for _, each in graph.get_subgraphs(recurse=True) if isinstance(each, Pregel))]
     serde = make_strict(serde, {name for each in graphs for name in build_serde_allowlist(channels=each.channels)})
     record_tool_calls(graph)
     result = graph.copy({"checkpointer": Checkpointer(serde=serde), "store": store})

@@ -64,7 +64,7 @@ def callers(provider: Provider, client: openai.OpenAI) -> list[Callable[[], str]
 
     def stream_with_requests() -> str:
         with post(json=CHAT | {"stream": True}, stream=True) as response:
-            events = [json.loads(line[6:]) for line in response.iter_lines() if line.startswith(b"data: {")]
+            events = [json.loads(line[6:]) for line in response.iter_lines(None) if line.startswith(b"data: {")]
         return "".join(choice.get("delta", {}).get("content", "") for each in events for choice in each["choices"])
 
     def rotate_keys() -> str:
