@@ -6,8 +6,10 @@ new examples.
 
 from __future__ import annotations
 
+import gc
 import os
 from collections import Counter
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -27,12 +29,35 @@ settings.register_profile(
 )
 settings.load_profile("untimed")
 
-# A port looks free until its daemon binds it, so parallel test processes must not draw from the same range.
-if worker := os.environ.get("PYTEST_XDIST_WORKER"):
-    processes = min(int(os.environ["PYTEST_XDIST_WORKER_COUNT"]), 32)
-    width = (ports.LAST + 1 - ports.FIRST) // processes
-    ports.FIRST += width * (int(worker.removeprefix("gw")) % processes)
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--ports", default="1/1", metavar="K/N", help="use only the Kth of N parts of the port range")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Divide the ports. One looks free until its daemon binds it, so parallel processes must not share a range."""
+    part, parts = map(int, config.getoption("ports").split("/"))
+    _narrow_ports(part - 1, parts)
+    if worker := os.environ.get("PYTEST_XDIST_WORKER"):
+        _narrow_ports(int(worker.removeprefix("gw")), min(int(os.environ["PYTEST_XDIST_WORKER_COUNT"]), 32))
+
+
+def _narrow_ports(index: int, parts: int) -> None:
+    width = (ports.LAST + 1 - ports.FIRST) // parts
+    ports.FIRST += width * (index % parts)
     ports.LAST = ports.FIRST + width - 1
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector away from what is imported, which lasts. It would take a fifth of the CPU time."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.set_threshold(10_000)
+        gc.enable()
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

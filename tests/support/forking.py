@@ -13,17 +13,26 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from coordinator.dev.daemons import Daemon, Process
+from coordinator.dev.daemons import Daemon, Process, program
+from tests.support.waiting import WAIT_S
 from tools.dev.environment import ROOT
 
 _COMMON = ("pydantic.plugin._loader", "uvloop")
 MODULES = {
+    "clusterctl": (
+        *_COMMON,
+        "coordinator.cli.main",
+        "coordinator.cli.nodes",
+        "coordinator.client",
+        "coordinator.common.console.session",
+    ),
     "coordinator": (*_COMMON, "coordinator.server.main", "coordinator.server.daemon"),
     "worker-agent": (
         *_COMMON,
@@ -34,7 +43,7 @@ MODULES = {
     ),
 }
 """What each command's server imports."""
-HASH_SEEDS = 3
+HASH_SEEDS = 2
 """Forks share their server's hash seed. Replicas must not, or a dependence on the order of a set would go unnoticed."""
 READ_AT_LOAD = ("PYTHON", "LD_", "GRPC_", "LANG", "LC_", "TZ", "MALLOC_", "PROTOCOL_BUFFERS_")
 
@@ -110,11 +119,11 @@ def _read_at_load(environment: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def _server_for(program: str, environment: Mapping[str, str], number: int = 0) -> _Server | None:
-    """Return a server that can fork the program, or None if it must be executed."""
+def _server_for(script: str, environment: Mapping[str, str], number: int = 0) -> _Server | None:
+    """Return a server that can fork the script, or None if it must be executed."""
     if (
         sys.platform != "linux"
-        or (name := Path(program).name) not in MODULES
+        or (name := Path(script).name) not in MODULES
         or _read_at_load(environment) != _read_at_load(_INITIAL_ENVIRONMENT)
         or any(Path(each, "sitecustomize.py").exists() for each in environment.get("PYTHONPATH", "").split(os.pathsep))
     ):
@@ -140,3 +149,46 @@ class ForkedDaemon(Daemon):
             streams=[os.devnull, str(self.log), str(self.log)],
             has_own_session=self.has_own_session,
         )
+
+
+def run_clusterctl(
+    *arguments: str | Path,
+    typed: str = "",
+    directory: Path = Path(),
+    variables: Mapping[str, str] | None = None,
+    merges_output: bool = False,
+    timeout_s: float = WAIT_S,
+) -> subprocess.CompletedProcess[str]:
+    """Run `clusterctl` in its own process, with `typed` as its input, and capture its output. Raises TimeoutExpired.
+
+    With `merges_output`, `stdout` has both streams in the order of a terminal.
+    """
+    command, environment = [str(program("clusterctl")), *map(str, arguments)], {**os.environ, **(variables or {})}
+    if (server := _server_for(command[0], environment)) is None:
+        return subprocess.run(
+            command,
+            input=typed,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT if merges_output else subprocess.PIPE,
+            text=True,
+            cwd=directory,
+            env=environment,
+            timeout=timeout_s,
+        )
+    with tempfile.TemporaryDirectory() as scratch:
+        given, output, errors = (Path(scratch, name) for name in ("stdin", "stdout", "stderr"))
+        given.write_text(typed)
+        errors.touch()
+        process = _Fork(
+            server,
+            command=command,
+            environment=environment,
+            directory=str(directory.absolute()),
+            streams=[str(given), str(output), str(output if merges_output else errors)],
+            has_own_session=False,
+        )
+        try:
+            return subprocess.CompletedProcess(command, process.wait(timeout_s), output.read_text(), errors.read_text())
+        finally:
+            process.kill()
+            process.wait()

@@ -13,9 +13,12 @@ import os
 import re
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import NamedTuple
 
 from tools.dev.environment import ROOT
 
@@ -24,18 +27,30 @@ SERVERS = "COORDINATOR_TESTS_SERVERS"
 CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 INTEGRATION_PROCESSES = min(CORES * 3 // 2, 12)
 """More than the cores, because these tests mostly wait."""
+SDK_TESTS = "tests/integration/worker_agent/sdk"
+"""They form their own group, so that the other processes do not each spend 10 s importing the agent frameworks."""
 NO_TESTS_STATUS = 5
 """pytest's exit status when it runs no test."""
 
-CHECKS = {
-    "ruff": ("ruff", "check", "."),
-    "ruff format": ("ruff", "format", "--check", "."),
-    "import layers": ("lint-imports", "--no-cache", "--no-logo"),
-    "mypy --strict": ("mypy",),
-    "generated code": (sys.executable, "-m", "tools.dev.generate", "--check"),
-}
 
-Step = tuple[str, Sequence[str]]
+class Step(NamedTuple):
+    """A command with a name."""
+
+    name: str
+    command: Sequence[str]
+    nice: int = 0
+    """How much to lower its priority when it runs beside others."""
+
+
+COMPUTING_NICE = 10
+"""Work that only computes uses the CPU time that the integration tests leave, so that it does not disturb them."""
+QUICK_CHECKS = (
+    Step("ruff", ("ruff", "check", ".")),
+    Step("ruff format", ("ruff", "format", "--check", ".")),
+    Step("import layers", ("lint-imports", "--no-cache", "--no-logo")),
+    Step("generated code", (sys.executable, "-m", "tools.dev.generate", "--check")),
+)
+TYPE_CHECK = Step("mypy --strict", ("mypy",), COMPUTING_NICE)
 
 
 def main(arguments: list[str]) -> int:
@@ -55,16 +70,20 @@ def main(arguments: list[str]) -> int:
     if options.durations is not None:
         pytest.append(f"--durations={options.durations}")
 
-    steps: list[Step] = [] if options.tests else [*CHECKS.items()]
-    if options.markers == "windows":
-        steps = [windows_step(pytest, ["-m", tier, *rest])]
-    elif (rest or options.markers) and not options.checks:
-        steps.append(("tests", [*pytest, "-m", tier, *rest]))
-    elif not options.checks:
-        steps += suite_steps(pytest, tier, options.all)
-
     started_s = time.monotonic()
-    failed = run_steps(steps)
+    quick, slow = ([], []) if options.tests else ([*QUICK_CHECKS], [TYPE_CHECK])
+    if options.markers == "windows":
+        failed = run_steps([windows_step(pytest, ["-m", tier, *rest])])
+    elif options.checks:
+        failed = run_steps(quick + slow)
+    elif rest or options.markers:
+        failed = run_steps([*quick, *slow, Step("tests", [*pytest, "-m", tier, *rest])])
+    else:
+        integration, *others = suite_steps(pytest, tier)
+        failed = run_steps([*quick, integration], beside=slow + others)
+        if options.all:
+            alone = [*pytest, "-m", f"{tier} and cpu_bound", "tests/integration"]
+            failed += run_steps([Step("CPU-bound integration tests", alone)])
     heading(f"{'FAILED: ' + ', '.join(failed) if failed else 'passed'} ({time.monotonic() - started_s:.0f} s)")
     return 1 if failed else 0
 
@@ -78,17 +97,18 @@ def selection(markers: str, is_full: bool) -> str:
     return " and ".join([*([f"({markers})"] if markers else []), *(f"not {name}" for name in excluded)])
 
 
-def suite_steps(pytest: Sequence[str], tier: str, is_full: bool) -> list[Step]:
-    """Return the groups of tests. They run one after another, so that none that depends on timing lacks a core."""
-    computing = [*pytest, "-m", tier, f"--numprocesses={CORES}", "--dist=worksteal"]
-    waiting = [*pytest, f"--numprocesses={INTEGRATION_PROCESSES}", "--dist=loadfile", "--no-loadscope-reorder"]
-    steps: list[Step] = [
-        ("unit, property and simulation tests", [*computing, "tests/unit", "tests/property", "tests/sim"]),
-        ("integration tests", [*waiting, "-m", f"{tier} and not cpu_bound", "tests/integration"]),
+def suite_steps(pytest: Sequence[str], tier: str) -> list[Step]:
+    """Return the groups of tests that run at the same time, the longest first."""
+    half = f"--numprocesses={CORES // 2 if CORES >= 4 else 0}"
+    computing = [*pytest, "-m", tier, half, "--dist=worksteal"]
+    waiting = [*pytest, "-m", f"{tier} and not cpu_bound", "--dist=loadfile", "--no-loadscope-reorder"]
+    most = [f"--numprocesses={INTEGRATION_PROCESSES}", "--ports=1/2", f"--ignore={SDK_TESTS}", "tests/integration"]
+    return [
+        Step("integration tests", [*waiting, *most]),
+        Step("integration tests of the SDK", [*waiting, half, "--ports=2/2", SDK_TESTS]),
+        Step("unit tests", [*computing, "tests/unit"], COMPUTING_NICE),
+        Step("property and simulation tests", [*computing, "tests/property", "tests/sim"], COMPUTING_NICE),
     ]
-    if is_full:
-        steps.append(("CPU-bound integration tests", [*pytest, "-m", f"{tier} and cpu_bound", "tests/integration"]))
-    return steps
 
 
 def windows_step(pytest: Sequence[str], arguments: Sequence[str]) -> Step:
@@ -98,7 +118,7 @@ def windows_step(pytest: Sequence[str], arguments: Sequence[str]) -> Step:
     # Name the files, because many others cannot be imported on Windows.
     files = [path for path in sorted(ROOT.glob("tests/**/test_*.py")) if b"pytest.mark.windows" in path.read_bytes()]
     paths = " ".join(path.relative_to(ROOT).as_posix() for path in files)
-    return "Windows tests", [*python, *pytest[1:], "-o", f"testpaths={paths}", *arguments]
+    return Step("Windows tests", [*python, *pytest[1:], "-o", f"testpaths={paths}", *arguments])
 
 
 def heading(text: str) -> None:
@@ -106,18 +126,46 @@ def heading(text: str) -> None:
     print(f"\n== {text} ".ljust(101, "="), flush=True)
 
 
-def run_steps(steps: Iterable[Step]) -> list[str]:
-    """Run (name, command) pairs in order and return the names of those that failed."""
+class Outcome(NamedTuple):
+    """How a step ended."""
+
+    status: int
+    duration_s: float
+    output: str = ""
+
+
+def run_steps(steps: Iterable[Step], beside: Sequence[Step] = ()) -> list[str]:
+    """Run `steps` in order, and all of `beside` meanwhile, whose output follows. Return the names of the failures."""
     failed = []
-    for name, command in steps:
-        heading(name)
-        started_s = time.monotonic()
-        if status := subprocess.call(command, cwd=ROOT):
-            failed.append(name)
-        if status == NO_TESTS_STATUS:
+
+    def report(step: Step, outcome: Outcome) -> None:
+        print(outcome.output, end="")
+        if outcome.status:
+            failed.append(step.name)
+        if outcome.status == NO_TESTS_STATUS:
             print("no test was selected; a test marked `full` needs --all, and a campaign needs `-m campaign`")
-        print(f"-- {name}: {'FAILED' if status else 'passed'} in {time.monotonic() - started_s:.1f} s", flush=True)
+        print(f"-- {step.name}: {'FAILED' if outcome.status else 'passed'} in {outcome.duration_s:.1f} s", flush=True)
+
+    with ThreadPoolExecutor(len(beside) or 1) as threads:
+        outcomes = threads.map(run_captured, beside)
+        for step in steps:
+            heading(step.name)
+            started_s = time.monotonic()
+            report(step, Outcome(subprocess.call(step.command, cwd=ROOT), time.monotonic() - started_s))
+        for step in beside:
+            heading(step.name)
+            report(step, next(outcomes))
     return failed
+
+
+def run_captured(step: Step) -> Outcome:
+    """Run a step at its priority. The output goes to a file, because a leaked process would keep a pipe open."""
+    started_s = time.monotonic()
+    command = step.command if os.name == "nt" else ["nice", "-n", str(step.nice), *step.command]
+    with tempfile.TemporaryFile("w+", errors="replace") as output:
+        status = subprocess.call(command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+        output.seek(0)
+        return Outcome(status, time.monotonic() - started_s, output.read())
 
 
 if __name__ == "__main__":

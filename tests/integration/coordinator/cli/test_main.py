@@ -9,9 +9,13 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from coordinator.api.records import CronJobSpec
 from coordinator.cli import main as cli_main
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.provision import ensure
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.cluster import unique_name
+from tests.support.forking import run_clusterctl
 from tests.unit.coordinator.cli.test_cli import free_address
 
 
@@ -29,6 +33,19 @@ def test_completion_script(shell: str, capsys: pytest.CaptureFixture[str]) -> No
     """Each shell gets a script that asks clusterctl."""
     assert cli_main.run(["completion", shell]) == 0
     assert "_CLUSTERCTL_COMPLETE" in capsys.readouterr().out
+
+
+def test_completion_asks_the_cluster(shared_cluster: LocalCluster) -> None:
+    """Shell completion fetches worker and job names from the cluster, and offers those that match."""
+    prefix = unique_name("job")
+    jobs = {f"{prefix}-1", f"{prefix}-2"}
+    shared_cluster.client().cron.apply(
+        CronJobSpec(id=job, schedule="0 0 29 2 *", command=["true"]) for job in (*jobs, f"other-{prefix}")
+    )
+    for words, wanted in (("nodes show ", {"w1", "w2"}), (f"cron show {prefix}", jobs)):
+        line = f"clusterctl --config {shared_cluster.config_path} {words}"
+        variables = {"_CLUSTERCTL_COMPLETE": "bash_complete", "COMP_WORDS": line, "COMP_CWORD": str(line.count(" "))}
+        assert {answer.split(",")[1] for answer in run_clusterctl(variables=variables).stdout.splitlines()} == wanted
 
 
 def test_completion_without_a_cluster_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:

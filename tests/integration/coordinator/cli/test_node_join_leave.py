@@ -20,25 +20,21 @@ from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.local_worker import LocalWorker
 from tests.support.cluster import Cluster
+from tests.support.forking import run_clusterctl
 from tests.support.waiting import WAIT_S
 from tools.dev.bootstrap import clusterctl_arguments
 
 
-def command_of(name: str, *arguments: str) -> list[str]:
-    """Return the command line for node-join or node-leave."""
-    return [str(program("clusterctl")), *clusterctl_arguments(name, list(arguments))]
-
-
 def tool(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run node-join or node-leave."""
-    return subprocess.run(command_of(name, *arguments), capture_output=True, text=True, timeout=2 * WAIT_S, check=False)
+    return run_clusterctl(*clusterctl_arguments(name, list(arguments)), timeout_s=2 * WAIT_S)
 
 
 def swift(config: ClusterConfig) -> ClusterConfig:
     """Allow more concurrent moves and shorten the waits, to keep the tests fast."""
     placement = dataclasses.replace(
         config.placement,
-        shards=64,
+        shards=24,
         moves_max=64,
         moves_in_max=32,
         moves_out_max=32,
@@ -111,7 +107,7 @@ def test_join_and_leave(cluster: LocalCluster, worker: LocalWorker) -> None:
     assert joined.returncode == 0, joined.stderr
     view = next(view for view in cluster.client().nodes.list(node_id="w9").nodes)
     assert view.node.state == "active"
-    assert 0.85 * 128 / 3 <= view.replicas <= 1.15 * 128 / 3
+    assert 0.85 * 48 / 3 <= view.replicas <= 1.15 * 48 / 3
     process = worker.process()
     assert process is not None
     again = tool("node-join", *options)
@@ -125,7 +121,8 @@ def test_join_and_leave(cluster: LocalCluster, worker: LocalWorker) -> None:
     assert f"would stop process {process.pid}" in dry.stdout
     assert state_of(cluster, "w9") == "active"
     job = begin_run(cluster, "w9", until=worker.directory / "may-end")
-    with subprocess.Popen(command_of("node-leave", *options), stderr=subprocess.PIPE, text=True) as leaving:
+    command = [str(program("clusterctl")), *clusterctl_arguments("node-leave", options)]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as leaving:
         assert leaving.stderr is not None
         said = next((line for line in leaving.stderr if f"w9: runs left: {job} since " in line), "")
         (worker.directory / "may-end").touch()

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
@@ -17,9 +15,10 @@ from coordinator.client import ClusterClient, connect
 from coordinator.common.model.errors import InvalidArguments, TaskFailed
 from coordinator.dev.local_cluster import make_config
 from coordinator.dev.quickstart import save_directory
-from tests.integration.coordinator.dev.test_quickstart import CLUSTERCTL, Running
+from tests.integration.coordinator.dev.test_quickstart import Running
 from tests.support.apps import edited
 from tests.support.cluster import with_relaxed_elections
+from tests.support.forking import run_clusterctl
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.process.restrictions import kernel
 
@@ -62,16 +61,7 @@ async def think():
 
 
 def clusterctl(directory: Path, *arguments: str, typed: str = "", **variables: str) -> tuple[int, str]:
-    done = subprocess.run(
-        [CLUSTERCTL, *arguments],
-        input=typed,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        cwd=directory,
-        env=os.environ | variables,
-        timeout=WAIT_S,
-    )
+    done = run_clusterctl(*arguments, typed=typed, directory=directory, variables=variables, merges_output=True)
     return done.returncode, done.stdout
 
 

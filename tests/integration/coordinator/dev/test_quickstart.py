@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shlex
 import signal
@@ -34,6 +33,7 @@ from coordinator.dev.quickstart import (
 )
 from tests.support.cluster import with_relaxed_elections
 from tests.support.dashboard import Visitor
+from tests.support.forking import run_clusterctl
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.bootstrap import clusterctl_arguments
 from tools.dev.environment import ROOT
@@ -43,8 +43,7 @@ CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 
 def run_quickstart(*arguments: str, timeout_s: float = WAIT_S) -> subprocess.CompletedProcess[str]:
     """Run quickstart until it exits."""
-    command = [CLUSTERCTL, *clusterctl_arguments("quickstart", list(arguments))]
-    return subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, check=False)
+    return run_clusterctl(*clusterctl_arguments("quickstart", list(arguments)), timeout_s=timeout_s)
 
 
 class Running:
@@ -70,8 +69,7 @@ class Running:
 
     def ctl(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run clusterctl against this cluster."""
-        command = [CLUSTERCTL, "--config", str(self.directory / "cluster.toml"), *arguments]
-        return subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
+        return run_clusterctl("--config", self.directory / "cluster.toml", *arguments)
 
     def json(self, *arguments: str) -> object:
         """Run clusterctl and return its parsed JSON output."""
@@ -320,22 +318,6 @@ def test_clusterctl_against_a_running_cluster(running: Running, tmp_path: Path) 
     assert running.ctl("nodes", "show", "w9").returncode == 1
     assert running.ctl("rebalance", "--pause").returncode == 0
     assert running.ctl("rebalance", "--resume", "--wait").returncode == 0
-
-
-def test_completion_asks_the_cluster(running: Running) -> None:
-    """Shell completion fetches worker and job names from the cluster."""
-    config = running.directory / "cluster.toml"
-    for words, wanted in (("nodes show ", {"w1", "w2"}), ("cron show loop_0", {f"loop_0{n}" for n in range(1, 10)})):
-        line = f"clusterctl --config {config} {words}"
-        environment = os.environ | {
-            "_CLUSTERCTL_COMPLETE": "bash_complete",
-            "COMP_WORDS": line,
-            "COMP_CWORD": str(len(line.split(" ")) - 1),
-        }
-        done = subprocess.run(
-            [CLUSTERCTL], env=environment, capture_output=True, text=True, timeout=WAIT_S, check=False
-        )
-        assert {answer.split(",")[1] for answer in done.stdout.splitlines()} == wanted
 
 
 @pytest.mark.full

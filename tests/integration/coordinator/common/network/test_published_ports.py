@@ -32,6 +32,7 @@ from coordinator.dev.daemons import Daemon
 from coordinator.dev.ports import free_ports
 from tests.support.app_cluster import EXAMPLE_APP
 from tests.support.cluster import RELAXED_RAFT
+from tests.support.forking import ForkedDaemon
 from tests.support.servers.brokers import frozen
 from tests.support.servers.programs import GRPCURL, require_program
 from tests.support.waiting import WAIT_S, wait_until
@@ -88,7 +89,7 @@ class Forwarder(socketserver.ThreadingTCPServer):
         self.server_close()
 
 
-class DaemonWithoutArguments(Daemon):
+class DaemonWithoutArguments(ForkedDaemon):
     @property
     def command(self) -> list[str]:
         return super().command[:1]

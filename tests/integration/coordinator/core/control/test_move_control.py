@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -17,12 +15,12 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.state.types import Put, Read, Write
 from tests.support.cluster import Cluster
+from tests.support.forking import run_clusterctl
 from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.migration.pauses import unserved_ms
 
 pytestmark = pytest.mark.full
 
-CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 USERS = [f"user-{number}" for number in range(80)]
 VALUE = bytes(100_000)
 
@@ -41,8 +39,9 @@ def test_move_can_be_observed_throttled_and_rolled_back(tmp_path: Path) -> None:
         client = cluster.client()
 
         def ctl(*words: str) -> str:
-            line = [CLUSTERCTL, "--config", str(cluster.config_path), *words]
-            return subprocess.run(line, capture_output=True, text=True, timeout=WAIT_S, check=True).stdout
+            done = run_clusterctl("--config", cluster.config_path, *words)
+            assert done.returncode == 0, done.stderr
+            return done.stdout
 
         def running() -> records.Move | None:
             return next(iter(client.moves.list().moves), None)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -20,7 +19,6 @@ from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Unauthenticated
 from coordinator.common.tls.certificates import Identity, Role, certificate_identity, create_signing_request
 from coordinator.common.tls.provision import ensure
-from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.local_worker import LocalWorker
 from coordinator.features.auth.enrolment.join import join_cluster, verify_response
@@ -28,6 +26,7 @@ from coordinator.features.auth.enrolment.token import JoinToken
 from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.monitoring.alerts.settings import ChannelSettings
 from tests.support.cluster import Cluster
+from tests.support.forking import run_clusterctl
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.bootstrap import clusterctl_arguments
 
@@ -162,7 +161,7 @@ def test_node_join_and_leave_without_operator_key(
 
     def tool(name: str, *arguments: str, cwd: Path = tmp_path) -> str:
         command = clusterctl_arguments(name, ["--id", "w9", "--dir", str(worker.directory), *arguments])
-        result = subprocess.run([program("clusterctl"), *command], cwd=cwd, capture_output=True, text=True)
+        result = run_clusterctl(*command, directory=cwd)
         return result.stdout + result.stderr
 
     try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,10 +16,10 @@ from coordinator.common.runtime.files import read_if_exists
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import load
 from coordinator.common.tls.provision import ensure
-from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import unique_name
-from tests.support.waiting import WAIT_S, wait_until
+from tests.support.forking import run_clusterctl
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(os.name != "posix", reason="needs sh and file modes")
 JOB = unique_name("leaky")
@@ -31,8 +30,7 @@ OUTPUT = f"{SECRET} {len(FILE_SECRET)}\n".encode()
 
 def clusterctl(cluster: LocalCluster, *arguments: str, status: int = 0) -> str:
     """Run clusterctl, as the operator by default, and return all its output."""
-    command = [str(program("clusterctl")), "--config", str(cluster.config_path), *arguments]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
+    result = run_clusterctl("--config", cluster.config_path, *arguments)
     assert result.returncode == status, result.stderr
     return result.stdout + result.stderr
 
