@@ -1,4 +1,4 @@
-"""The tiers of `tools/test`."""
+"""The tiers and steps of `tools/test`."""
 
 import os
 import re
@@ -8,8 +8,7 @@ import sys
 import pytest
 
 from tools.dev.environment import ROOT
-
-pytestmark = pytest.mark.full
+from tools.dev.run_tests import Step, run_steps
 
 
 def collect(*options: str, seed: str = "") -> list[str]:
@@ -20,6 +19,7 @@ def collect(*options: str, seed: str = "") -> list[str]:
     return re.findall(r"::test_seed\[(\d+)", output)
 
 
+@pytest.mark.full
 def test_every_seed_is_in_a_tier() -> None:
     """The default tier has a few seeds, --all has more, and the campaign has the rest."""
     default, full, campaign = collect(), collect("--all"), collect("-m", "campaign")
@@ -27,5 +27,16 @@ def test_every_seed_is_in_a_tier() -> None:
     assert full + campaign == list(map(str, range(200)))
 
 
+@pytest.mark.full
 def test_any_seed_can_be_replayed_in_the_default_tier() -> None:
     assert collect(seed="4711") == ["4711"]
+
+
+def test_a_failure_in_the_background_is_reported_with_its_output(capfd: pytest.CaptureFixture[str]) -> None:
+    """Every step runs, also after a failure, and the output of one step stays together."""
+
+    def step(name: str, status: int) -> Step:
+        return Step(name, [sys.executable, "-Sc", f"print('{name} ran'); raise SystemExit({status})"])
+
+    assert run_steps([step("a", 1), step("b", 0)], beside=[step("c", 0), step("d", 1)]) == ["a", "d"]
+    assert re.findall(r"== (\w) =+\n\1 ran\n-- \1: ", capfd.readouterr().out) == list("abcd")
