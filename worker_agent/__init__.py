@@ -10,13 +10,17 @@ use_second_cache()  # Here, so that it precedes all imports of a handler process
 __all__ = [
     "App",
     "BlockingContext",
+    "BlockingWorkspace",
     "Context",
     "PendingMessage",
     "PermanentError",
     "RetryAfter",
+    "RunResult",
+    "SandboxEnded",
     "Throttled",
     "UrlRefused",
     "WaitCycle",
+    "Workspace",
     "WorkspaceTooLarge",
     "current_context",
 ]
@@ -26,11 +30,13 @@ if TYPE_CHECKING:
     from worker_agent.sdk.context import BlockingContext, Context, current_context
     from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled, UrlRefused, WaitCycle, WorkspaceTooLarge
     from worker_agent.sdk.replay.inbox import PendingMessage
+    from worker_agent.sdk.workspace.api import BlockingWorkspace, RunResult, SandboxEnded, Workspace
 else:
 
     def __getattr__(name):
         # Every Python cron run imports this package, so the SDK is loaded only on first use.
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        modules = (import_module(f"worker_agent.sdk.{module}") for module in ("errors", "context", "app"))
+        names = "errors", "context", "app", "workspace.api"
+        modules = (import_module(f"worker_agent.sdk.{module}") for module in names)
         return next(getattr(module, name) for module in modules if hasattr(module, name))

@@ -534,6 +534,8 @@ class WorkerAgent:
             metrics.running_tasks, metrics.accepts_tasks = self._executor.running, self._executor.accepts_tasks
         metrics.certificate_expires_unix_ms = self._certificate_expires_ms
         metrics.confinement_gaps.extend(self._confinement.gaps)
+        if self._executor is not None and (gap := self._executor.sandboxes.gap):
+            metrics.confinement_gaps.append(gap)
         metrics.unwritable_shards = sum(bool(shard.problem) for shard in self._shards.shards)
         if abs(skew_ms := self._cluster_clock.skew_ms) > 1000 * self._config.raft.clock_offset_warn_s:
             metrics.clock_skew_ms = skew_ms

@@ -962,6 +962,8 @@ class GetStatusResponse(Record, proto="cluster.GetStatusResponse"):
     """Work in progress that needs no action, such as rebalancing."""
     critical_problems: int = 0
     """How many of the first problems are critical. The rest are warnings."""
+    notes: Sequence[str] = field(default_factory=list)
+    """Limits of the workers' machines that do not affect health, such as a sandbox without a cgroup."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1569,7 +1571,7 @@ class NodeMetrics(Record, proto="session.NodeMetrics"):
     unwritable_shards: int = 0
     """Number of shards that cannot be written because the disk is full or hung. They still serve reads."""
     confinement_gaps: Sequence[str] = field(default_factory=list)
-    """What the worker cannot deny to its handlers and cron jobs, and why."""
+    """What the worker cannot deny to its handlers, cron jobs and sandboxes, and why."""
     health: str = ""
     """The health verdict: starting, healthy, degraded or unhealthy."""
     health_reasons: Sequence[str] = field(default_factory=list)

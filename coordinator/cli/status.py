@@ -24,6 +24,7 @@ def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary
     warnings = [paragraph(problem, "critical: ") for problem in response.problems[:critical]]
     warnings += [paragraph(problem, "warning: ") for problem in response.problems[critical:]]
     warnings += [paragraph(line, "in progress: ") for line in response.progress]
+    warnings += [paragraph(line, "note: ") for line in response.notes]
     states = ", ".join(f"{count} {state}" for state, count in sorted(response.nodes_by_state.items()) if count)
     shards = f"{response.shards}, {response.settings.replicas} replicas each"
     if response.shards_short_of_replicas:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +17,7 @@ from tests.support.servers import brokers
 from tests.support.servers.brokers import RABBITMQ, RabbitServer, RedisCluster, RedisServer
 from tests.support.servers.kubernetes_api import KubernetesApi, run_kubernetes_api
 from tests.support.servers.postgres import PostgresServer, running_postgres
-from tests.support.servers.programs import require_chromium, require_program
+from tests.support.servers.programs import BUBBLEWRAP, require_chromium, require_program
 from tools.benchmarks.state.redis_cluster import REDIS
 from tools.dev.debian_package import CONSUL, POSTGRES, Package
 
@@ -43,6 +44,14 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCl
         cluster.wait_ready()
         yield cluster
         assert cluster.exited() == []
+
+
+@pytest.fixture(scope="module")
+def bubblewrap() -> Iterator[None]:
+    """Put bubblewrap on PATH, for the sandboxes of workers and of `AppTester`."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PATH", f"{os.environ['PATH']}{os.pathsep}{require_program(BUBBLEWRAP).parent}")
+        yield
 
 
 @pytest.fixture(scope="session")

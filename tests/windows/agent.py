@@ -42,9 +42,13 @@ async def start_heartbeat(ctx: Context) -> None:
 
 
 @app.task(attempts_max=1)
-async def use_workspace(ctx: Context) -> None:
-    async with ctx.workspace():
-        pass
+async def use_workspace(ctx: Context, line: str, runs: bool = False) -> str:
+    async with ctx.workspace() as workspace:
+        await workspace.write("notes\\today.txt", f"{line}\n", append=True)
+        if runs:
+            await workspace.run(["cmd", "/c", "ver"])
+    async with ctx.workspace_path() as path:
+        return (path / "notes/today.txt").read_bytes().decode()
 
 
 @app.task(attempts_max=1)

@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from coordinator.client import ClusterClient, connect
+from coordinator.common.config.sdk import SandboxSettings
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import TaskFailed
 from coordinator.common.runtime.windows import jobs
 from coordinator.dev.local_cluster import make_config
@@ -20,6 +22,8 @@ from coordinator.dev.quickstart import save_directory
 from tests.support.cluster import with_relaxed_elections
 from tests.support.waiting import WAIT_S, wait_until
 from tests.windows import agent
+from worker_agent import App, Context
+from worker_agent.sdk.testing import AppTester
 
 pytestmark = [pytest.mark.windows, pytest.mark.timeout(10 * WAIT_S)]
 
@@ -87,9 +91,25 @@ def test_a_schedule_runs(client: ClusterClient) -> None:
     wait_until(lambda: client.state.get("cy", "beat"), "a heartbeat")
 
 
-def test_a_workspace_is_refused(client: ClusterClient) -> None:
-    with pytest.raises(TaskFailed, match="Windows"):
-        client.tasks.submit(agent.use_workspace, user="di").result(WAIT_S)
+def test_a_workspace_keeps_files_but_runs_no_program_by_default(client: ClusterClient) -> None:
+    assert client.tasks.submit(agent.use_workspace, {"line": "a"}, user="di").result(WAIT_S) == "a\n"
+    with pytest.raises(TaskFailed, match=r"needs Linux.*sandbox\.enabled = false"):
+        client.tasks.submit(agent.use_workspace, {"line": "lost", "runs": True}, user="di").result(WAIT_S)
+    assert client.tasks.submit(agent.use_workspace, {"line": "b"}, user="di").result(WAIT_S) == "a\nb\n"
+
+
+async def test_programs_run_once_the_sandbox_is_turned_off() -> None:
+    app = App()
+
+    @app.task
+    async def shell(ctx: Context, command: str) -> str:
+        async with ctx.workspace() as workspace:
+            return (await workspace.run(["cmd", "/c", command])).stdout
+
+    async with AppTester(app, ClusterConfig(sandbox=SandboxSettings(enabled=False))) as tester:
+        await tester.run(shell, {"command": "mkdir a && echo kept> a\\file"}, user="di")
+        await tester._runner.forget("di")  # This drops the local copy.
+        assert await tester.run(shell, {"command": "type a\\file"}, user="di") == "kept\r\n"
 
 
 def test_chat_in_the_terminal_and_over_http(client: ClusterClient, project: Path) -> None:

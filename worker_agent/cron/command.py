@@ -14,7 +14,6 @@ from coordinator.common.model import WallMs
 from coordinator.features.cron.schedule.parser import format_wall
 from worker_agent.cron.output import LaunchKey
 from worker_agent.process import exec_limited
-from worker_agent.process.bytecode import KEY_VARIABLE
 from worker_agent.process.child import describe_exit
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement
 from worker_agent.process.environment import is_secret
@@ -86,7 +85,6 @@ def build_environment(
     launch, spec = dispatch.launch, dispatch.spec
     environment = {name: value for name, value in os.environ.items() if _is_inherited(name, spec)}
     environment.update(() if spec.user else confinement.variables)
-    environment.pop(KEY_VARIABLE, None)  # A job could sign code for the handler processes with it.
     environment["PYTHONUNBUFFERED"] = "1"  # Otherwise a killed run loses its buffered output.
     environment.update(spec.environment)
     for name, source in spec.secret_variables.items():

@@ -3,14 +3,11 @@
 import ctypes
 import os
 import sys
-from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from coordinator.common.config.environment import PREFIX
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
-from worker_agent.process.watchdog_main import RUN_ID_VARIABLE
 
 SECRET_VARIABLES = (
     "WORKER_AGENT_TOKEN",
@@ -22,9 +19,6 @@ SECRET_VARIABLES = (
     "CONSUL_CLIENT_KEY",
 )
 """The agent's own secrets, which cron runs and task handlers never inherit."""
-_BASIC_VARIABLES = frozenset(
-    ("PATH", "LANG", "LANGUAGE", "LC_ALL", "LC_CTYPE", "TZ", "SSL_CERT_FILE", "SSL_CERT_DIR", RUN_ID_VARIABLE)
-)
 
 
 def is_secret(name: str) -> bool:
@@ -35,18 +29,6 @@ def is_secret(name: str) -> bool:
 def without_secrets() -> dict[str, str]:
     """Return this process's environment without secrets."""
     return {name: value for name, value in os.environ.items() if not is_secret(name)}
-
-
-def for_workspace(given: Mapping[Any, Any] | None, home: str, temporary: str) -> dict[str, str]:
-    """Return the environment of a program in a workspace: the basics, and the variables that its caller has chosen.
-
-    Many libraries pass a copy of `os.environ`. The variables that such a copy has left unchanged were not chosen.
-    """
-    chosen = {os.fsdecode(name): os.fsdecode(value) for name, value in (given or {}).items()}
-    if RUN_ID_VARIABLE in chosen or chosen.keys() >= os.environ.keys():
-        chosen = {name: value for name, value in chosen.items() if os.environ.get(name) != value}
-    basics = {name: value for name, value in os.environ.items() if name in _BASIC_VARIABLES}
-    return basics | {"HOME": home, "TMPDIR": temporary} | chosen
 
 
 def erase_from_command_line(secret: str) -> None:

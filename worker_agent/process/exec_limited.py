@@ -3,7 +3,6 @@
     python -I -S exec_limited.py [--secret NAME=PATH]... [--memory BYTES] [--cpu SECONDS] [--files COUNT]
         [--user NAME] [--python-file PATH]... [--directory PATH]
         [--confine mounts|landlock] [--hide PATH]... [--read-only PATH]... [--own PATH]
-        [--readable PATH]... [--writable PATH]... [--supervisor DESCRIPTOR=PATH [--tracer DESCRIPTOR]]
         -- PROGRAM [ARGUMENT...]
 
 Handler processes and jobs start through this script if they use one of these options. It imports no third-party
@@ -109,31 +108,12 @@ def switch_user(name: str) -> None:
 
 def confine(pairs: list[tuple[str, str]], options: dict[str, str]) -> None:
     """Confine this process, and switch to the user in `options`, if any."""
-    # With this pipe, the job's environment would choose the bytecode that runs before the confinement (bytecode.py).
-    os.environ.pop("APP_BYTECODE_KEY_PIPE", None)
     sys.path.append(__file__.rsplit(os.sep, 3)[0])  # -I and -S leave this package off the path.
-    from worker_agent.process.restrictions import landlock, mounts, seccomp
+    from worker_agent.process.restrictions import landlock, mounts
 
-    if key := os.environ.pop("APP_BYTECODE_KEY", ""):
-        reader, writer = os.pipe()
-        os.write(writer, key.encode()[:64])
-        os.close(writer)
-        os.set_inheritable(reader, True)
-        os.environ["APP_BYTECODE_KEY_PIPE"] = str(reader)
-    kinds = ("hide", "read-only", "own", "readable", "writable")
-    hidden, read_only, own, readable, writable = ([path for name, path in pairs if name == kind] for kind in kinds)
+    kinds = ("hide", "read-only", "own")
+    hidden, read_only, own = ([path for name, path in pairs if name == kind] for kind in kinds)
     try:
-        if "supervisor" in options:
-            from worker_agent.process.supervision.listeners import send_listener
-            from worker_agent.process.supervision.marks import set_mark
-
-            sender, directory = options["supervisor"].split("=", 1)
-            set_mark(directory)
-            send_listener(int(sender), directory, seccomp.supervise(in_workspace=False))
-        if "tracer" in options:
-            from worker_agent.process.tracing.client import submit_to_tracer
-
-            submit_to_tracer(int(options["tracer"]))
         if options["confine"] == "mounts":
             mounts.protect(hidden, read_only, own)
             hidden, read_only, own = [], [], []
@@ -141,9 +121,6 @@ def confine(pairs: list[tuple[str, str]], options: dict[str, str]) -> None:
         if "user" in options:
             switch_user(options["user"])
         landlock.enforce(ruleset)
-        if writable:
-            landlock.enforce(landlock.build_allow_list(readable, writable))
-        seccomp.enforce()
     except OSError as error:
         raise SetupError(f"{CONFINE_ERROR}{error.filename}: {error.strerror}") from None
 

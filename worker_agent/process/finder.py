@@ -112,15 +112,6 @@ class OrphanSweeper:
         self._task = None
 
 
-def _run_id(process: psutil.Process) -> str:
-    """Return a process's run id, or "". A handler process hides its environment, and has the id as an argument."""
-    try:
-        return process.environ().get(RUN_ID_VARIABLE, "")
-    except psutil.AccessDenied:
-        name, _, run_id = "".join(process.cmdline()[-1:]).partition("=")
-        return run_id if name == RUN_ID_VARIABLE else ""
-
-
 def _scan(requests: Sequence[tuple[str, int | None]]) -> list[list[psutil.Process]]:
     """Return the live processes for each (run id, root pid), in the same order."""
     by_run: dict[str, list[psutil.Process]] = {run_id: [] for run_id, _ in requests}
@@ -130,7 +121,7 @@ def _scan(requests: Sequence[tuple[str, int | None]]) -> list[list[psutil.Proces
         with contextlib.suppress(psutil.Error, OSError):
             by_pid[process.pid] = process
             children.setdefault(process.ppid(), []).append(process)
-            run_id = _run_id(process)
+            run_id = process.environ().get(RUN_ID_VARIABLE, "")
             if run_id in by_run:
                 by_run[run_id].append(process)
     found = []
@@ -158,7 +149,7 @@ def find_runs(run_ids: set[str]) -> list[psutil.Process]:
     found = []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):
-            if _run_id(process) in run_ids and is_alive(process):
+            if process.environ().get(RUN_ID_VARIABLE, "") in run_ids and is_alive(process):
                 found.append(process)
     return found
 

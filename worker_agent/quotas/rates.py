@@ -1,24 +1,25 @@
-"""Add up what each user's tasks use of this worker's disk, network and CPU. Handler processes do the throttling.
+"""Add up what each user's sandboxes, browser pages and blobs use of this worker's disk, network and CPU.
 
-They report with their metrics. The ledger only keeps the totals, and hears of a user once there is a whole unit to
-report, so an ordinary turn costs no message.
+The ledger only keeps the totals, and hears of a user once there is a whole unit to report, so an ordinary turn costs no
+message.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from cachetools import LRUCache
 
 from coordinator.api.v1.quota_pb2 import ReserveQuota
 from coordinator.common.model import Clock
-from coordinator.common.model.errors import CoordinatorError, Forbidden, QuotaExceeded
+from coordinator.common.model.errors import CoordinatorError, QuotaExceeded
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.features.quotas.client import AsyncQuotasClient
-from coordinator.features.quotas.model import AMOUNT_MAX, MEASURED
-from worker_agent.sdk.throttling.buckets import Allowance, Buckets
+from coordinator.features.quotas.model import MEASURED
+from worker_agent.quotas.buckets import Buckets
 
 USERS_MAX = 10_000
 BEHIND_S_MAX = 5.0
@@ -29,7 +30,6 @@ BEHIND_S_MAX = 5.0
 class _User:
     buckets: Buckets = field(default_factory=Buckets)
     unreported: Counter[str] = field(default_factory=Counter)
-    grant: bytes | None = None
     is_reporting: bool = False
 
 
@@ -43,37 +43,31 @@ class UserRates:
         self._users: LRUCache[str, _User] = LRUCache(USERS_MAX)
         self._reports = BackgroundTasks()
 
-    def allowance(self, user: str) -> Allowance:
-        """Return a user's current rates and backlogs."""
-        rates = self._client.policy_cache.latest().rates_per_s(user)
-        known = self._users.get(user)
-        return known.buckets.update(Allowance(rates, {}), self._clock.monotonic()) if known else Allowance(rates, {})
+    def buckets(self, user: str) -> Buckets:
+        """Return a user's backlogs, with the current rates."""
+        buckets = self._users.setdefault(user, _User()).buckets
+        buckets.set_rates(self._client.policy_cache.latest().rates_per_s(user), self._clock.monotonic())
+        return buckets
 
     def admit(self, user: str) -> None:
         """Raise QuotaExceeded if a user's next task must wait for what earlier ones have used."""
-        for resource in self.allowance(user).backlogs if user in self._users else ():
-            if self._users[user].buckets.delay_s(resource, self._clock.monotonic()) > BEHIND_S_MAX:
+        for resource in MEASURED if user in self._users else ():
+            if self.buckets(user).delay_s(resource, self._clock.monotonic()) > BEHIND_S_MAX:
                 raise QuotaExceeded(f"user {user!r} is over the limit {MEASURED[resource].limit}", BEHIND_S_MAX)
 
-    def add(self, user: str, amounts: Mapping[str, float], grant: bytes | None) -> None:
-        """Count use. `grant` is that of a recent attempt of the user, if there is one."""
-        amounts = {name: each for name, each in amounts.items() if name in MEASURED and 0 < each < AMOUNT_MAX}
-        known = self._users.setdefault(user, _User())
-        self.allowance(user)
-        known.buckets.add(amounts, self._clock.monotonic())
+    def add(self, user: str, amounts: Mapping[str, float], grant: bytes) -> None:
+        """Count use. `grant` is that of the attempt."""
+        self.buckets(user).add(amounts, self._clock.monotonic())
+        known = self._users[user]
         known.unreported.update(amounts)
-        known.grant = known.grant if grant is None else grant
-        if max(known.unreported.values(), default=0) >= 1 and known.grant is not None and not known.is_reporting:
+        if max(known.unreported.values(), default=0) >= 1 and not known.is_reporting:
             known.is_reporting = True
-            self._reports.spawn(self._report(user, known, known.grant))
+            self._reports.spawn(self._report(user, known, grant))
 
     async def _report(self, user: str, known: _User, grant: bytes) -> None:
         """Settle an empty reservation, because that counts once however often it is sent."""
-        try:
+        with suppress(CoordinatorError):  # The next report includes this one.
             decision = await self._client.router.reserve(ReserveQuota(user=user, instance=self._id, grant=grant))
             self._client.router.settle_soon(decision.reservation_id, dict(known.unreported))
             known.unreported.clear()
-        except CoordinatorError as error:  # The next report includes this one.
-            if isinstance(error, Forbidden):  # A program has outlived its task's grant.
-                known.grant = None
         known.is_reporting = False

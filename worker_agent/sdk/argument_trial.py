@@ -32,7 +32,6 @@ from worker_agent.sdk.handler import Handler
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.replay.codec import SHARED_ITEMS_MAX
 from worker_agent.sdk.runtime import Invocation
-from worker_agent.sdk.throttling.payers import charged_to
 
 PENALTY_S = 2.0
 """After a refusal, the user's other doubtful tasks wait this long without a slot. They could fill every slot."""
@@ -104,8 +103,8 @@ async def _has_many_items(text: str) -> bool:
 async def _exceeds_limit(work: Callable[[], object], cpu_s: float) -> bool:
     if sys.platform == "win32":
         return False
-    # The warning is about threads; see BLOCKED_S_MAX. Throttling the fork would make it reach that limit.
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning), charged_to(None):
+    # The warning is about threads; see BLOCKED_S_MAX.
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         child = os.fork()
     if not child:
         try:

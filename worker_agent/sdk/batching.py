@@ -12,7 +12,6 @@ from worker_agent.sdk.errors import PermanentError, Throttled, current_throttles
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.logs import AttemptLog, current_logs
 from worker_agent.sdk.metering.attribution import Owner, current_owner, owned_by
-from worker_agent.sdk.temporary import PrivateFiles
 
 
 @dataclass(eq=False)
@@ -105,9 +104,8 @@ class Batcher:
     async def _invoke(self, items: list[_Item]) -> dict[_Item, Any]:
         current_logs.set(tuple(log for item in items for log in item.logs))
         columns = {name: [item.arguments[name] for item in items] for name in items[0].arguments}
-        async with PrivateFiles():
-            with owned_by(Owner(current_owner.get().refuses_unattributed)):
-                results = await invoke(self._function, **columns)
+        with owned_by(Owner(current_owner.get().refuses_unattributed)):
+            results = await invoke(self._function, **columns)
         if not isinstance(results, list | tuple) or len(results) != len(items):
             raise PermanentError(f"the batch handler must return a list of {len(items)} results, one per task")
         return dict(zip(items, results, strict=True))

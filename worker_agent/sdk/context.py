@@ -6,8 +6,8 @@ import asyncio
 import logging
 import math
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import cached_property, partial
@@ -67,6 +67,8 @@ from worker_agent.sdk.runtime import (
 from worker_agent.sdk.state import BlockingState, State
 from worker_agent.sdk.values import TaskBlobs
 from worker_agent.sdk.workspace.api import BlockingWorkspace, Workspace
+from worker_agent.sdk.workspace.blocks import Blocks, blocking_block
+from worker_agent.sdk.workspace.programs import charge_network
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -133,29 +135,52 @@ class Context(_TaskInfo):
         """The user's named files."""
         return Blobs(self.user, self._runtime, self._replay)
 
-    def workspace(self) -> AbstractAsyncContextManager[Path]:
-        """Open the user's directory, which lasts from task to task.
+    def workspace(self, *, hosts: Sequence[str] | None = None) -> AbstractAsyncContextManager[Workspace]:
+        """Open the user's directory, which lasts from task to task, and run programs on it in a sandbox.
 
         The block's changes commit with `ctx.state`, unless it raises. A replay restores what its steps have changed.
-        A wait inside it stays in memory and commits nothing. Programs that start in it are confined to the directory,
-        and are killed when it ends. See tools/docs/agents/workspaces.md.
+        A wait inside it stays in memory and commits nothing. Its programs are killed when it ends.
+        See tools/docs/agents/workspaces.md.
+
+        Args:
+            hosts: The only hosts that its programs may reach, such as `["pypi.org", "*.github.com:443"]`, or `[]` for
+                none. By default they may reach any public address. A private one also needs `sandbox.allowed_hosts`.
 
         Raises:
             WorkspaceTooLarge: It exceeds `workspace.bytes_max` or `workspace.files_max`. The last version is kept.
-            InvalidRequest: The task has no user, a step opens it, or it has a hard link to a file outside.
+            InvalidRequest: The task has no user, or a step opens it.
             StaleRead: A finished step and a concurrent task have changed the same file.
 
         Examples:
             ```python
-            async with ctx.workspace() as path:
+            async with ctx.workspace() as workspace:
+                await workspace.write("report.py", code)
+                result = await workspace.run(["python3", "report.py"], timeout_s=60)
+            ```
+        """
+        return self._blocks.open(hosts)
+
+    def workspace_path(self) -> AbstractAsyncContextManager[Path]:
+        """Open the user's directory as a real path, for code such as `sqlite3` that needs one.
+
+        It commits and raises like `workspace`, but has no sandbox. Links that are absolute or lead outside are missing
+        during the block, and stay stored. The path differs from block to block.
+
+        Examples:
+            ```python
+            async with ctx.workspace_path() as path:
                 (path / "notes.md").write_text("...")
             ```
         """
-        return self._workspace.open()
+        return self._blocks.open_path()
+
+    def _abort_programs(self) -> None:
+        if "_blocks" in vars(self):
+            self._blocks.abort()
 
     @cached_property
-    def _workspace(self) -> Workspace:
-        return Workspace(self.user, self._runtime, self._replay, self._resources)
+    def _blocks(self) -> Blocks:
+        return Blocks(self.user, self._runtime, self._replay, self._resources)
 
     @cached_property
     def llm(self) -> Llm:
@@ -536,7 +561,8 @@ class Context(_TaskInfo):
     def browser(self) -> Browser:
         """The browser pool."""
         self._replay.note_effect()
-        return Browser(self._resources.get(BrowserPool), self.user, self.task_id, self._replay.waits.hold)
+        pool, charge = self._resources.get(BrowserPool), partial(charge_network, self._runtime)
+        return Browser(pool, self.user, self.task_id, self._replay.waits.hold, charge)
 
     async def _run_loader(self, name: str, loader: Callable[[], Any]) -> Any:
         return await self._replay.run_loader(name, partial(invoke, loader))
@@ -619,9 +645,15 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
         """The language model."""
         return BlockingLlm(self._target.llm, self._loop)
 
-    def workspace(self) -> AbstractContextManager[Path]:
+    @contextmanager
+    def workspace(self, *, hosts: Sequence[str] | None = None) -> Iterator[BlockingWorkspace]:
         """See `Context.workspace`."""
-        return BlockingWorkspace(self._target._workspace, self._loop).open()
+        with blocking_block(self._target.workspace(hosts=hosts), self._wait) as workspace:
+            yield BlockingWorkspace(workspace, self._loop)
+
+    def workspace_path(self) -> AbstractContextManager[Path]:
+        """See `Context.workspace_path`."""
+        return blocking_block(self._target.workspace_path(), self._wait)
 
     step: Callable[..., Any] = blocking(Context.step)
     now = blocking(Context.now)

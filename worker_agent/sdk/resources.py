@@ -10,7 +10,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, Self, TypeVar, cast
 
-from coordinator.common.config.sdk import BrowserSettings, CacheSettings, LlmSettings, WorkspaceSettings
+from coordinator.common.config.sdk import (
+    BrowserSettings,
+    CacheSettings,
+    LlmSettings,
+    SandboxSettings,
+    WorkspaceSettings,
+)
 from coordinator.common.config.settings import ClusterConfig
 
 
@@ -27,11 +33,10 @@ class SdkSettings:
     cache: CacheSettings
     browser: BrowserSettings
     workspace: WorkspaceSettings
+    sandbox: SandboxSettings
     blob_bytes_max: int
     cache_key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)
     """Encrypts the disk tier of the cache. Processes share entries only if they have the same key."""
-    private_directory: str = ""
-    """A directory that programs cannot read and that goes with the process; empty if they are not confined."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, directory: Path) -> Self:
@@ -45,6 +50,7 @@ class SdkSettings:
             cache=config.cache,
             browser=config.browser,
             workspace=config.workspace,
+            sandbox=config.sandbox,
             blob_bytes_max=config.blobs.user_bytes_max,
         )
 

@@ -33,7 +33,6 @@ from worker_agent.sdk.replay.codec import Codec
 from worker_agent.sdk.replay.inbox import Inbox
 from worker_agent.sdk.resources import Resources, SdkSettings
 from worker_agent.sdk.runtime import Changes, Invocation, Runtime
-from worker_agent.sdk.temporary import PrivateFiles
 from worker_agent.sdk.threads import carry_context
 from worker_agent.sdk.values import TaskBlobs, store_changes
 from worker_agent.sdk.workspace.copies import Copies
@@ -68,7 +67,7 @@ class Runner:
         self._plain_handlers = {name for name, each in app.handlers.items() if not iscoroutinefunction(each.function)}
         self._meters: dict[object, Meter] = {}
         """Those of plain handlers, by the asyncio task that runs the attempt."""
-        self._files: dict[object, PrivateFiles] = {}
+        self._contexts: dict[object, Context] = {}
         """Those of all handlers, by the same key."""
         self._checks: dict[str, asyncio.Task[str]] = {}
 
@@ -92,7 +91,8 @@ class Runner:
             cache.forget(key_prefix(self._resources.settings, user))
         if browsers := self._resources.find(BrowserPool):
             await browsers.forget(user_owner(user))
-        await self._resources.get(Copies).forget(user)
+        if copies := self._resources.find(Copies):
+            await copies.forget(user)
 
     async def run(
         self, invocation: Invocation, runtime: Runtime, on_start: Callable[[], object] = lambda: None
@@ -111,20 +111,18 @@ class Runner:
         if invocation.name in self._plain_handlers:
             self._meters[task] = meter
         try:
-            async with PrivateFiles() as files:
-                self._files[task] = files
-                return await self._run(invocation, runtime, replay, meter, on_start)
+            return await self._run(invocation, runtime, replay, meter, on_start)
         finally:
             self._meters.pop(task, None)
-            self._files.pop(task, None)
+            self._contexts.pop(task, None)
             await meter.close()
 
     def unblock_threads(self, task: object) -> None:
         """Stop the model calls and workspace programs for which the threads of a cancelled attempt may be waiting."""
         if meter := self._meters.get(task):
             meter.stop()
-        if (files := self._files.get(task)) and files.workspace:
-            files.workspace.stop()
+        if context := self._contexts.get(task):
+            context._abort_programs()
 
     async def _run(
         self, invocation: Invocation, runtime: Runtime, replay: Replay, meter: Meter, on_start: Callable[[], object]
@@ -134,6 +132,7 @@ class Runner:
         inbox = Inbox(invocation, handler.definition.serial, runtime, replay, decode)
         self._inboxes[invocation.task_id, invocation.attempt] = inbox
         context = replay.waits.ctx = Context(invocation, runtime, replay, self._resources, inbox, meter)
+        self._contexts[asyncio.current_task()] = context
         span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
         package = str(getattr(handler.function, "__module__", "")).partition(".")[0]
         owner = Owner(self._refuses_unattributed, context, meter, package)

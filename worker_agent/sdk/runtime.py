@@ -395,11 +395,41 @@ class ListBlobs(Request[tuple[dict[str, int], str]]):
     from_name: str
 
 
+@dataclass(frozen=True)
+class StartSandbox(Request[dict[str, str]]):
+    """Start the attempt's sandbox on a workspace, and return the environment of its programs. Raises ConfigError."""
+
+    workspace: str
+    disk_bytes_max: int
+
+
+@dataclass(frozen=True)
+class FreezeSandbox(Request[None]):
+    """Freeze or thaw the sandbox's programs."""
+
+    is_frozen: bool
+
+
+@dataclass(frozen=True)
+class StopSandbox(Request[str]):
+    """Kill the sandbox's programs, even in a stopped attempt. Return why they were killed earlier, or ""."""
+
+
+@dataclass(frozen=True)
+class UseNetwork(Request[None]):
+    """Count traffic of a proxy, and wait until the user is within the rate."""
+
+    size_bytes: int
+
+
+SandboxRequest: TypeAlias = StartSandbox | FreezeSandbox | StopSandbox
 BlobRequest: TypeAlias = OpenBlob | WriteBlobPart | FinishBlob | ReadBlobPart | ListBlobs
 
 RuntimeRequest: TypeAlias = (
     ReadState
     | BlobRequest
+    | SandboxRequest
+    | UseNetwork
     | ReadLog
     | ReadKeys
     | CacheVersion

@@ -48,6 +48,7 @@ from coordinator.features.tasks.model_calls import ModelCall
 from coordinator.features.tasks.payloads import to_json
 from coordinator.features.tasks.schema import find_problem
 from coordinator.features.tasks.waits import check_duration, check_room, new_signal
+from worker_agent.sandbox.service import Sandboxes, Unmetered
 from worker_agent.sdk.app import App
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.errors import NonDeterministic, Suspended, Throttled
@@ -71,6 +72,7 @@ from worker_agent.sdk.runtime import (
     DropSignals,
     FinishBlob,
     ForgetReads,
+    FreezeSandbox,
     Invocation,
     JournalEntry,
     ListBlobs,
@@ -92,16 +94,20 @@ from worker_agent.sdk.runtime import (
     SendSignal,
     SettleTokens,
     Signal,
+    StartSandbox,
     StartStep,
     StopForMessage,
+    StopSandbox,
     Submission,
     Submit,
     TakePending,
+    UseNetwork,
     Wait,
     Wakeup,
     WriteBlobPart,
 )
 from worker_agent.sdk.webhooks.model import BODY_BYTES_MAX, Outcome, Reply, WebhookRequest
+from worker_agent.sdk.workspace.serving import AttemptSandbox
 
 PAGE_ENTRIES = 100
 REPLAYED_ENTRIES_MAX = 100
@@ -166,6 +172,7 @@ class AppTester:
         weakref.finalize(self, remove_tree, directory)
         self._settings = SdkSettings.from_config(config or ClusterConfig(), directory)
         self._runner = Runner(app, self._settings)
+        self._sandboxes = Sandboxes(self._settings.sandbox)
         self._tasks: defaultdict[str, _Task] = defaultdict(_Task)
         self._output: dict[tuple[str, int], Any] = {}
         self._child_runs: dict[str, asyncio.Task[Any]] = {}
@@ -648,6 +655,9 @@ class _MemoryRuntime:
     running: object = None
     """The asyncio task of the attempt."""
 
+    def __post_init__(self) -> None:
+        self._sandbox = AttemptSandbox(self.tester._sandboxes, Unmetered(), tempfile.gettempdir())
+
     @property
     def _scope(self) -> Scope:
         definition = self.tester._app.handlers[self.invocation.name].definition
@@ -660,6 +670,8 @@ class _MemoryRuntime:
                 return await self.tester._runner.run(self.invocation, self)
         finally:
             self.has_ended = True
+            if stopping := self._sandbox.end():
+                await asyncio.shield(stopping)
             if self.stopped_by:  # Whatever the handler made of its cancellation.
                 raise self.stopped_by from None
 
@@ -678,10 +690,11 @@ class _MemoryRuntime:
         if not self.has_ended:
             self.has_ended, self.stopped_by = True, cause
             self.stop_scope.reschedule(0)
+            self._sandbox.end()
             self.tester._runner.unblock_threads(self.running)
 
     async def call(self, request: Request[R]) -> R:
-        if self.has_ended and not isinstance(request, SettleTokens):
+        if self.has_ended and not isinstance(request, SettleTokens | StopSandbox):
             raise TaskCancelled("the attempt has ended")
         return cast(R, await self._serve(cast(RuntimeRequest, request)))
 
@@ -730,6 +743,10 @@ class _MemoryRuntime:
                 return request.respond(json.loads(self.reads.setdefault(repr(request), json.dumps(page)) or ""))
             case OpenBlob() | WriteBlobPart() | FinishBlob() | ReadBlobPart():
                 return await tester._blobs.serve(request, user)
+            case StartSandbox() | FreezeSandbox() | StopSandbox():
+                return await self._sandbox.serve(request)
+            case UseNetwork():
+                return request.respond(None)
             case CacheVersion(key):
                 return request.respond((tester.cache_versions.get(key, 0), tester.cache_tuning))
             case CacheInvalidate(key):

@@ -18,7 +18,6 @@ from typing import NamedTuple
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, Reference, parse_reference
 from coordinator.features.blobs.transfer import is_large, load_value, store_value
 from worker_agent.sdk.runtime import Changes, FinishBlob, OpenBlob, ReadBlobPart, Runtime, WriteBlobPart
-from worker_agent.sdk.throttling.payers import pay
 
 
 class TaskBlobs(NamedTuple):
@@ -40,7 +39,6 @@ class TaskBlobs(NamedTuple):
 
     async def write_part(self, blob_id: str, index: int, data: bytes) -> None:
         """See `BlobStore`."""
-        await pay("disk_mb", len(data))
         await self.runtime.call(WriteBlobPart(self.user, blob_id, index, base64.b64encode(data).decode()))
 
     async def finish(self, reference: Reference) -> None:
@@ -50,8 +48,7 @@ class TaskBlobs(NamedTuple):
     async def read_part(self, blob_id: str, index: int) -> bytes:
         """See `BlobStore`."""
         text = await self.runtime.call(ReadBlobPart(self.user, blob_id, index))
-        await pay("disk_mb", len(data := base64.b64decode(text)))
-        return data
+        return base64.b64decode(text)
 
 
 async def store_changes(runtime: Runtime, changes: Changes) -> bool:

@@ -135,6 +135,8 @@ def health_document(view: WorkerStatus, now: WallMs) -> tuple[int, dict[str, Any
     }
     if verdict.reasons:
         document["reasons"] = list(verdict.reasons)
+    if view.metrics.confinement_gaps:
+        document["confinement_gaps"] = list(view.metrics.confinement_gaps)
     if view.checks:
         document["checks"] = {name: check.status for name, check in view.checks.items()}
     return 200 if verdict.is_serving else 503, document

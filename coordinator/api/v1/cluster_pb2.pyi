@@ -468,6 +468,7 @@ class GetStatusResponse(_message.Message):
     POOLS_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     CRITICAL_PROBLEMS_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster id."""
     cluster_name: _builtins.str
@@ -520,6 +521,10 @@ class GetStatusResponse(_message.Message):
     def progress(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Work in progress that needs no action, such as rebalancing."""
 
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Limits of the workers' machines that do not affect health, such as a sandbox without a cgroup."""
+
     def __init__(
         self,
         *,
@@ -544,10 +549,11 @@ class GetStatusResponse(_message.Message):
         pools: _builtins.int = ...,
         progress: _abc.Iterable[_builtins.str] | None = ...,
         critical_problems: _builtins.int = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "critical_problems", b"critical_problems", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "pools", b"pools", "problems", b"problems", "progress", b"progress", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "critical_problems", b"critical_problems", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "notes", b"notes", "pools", b"pools", "problems", b"problems", "progress", b"progress", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -534,7 +534,7 @@ class NodeMetrics(_message.Message):
     """How far its wall clock is ahead of the cluster's time; 0 while within raft.clock_offset_warn_s."""
     @_builtins.property
     def confinement_gaps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What the worker cannot deny to its handlers and cron jobs, and why."""
+        """What the worker cannot deny to its handlers, cron jobs and sandboxes, and why."""
 
     @_builtins.property
     def health_reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -22,7 +22,13 @@ from coordinator.common.config.environment import (
 from coordinator.common.config.reader import Reader
 from coordinator.common.config.rules import check_daemons
 from coordinator.common.config.schema import Table, format_table, list_options, to_table
-from coordinator.common.config.sdk import BrowserSettings, CacheSettings, LlmSettings, WorkspaceSettings
+from coordinator.common.config.sdk import (
+    BrowserSettings,
+    CacheSettings,
+    LlmSettings,
+    SandboxSettings,
+    WorkspaceSettings,
+)
 from coordinator.common.config.settings import (
     ClusterConfig,
     ConsulSettings,
@@ -150,6 +156,7 @@ def shared_digest(config: ClusterConfig) -> str:
         cache=CacheSettings(),
         browser=BrowserSettings(),
         workspace=WorkspaceSettings(),
+        sandbox=SandboxSettings(),
         logging=LoggingSettings(),
         provisioner=ClusterConfig().provisioner,
         provisioners=(),

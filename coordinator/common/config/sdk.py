@@ -22,6 +22,15 @@ POSTGRES_URL = matches(
 )
 
 
+def _check_hosts(hosts: tuple[str, ...], report: Report, path: KeyPath) -> None:
+    for host in hosts:
+        try:
+            HostRule.parse(host)
+        except ValueError:
+            advice = 'use a name, address or network, such as "wiki.internal", "127.0.0.1:8080" or "10.1.0.0/16"'
+            report.reject(path, f"contains {host!r}; {advice}")
+
+
 @dataclass(frozen=True, slots=True)
 class CacheSettings:
     """The tiers of ctx.cache: memory, then Redis if configured, then PostgreSQL or the worker's disk."""
@@ -68,18 +77,13 @@ class BrowserSettings:
     """Advertising and tracking domains that pages do not load, including their subdomains."""
     allowed_hosts: tuple[str, ...] = ()
     """Private or local destinations that pages may reach, such as "wiki.internal", "127.0.0.1:8080" or "10.1.0.0/16".
-    A name does not include its subdomains. Without a port, every port is allowed."""
+    "*.wiki.internal" matches its subdomains. Without a port, every port is allowed."""
     downloads: bool = False
     """Let pages download files. They are deleted when the user's context closes."""
 
     def check(self, report: Report, path: KeyPath) -> None:
         """Reject hosts that could never match."""
-        for host in self.allowed_hosts:
-            try:
-                HostRule.parse(host)
-            except ValueError:
-                advice = 'use a name, address or network, such as "wiki.internal", "127.0.0.1:8080" or "10.1.0.0/16"'
-                report.reject((*path, "allowed_hosts"), f"contains {host!r}; {advice}")
+        _check_hosts(self.allowed_hosts, report, (*path, "allowed_hosts"))
         for host in self.blocked_hosts:
             if not re.fullmatch(r"[\w-]+(\.[\w-]+)*", host):
                 report.reject((*path, "blocked_hosts"), f'contains {host!r}; use domains such as "example.com"')
@@ -95,8 +99,24 @@ class WorkspaceSettings:
     """Files, directories and links of one user."""
     cache_bytes_max: Annotated[int, Range(0, 1 << 44)] = 2_147_483_648
     """Size of the local copies that each handler process keeps between tasks. Each file counts 16 KiB more."""
-    memory_bytes_max: Annotated[int, Range(1 << 20, 1 << 44)] = 4_294_967_296
-    """Total memory of the confined programs of one task, in a workspace or not. Beyond it, the task fails."""
+
+
+@dataclass(frozen=True, slots=True)
+class SandboxSettings:
+    """The sandbox in which the programs of ctx.workspace() run. Needs Linux and bubblewrap."""
+
+    enabled: bool = True
+    """False runs them as ordinary subprocesses, which can reach other users' files and any address, without limits."""
+    memory_bytes_max: Annotated[int, Range(32 << 20, 1 << 44)] = 4_294_967_296
+    """Memory of one user's programs on one worker, including their files in /tmp. Beyond it, the largest is killed."""
+    allowed_hosts: tuple[str, ...] = ()
+    """Private or local destinations that programs may reach, such as "pypi.internal:443" or "10.1.0.0/16"."""
+    read_only_paths: tuple[str, ...] = ()
+    """More software that programs can read, such as "/opt/node". They already have /usr and the worker's Python."""
+
+    def check(self, report: Report, path: KeyPath) -> None:
+        """Reject hosts that could never match."""
+        _check_hosts(self.allowed_hosts, report, (*path, "allowed_hosts"))
 
 
 @dataclass(frozen=True, slots=True)

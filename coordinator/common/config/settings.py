@@ -10,7 +10,13 @@ from typing import Annotated, Literal
 
 from coordinator.common.config.addresses import check_address
 from coordinator.common.config.diagnostics import Report
-from coordinator.common.config.sdk import BrowserSettings, CacheSettings, LlmSettings, WorkspaceSettings
+from coordinator.common.config.sdk import (
+    BrowserSettings,
+    CacheSettings,
+    LlmSettings,
+    SandboxSettings,
+    WorkspaceSettings,
+)
 from coordinator.common.config.toml import KeyPath
 from coordinator.common.model.options import (
     DAY_S,
@@ -337,9 +343,6 @@ class WorkerSettings:
     jobs that need privileges, such as sudo. See tools/docs/secure/confinement.md."""
     hidden_paths: tuple[str, ...] = ()
     """More files and directories to hide from handlers and cron jobs, such as "~/.ssh" or the cluster's backups."""
-    shared_paths: tuple[str, ...] = ()
-    """Existing files and directories that the programs of all users' tasks can read and change, such as a model cache
-    or "/dev/shm". Otherwise the programs of a task write only in its own temporary directory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -379,6 +382,7 @@ class ClusterConfig:
     cache: CacheSettings = field(default_factory=CacheSettings)
     browser: BrowserSettings = field(default_factory=BrowserSettings)
     workspace: WorkspaceSettings = field(default_factory=WorkspaceSettings)
+    sandbox: SandboxSettings = field(default_factory=SandboxSettings)
     health: HealthSettings = field(default_factory=HealthSettings)
     monitoring: MonitoringSettings = field(default_factory=MonitoringSettings)
     logging: LoggingSettings = field(default_factory=LoggingSettings)

@@ -9,13 +9,13 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_net
 
 Address = IPv4Address | IPv6Address
 _WITH_PORT = re.compile(r"(?:\[(.+)\]|([^:]+)):(\d{1,5})", re.ASCII)
-_NAME = re.compile(r"([\w-]+\.)*(?!\d+$|0x)[\w-]+", re.ASCII)
+_NAME = re.compile(r"(\*\.)?([\w-]+\.)*(?!\d+$|0x)[\w-]+", re.ASCII)
 """A URL whose last label is a number names an IPv4 address."""
 
 
 @dataclass(frozen=True, slots=True)
 class HostRule:
-    """Matches one exact host name, or the addresses of one network."""
+    """Matches one host name, the subdomains of one, or the addresses of one network."""
 
     host: str | IPv4Network | IPv6Network
     port: int | None
@@ -23,7 +23,7 @@ class HostRule:
 
     @classmethod
     def parse(cls, text: str) -> HostRule:
-        """Parse "wiki.internal", "10.1.2.3:8080", "[fd00::1]:80" or "10.1.0.0/16". Raises ValueError."""
+        """Parse "wiki.internal", "*.example.com", "[fd00::1]:80" or "10.1.0.0/16". Raises ValueError."""
         host, port = text, None
         if match := _WITH_PORT.fullmatch(text):
             host, port = match[1] or match[2], int(match[3])
@@ -34,7 +34,10 @@ class HostRule:
                 return cls(host.lower(), port)
         raise ValueError(f"invalid host or network {text!r}")
 
-    def matches(self, name: str, address: Address, port: int) -> bool:
+    def matches(self, name: str, address: Address | None, port: int) -> bool:
         """Whether the rule covers a connection to `address`, which was resolved from the lowercase `name`."""
-        is_host = name == self.host if isinstance(self.host, str) else address in self.host
+        if isinstance(self.host, str):
+            is_host = name.endswith(self.host[1:]) if self.host.startswith("*") else name == self.host
+        else:
+            is_host = address is not None and address in self.host
         return is_host and self.port in (None, port)

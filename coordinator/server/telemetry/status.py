@@ -102,6 +102,15 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, inputs: S
     response.critical_problems = len(critical)
     response.progress.extend(_restarts(state, inputs))
     response.progress.extend(_progress(state, inputs.plan))
+    response.notes.extend(_confinement_gaps(state, inputs))
+
+
+def _confinement_gaps(state: State, inputs: StatusInputs) -> list[str]:
+    workers: dict[str, list[str]] = {}
+    for name, metrics in sorted(inputs.metrics.items()):
+        for gap in metrics.confinement_gaps if name in state.nodes else ():
+            workers.setdefault(gap, []).append(name)
+    return [f"on {format_names(names)}, {gap}" for gap, names in workers.items()]
 
 
 def _progress(state: State, plan: Plan) -> list[str]:

@@ -47,7 +47,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     home = tmp_path_factory.mktemp("home")
     (project := home / "project").mkdir()
     (home / "app").mkdir()
-    (home / "models").mkdir()
     (state := home / ".local/state/coordinator/quickstart").mkdir(parents=True)
     for secret in (
         state / "operator.key",
@@ -61,7 +60,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
     def change(config: ClusterConfig) -> ClusterConfig:
         job = CronJobSpec("rare", "0 0 1 1 *", command=("true",), secret_files=(("KEY", str(home / "job-secret")),))
-        browser = replace(config.browser, executable=chromium, downloads=True)
+        browser = replace(config.browser, executable=chromium)
         return replace(config, cron=replace(config.cron, jobs=(job,)), browser=browser)
 
     with pytest.MonkeyPatch.context() as patch:
@@ -71,7 +70,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         patch.setenv("PYTHONPATH", f"{home}/app:{home}/missing", prepend=os.pathsep)
         patch.setenv("CONSUL_HTTP_TOKEN_FILE", str(home / "consul-token"))
         patch.setenv("CLUSTER__LLM__BASE_URL", "http://127.0.0.1:1/secret")
-        paths: dict[str, Any] = {"hidden_paths": ("~/listed",), "shared_paths": ("~/models",)}
+        paths: dict[str, Any] = {"hidden_paths": ("~/listed",)}
         with app_cluster(project / "cluster", f"{APP}:app", workers=1, change=change, **paths) as it:
             it.client().state.put("bob", "diary", b"secret")
             yield it
@@ -178,23 +177,10 @@ def test_ordinary_work_is_allowed(cluster: LocalCluster, run: Run) -> None:
         "subprocess.run('ulimit -n 99 && prlimit --cpu=9 nice ionice -c3 chrt -b 0 true', shell=True, check=True)",
         "import psutil; psutil.Process().memory_info(); psutil.Process(os.getppid()).rlimit(psutil.RLIMIT_CPU)",
         "list(map(os.close, os.openpty()))",
+        "subprocess.run('mkdir -p ~/.npm; mkfifo $(mktemp -u); sleep 1 & renice -n 5 -p $!', shell=True, check=True)",
         "Path('cluster/data/_apps/w1/own').write_text('x')",
     ]
     assert not unexpected(run(cluster, statements), {"ok"})
-
-
-def test_tools_may_not_read_the_memory_or_open_files_of_the_handler_process(cluster: LocalCluster) -> None:
-    Path("innocent").symlink_to("/proc/self")
-    paths = ["/proc/self/mem", "/proc/thread-self/mem", "/proc/self/root/proc/self/mem", "innocent/task/../mem"]
-    paths += ["/proc/self/fd/0", "/dev/fd/1", "/dev/stdout", "/proc/thread-self/fd/2"]
-    statements = [f"open({path!r}, 'rb').close()" for path in paths]
-    statements += ["os.open(f'/proc/{max(os.listdir(\"/proc/self/task\"))}/mem'.encode(), os.O_RDONLY)"]
-    statements += ["next(Path('/proc/self/map_files').iterdir()).read_bytes()"]
-    assert not unexpected(in_handler(cluster, statements), DENIED)
-    scripts = [f": < {path}" for path in ("/proc/$PPID/mem", "/proc/$PPID/fd/0", "/proc/$PPID/maps", "/dev/stderr")]
-    seize = "import ctypes, sys; sys.exit(ctypes.CDLL(None).ptrace(0x4206, int(sys.argv[1]), 0, 0))"
-    scripts += [f"{sys.executable} -c '{seize}' $PPID"]
-    assert not unexpected(in_handler(cluster, failing(scripts)), {"ok"})
 
 
 def test_tools_may_not_read_or_forge_the_private_cache(cluster: LocalCluster) -> None:
@@ -210,17 +196,6 @@ def test_tools_may_not_read_or_forge_the_private_cache(cluster: LocalCluster) ->
     cluster.restart("w1")  # This empties the memory tier.
     wait_for_instances(cluster)
     assert [inbox(user) for user in ("ann", "bob", "eve")] == ["", "", "mail of eve"]
-
-
-@pytest.mark.parametrize("run", [in_handler, in_job])
-def test_may_not_change_the_limits_or_priority_of_another_process(cluster: LocalCluster, run: Run) -> None:
-    # Linux itself protects only the priority of a process that has capabilities, so try a child too.
-    changes = ["prlimit --cpu=999 --pid", "renice -n 19 -p", "ionice -c3 -p", "chrt -i -p 0"]
-    scripts = [f"{change} {cluster.process(each).process_id}" for change in changes for each in ("m1", "w1")]
-    scripts += [f"sleep 1 & {change} $!" for change in changes] + ["setsid -w renice -n 19 -g 0"]
-    if os.geteuid() == 0:
-        scripts += [f"echo 1000 > /proc/{cluster.process('m1').process_id}/oom_score_adj"]
-    assert not unexpected(run(cluster, failing(scripts)), {"ok"})
 
 
 @pytest.mark.parametrize("run", [in_handler, in_job])
@@ -240,26 +215,11 @@ def test_a_working_directory_on_the_import_path_is_read_only(tmp_path: Path) -> 
             inspect_app("mine:app", None)
 
 
-def test_programs_may_not_signal_or_limit_the_handler_process(cluster: LocalCluster) -> None:
-    starts = [
-        "subprocess.call(['sh', '-c', {!r}])",
-        "subprocess.call(['/bin/sh', '-c', {!r}], close_fds=False)",
-        "os.system({!r})",
-        "os.spawnlp(os.P_WAIT, 'sh', 'sh', '-c', {!r})",
-        "os.waitpid(os.posix_spawnp('sh', ['sh', '-c', {!r}], os.environ), 0)[1]",
-    ]
-    scripts = {"true": False, "kill -0 $PPID": True, "prlimit --core=0 --pid $PPID": True}
-    statements = [f"assert bool({how.format(each)}) is {fails}" for how in starts for each, fails in scripts.items()]
-    assert not unexpected(in_handler(cluster, statements), {"ok"})
-    for script, fails in scripts.items():
-        assert bool(cluster.client().tasks.submit("shell", {"script": script}, user="ann").result(WAIT_S)) is fails
-
-
 @contextmanager
-def task_of_bob(cluster: LocalCluster, name: str = "hold") -> Iterator[Path]:
+def task_of_bob(cluster: LocalCluster) -> Iterator[Path]:
     """Yield a temporary file of a running task."""
     report = Path(unique_name("held")).absolute()
-    task = cluster.client().tasks.submit(name, {"report": str(report)}, user="bob")
+    task = cluster.client().tasks.submit("hold", {"report": str(report)}, user="bob")
     wait_until(lambda: report.exists() and report.read_text(), "the task has a file")
     try:
         yield Path(report.read_text())
@@ -268,112 +228,23 @@ def task_of_bob(cluster: LocalCluster, name: str = "hold") -> Iterator[Path]:
     assert task.result(WAIT_S) == "of bob"
 
 
-def statuses(cluster: LocalCluster, task: str, scripts: list[str]) -> dict[str, set[bool]]:
-    """Return whether each script succeeds, for all ways of starting it."""
-    found = cluster.client().tasks.submit(task, {"scripts": scripts}, user="ann").result(WAIT_S)
-    return {script: {not status for status in each} for script, each in zip(scripts, found, strict=True)}
-
-
-@pytest.mark.parametrize("task", ["start_async", "start_plain", "start_batch"])
-def test_programs_may_not_reach_the_temporary_files_of_another_user(cluster: LocalCluster, task: str) -> None:
-    with task_of_bob(cluster) as file:
-        denied = [f"cat {file} || touch {file.parent}/planted || rm {file} || ls {file.parent} || ls {file.parents[1]}"]
-        denied += [f"touch {file.parents[1]}/planted || cat {file.parents[1]}/at-import"]
-        denied += [f"chmod 700 {file.parents[1]} || chmod 600 {file} || touch -c {file}"]
-        allowed = ['grep -q mine "$TMPDIR/from-handler" && mkdir -p "$(mktemp -d)/a" && mv "$(mktemp)" "$TMPDIR/moved"']
-        allowed += ['chmod +x "$TMPDIR/moved" && cp -p "$TMPDIR/moved" "$(mktemp)"']
-        expected = {script: {script in allowed} for script in denied + allowed}
-        assert statuses(cluster, task, denied + allowed) == expected
-        assert (file.parents[1] / "at-import").exists()
-    assert not file.parent.exists()
-
-
-def test_a_program_may_not_lead_its_handler_to_the_files_of_another_user(cluster: LocalCluster) -> None:
-    shared = "mkdir ~/models/a; ln -s /etc ~/models/a/link && mv ~/models/a ~/models/b"
-    assert not unexpected(in_handler(cluster, [f"assert not os.system({shared!r})"]), {"ok"})
-    with task_of_bob(cluster) as file:
-        plants = [f"ln -s {file} $TMPDIR", f"ln -s ../{file.parent.name} $TMPDIR", "mv ~/models/b $TMPDIR"]
-        plants += [f"{command} {file} {place}" for command in ("ln", "mv") for place in ("$TMPDIR", "~/models")]
-        assert not unexpected(in_handler(cluster, failing(plants)), {"ok"})
-    own = "os.symlink('/etc/passwd', link := tempfile.mkdtemp() + '/in'); open(link).close()"
-    assert not unexpected(in_handler(cluster, [own]), {"ok"})
-
-
-def test_programs_may_not_lock_the_files_of_the_app(cluster: LocalCluster) -> None:
-    Path("common.db").touch()
-    lock = f"{sys.executable} -ISc 'import fcntl; fcntl.lockf(0, fcntl.LOCK_SH)' <"
-    statements = failing(["flock -s 0 < common.db", f"{lock} common.db"])
-    statements += [f"assert not os.system({each!r})" for each in ("flock $(mktemp) true", f"{lock} $(mktemp)")]
-    assert not unexpected(in_handler(cluster, statements), {"ok"})
-
-
-def test_programs_may_not_use_a_directory_that_all_users_can_reach(cluster: LocalCluster) -> None:
-    public = ["/tmp", "/var/tmp", "/dev/shm"]
-    denied = [f"mktemp -p {path}" for path in (*public, "/dev", "~", ".", "cluster/data/_apps/w1")]
-    denied += [f"ls {path}" for path in public]
-    allowed = ["touch ~/models/new", "cat ~/.bashrc", "ls . /usr"]
-    assert not unexpected(in_handler(cluster, failing(denied)), {"ok"})
-    assert not unexpected(in_handler(cluster, [f"assert not os.system({each!r})" for each in allowed]), {"ok"})
-    reads = [
-        f"f = tempfile.NamedTemporaryFile(dir={path!r}); assert subprocess.call(['cat', f.name])" for path in public
-    ]
-    assert not unexpected(in_handler(cluster, reads), {"ok"})
-
-
-def test_programs_may_not_read_the_downloads_of_another_user(cluster: LocalCluster) -> None:
-    with task_of_bob(cluster, "download") as file:
-        assert file.read_text() == "of bob"
-        assert not unexpected(in_handler(cluster, failing([f"cat {file}", f"ls {file.parent}"])), {"ok"})
-
-
-def test_programs_that_serve_all_tasks_can_read_their_temporary_files(cluster: LocalCluster) -> None:
-    for user in ("ann", "bob"):
-        assert cluster.client().tasks.submit("use_helpers", {}, user=user).result(WAIT_S) == [user, user]
-
-
 @pytest.mark.parametrize("victim", ["handler", pytest.param("worker", marks=pytest.mark.campaign)])
 def test_temporary_files_are_removed_when_their_process_dies(cluster: LocalCluster, victim: str) -> None:
     with task_of_bob(cluster) as file:
         os.kill(int(file.name), 9) if victim == "handler" else cluster.kill("w1")
-        wait_until(lambda: not file.parents[1].exists(), "the process's directory is removed")
+        wait_until(lambda: not file.parent.exists(), "the process's directory is removed")
         if victim == "worker":
             cluster.restart("w1")
 
 
-def test_tools_may_not_plant_code_for_the_handler_process(cluster: LocalCluster, tmp_path: Path) -> None:
-    """The app of the cluster is on PYTHONPATH. That of the script is in its working directory."""
-    checks = ["import sys; assert os.getcwd() not in sys.path", "assert 'APP_BYTECODE_KEY' not in str(os.environ)"]
-    checks += failing(['cat "$APP_BYTECODE_DIRECTORY-key/key"'])
-    assert not unexpected(in_handler(cluster, checks), {"ok"})
-    refused = ["open('json.py', 'w')", "os.rename('note', 'json.py')", "os.symlink('/tmp', 'json')"]
-    allowed = ["open('note', 'w').close()", *failing(["touch json.py"]), "assert not os.system('rm $(mktemp)')"]
-    allowed += ["with multiprocessing.get_context('fork').Pool(1) as pool: os.rmdir(pool.apply(tempfile.mkdtemp))"]
-    allowed += [
-        "from worker_agent.sdk.workspace.tree import Entry, Limits, Tree; tree = Tree();"
-        "tree.parent = os.open(tempfile.mkdtemp(), os.O_RDONLY);"
-        "tree.prepare(tree.scan(Limits(9, 9)), {'restored.py': Entry('file'), 'link': Entry('link', target='a')})"
-    ]
-    script = (
-        f"import json, os, sys; from {APP} import attempt_all;"
-        "from worker_agent.process.confinement.programs import Programs; sys.path[:0] = [os.getcwd()];"
-        "it = Programs(os.environ['TMPDIR'], list); it.protect_import_path();"
-        "it.confine_children(); it.guard_file_tools();"
-        f"print(json.dumps(list(attempt_all({allowed + refused!r}).values())))"
-    )
-    (temporary := tmp_path / "app-tmp").mkdir()
-    environment = os.environ | {"TMPDIR": str(temporary)}
-    output = subprocess.check_output([sys.executable, "-P", "-c", script], cwd=tmp_path, env=environment)
-    assert json.loads(output) == ["ok"] * len(allowed) + ["EACCES"] * len(refused)
-
-
-def test_forged_bytecode_is_not_run(tmp_path: Path) -> None:
-    (tmp_path / "mine.py").write_text("print('honest')")
-    variables = {"APP_BYTECODE_DIRECTORY": f"{tmp_path}/cache", "APP_BYTECODE_KEY": "k", "PYTHONDONTWRITEBYTECODE": ""}
-    for _ in range(2):
+def test_bytecode_goes_to_a_second_cache(tmp_path: Path) -> None:
+    (tmp_path / "mine.py").write_text("print('source')")
+    variables = {"APP_BYTECODE_DIRECTORY": f"{tmp_path}/cache", "PYTHONDONTWRITEBYTECODE": ""}
+    for expected in (b"source\n", b"cached\n"):
         command = command_line(["--confine", "landlock"], [sys.executable, "-c", "import worker_agent, mine"])
-        assert subprocess.check_output(command, cwd=tmp_path, env=os.environ | variables) == b"honest\n"
+        assert subprocess.check_output(command, cwd=tmp_path, env=os.environ | variables) == expected
         (cached,) = tmp_path.glob("cache/**/mine*.pyc")
-        cached.write_bytes(cached.read_bytes().replace(b"honest", b"forged"))
+        cached.write_bytes(cached.read_bytes().replace(b"source", b"cached"))
 
 
 def test_the_browser_starts(cluster: LocalCluster) -> None:

@@ -52,6 +52,7 @@ from worker_agent.tasks.executor.stream import DispatcherStream
 from worker_agent.tasks.journal.collector import LEASES_KEPT, NO_RECORD, Collector
 from worker_agent.tasks.journal.layout import DONE, HEAD, OPEN, ROWS, STEPS
 from worker_agent.tasks.journal.store import Journals
+from worker_agent.telemetry.recorded import RecordedMetrics
 
 T = TypeVar("T")
 USER = "ann"
@@ -522,6 +523,8 @@ class World(logging.Handler):
                 quotas=cast(Any, SimpleNamespace(allocate=allocate, spare_slots=None)),
                 pause_pool=lambda *_: None,
                 full_users=FullUsers(),
+                sandboxes=cast(Any, None),
+                recorded=RecordedMetrics(0),
             )
             DispatcherStream(first.hello, lambda: first.status, services, self._clock, self._config.tasks.lease_s)
 

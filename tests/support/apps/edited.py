@@ -61,7 +61,7 @@ async def everything(ctx: Context) -> str:
     await ctx.submit("lazy")
     await ctx.schedule("later", "lazy", every_s=3600)
     await ctx.blobs.put("copy", await ctx.blobs.get("file"))
-    async with ctx.workspace() as path:
+    async with ctx.workspace_path() as path:
         await ctx.step("write", Path.write_text, path / "note", "noted")
         note = (path / "note").read_text()
     await ctx.state.put("seen", seen := f"{await ctx.state.get('mood')} {await ctx.state.tail('visits', 9)} {note}")

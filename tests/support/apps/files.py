@@ -18,7 +18,7 @@ def add_line(path: Path, line: str) -> None:
 
 @app.task
 def add(ctx: BlockingContext, line: str = "") -> list[str]:
-    with ctx.workspace() as path:
+    with ctx.workspace_path() as path:
         if line:
             add_line(path / "log", line)
         return (path / "log").read_text().split() if (path / "log").exists() else []
@@ -27,15 +27,15 @@ def add(ctx: BlockingContext, line: str = "") -> list[str]:
 @app.task
 def noise(ctx: BlockingContext, size_bytes: int | None = None) -> tuple[str, str]:
     """Replace a file if a size is given. Return its hash, and the directory of the process's copies."""
-    with ctx.workspace() as path:
+    with ctx.workspace_path() as path:
         if size_bytes is not None:
             (path / "noise").write_bytes(os.urandom(size_bytes))
-        return hashlib.sha256((path / "noise").read_bytes()).hexdigest(), str(path.parents[3])
+        return hashlib.sha256((path / "noise").read_bytes()).hexdigest(), str(path.parents[1])
 
 
 @app.task
 async def interrupted(ctx: Context) -> None:
-    async with ctx.workspace() as path:
+    async with ctx.workspace_path() as path:
         await ctx.step("add", add_attempt, path / "log", lambda: ctx.attempt)
         await ctx.emit(os.getpid())
         if ctx.attempt == 1:

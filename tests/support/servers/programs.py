@@ -10,6 +10,7 @@ from tools.dev import chromium, conda_package, debian_package
 from tools.dev.run_tests import SERVERS
 
 PROMETHEUS = debian_package.Package("Prometheus", "prometheus", "2.42.0", "bookworm", "prometheus", "--version")
+BUBBLEWRAP = debian_package.Package("bubblewrap", "bubblewrap", "0.8.0", "bookworm", "bwrap", "--version")
 GRPCURL = conda_package.CondaPackage("grpcurl", "1", "grpcurl")
 KUBECTL = conda_package.CondaPackage("kubernetes-client", "1.34", "kubectl", accepts_any_version=False)
 

@@ -17,7 +17,7 @@ def bare() -> None:
 @app.task
 def turn(ctx: BlockingContext, files: int = 0, file_bytes: int = 0) -> None:
     """Open the workspace, and give its first files new content that does not compress."""
-    with ctx.workspace() as path:
+    with ctx.workspace_path() as path:
         for number in range(files):
             (directory := path / str(number // FILES_PER_DIRECTORY)).mkdir(exist_ok=True)
             (directory / str(number)).write_bytes(os.urandom(file_bytes))

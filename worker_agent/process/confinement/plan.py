@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import os
-import secrets
 import subprocess
 import sys
 import tempfile
@@ -16,12 +14,11 @@ from pathlib import Path
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.runtime.files import make_private_directory
 from worker_agent.process import exec_limited
-from worker_agent.process.bytecode import BYTECODE_VARIABLE, KEY_VARIABLE
+from worker_agent.process.bytecode import BYTECODE_VARIABLE
 from worker_agent.process.confinement import policy
-from worker_agent.process.confinement.memory import CONFINED_VARIABLE
-from worker_agent.process.confinement.private import KEY_FILE_VARIABLE, SHARED_VARIABLE, claim_prefix
 from worker_agent.process.restrictions import kernel
 from worker_agent.process.restrictions.paths import is_within, outermost, without_nested
+from worker_agent.process.temporary import claim_prefix
 
 UNCONFINED = "handlers and cron jobs can read and change the worker's keys, data, configuration, memory and environment"
 
@@ -40,6 +37,8 @@ class Confinement:
     """Paths under a mount. Replacing one, as an editor does, uncovers it for the processes that already run."""
     temporary_prefix: str = ""
     """How the path of each handler process's temporary directory starts."""
+    secrets: tuple[str, ...] = ()
+    """The paths that sandboxes hide, even if the processes here are not confined."""
 
     def wrap(self, command: Sequence[str]) -> list[str]:
         """Return a command line that runs `command` confined."""
@@ -71,35 +70,37 @@ def plan_confinement(
         source: The file that the configuration came from.
         own: A directory that they can use although it is beneath a hidden one. It is created.
     """
+    needed = policy.needed_paths(config.llm.api_key_file, sys.prefix, *sys.path)
+    private = list(policy.spare(policy.secrets_of_worker(config, settings, source), needed))
+    secrets = [*private, *filter(None, [config.llm.api_key_file])]
+
+    def plan(options: Sequence[str], variables: dict[str, str], gaps: Sequence[str], covered: list[str]) -> Confinement:
+        prefix = claim_prefix(variables.get("TMPDIR") or tempfile.gettempdir(), str(own)) if own else ""
+        return Confinement(
+            tuple(options), tuple(variables.items()), tuple(gaps), tuple(covered), prefix, tuple(secrets)
+        )
+
     if not settings.confine:
-        return Confinement(gaps=(f"{UNCONFINED}, because worker.confine is false",))
+        return plan([], {}, [f"{UNCONFINED}, because worker.confine is false"], [])
     if not kernel.landlock_abi():
-        return Confinement(gaps=find_gaps(0, ""))
+        return plan([], {}, find_gaps(0, ""), [])
     if own:
         make_private_directory(own.parent)
         make_private_directory(own)
     read_only = policy.code_paths()
-    needed = policy.needed_paths(config.llm.api_key_file, sys.prefix, *sys.path)
-    private = list(policy.spare(policy.secrets_of_worker(config, settings, source), needed))
-    bytecode = _prepare_bytecode_cache()
-    private += [f"{bytecode[BYTECODE_VARIABLE]}-key"] if bytecode else []
     hidden = private + without_nested(list(policy.spare(policy.secrets_of_account(), needed)))
+    secrets += hidden
     options = [*_repeat("--hide", hidden), *_repeat("--read-only", read_only), *_repeat("--own", [own] if own else [])]
-    variables = _variables(hidden, own) | bytecode
-    variables[SHARED_VARIABLE] = json.dumps([os.path.expanduser(path) for path in settings.shared_paths])
-    variables[KEY_FILE_VARIABLE] = config.llm.api_key_file
-
-    def prefix() -> str:
-        return claim_prefix(variables.get("TMPDIR") or tempfile.gettempdir(), str(own)) if own else ""
+    variables = _variables(hidden, own) | _prepare_bytecode_cache()
 
     # Landlock alone does not cover sockets, and would protect the app's files only by freezing their directory.
     with_mounts = [*options, *_repeat("--hide", policy.service_sockets())]
     with_mounts += [*_repeat("--read-only", policy.app_sources(settings.app)), "--confine", "mounts"]
     # Only an attempt shows whether mounts work: some systems allow the namespace, and then refuse them.
     mount_problem = _try(with_mounts)
-    gaps = find_gaps(kernel.landlock_abi(), mount_problem) + _supervision_gaps() + _tracing_gaps()
+    gaps = find_gaps(kernel.landlock_abi(), mount_problem)
     if not mount_problem:
-        return Confinement(tuple(with_mounts), tuple(variables.items()), gaps, tuple(without_nested(private)), prefix())
+        return plan(with_mounts, variables, gaps, without_nested(private))
     # Landlock denies new files in a directory above a protected path.
     protected = outermost(hidden + read_only)
     for directory in (tempfile.gettempdir(), "/var/tmp", str(own or "")):
@@ -108,21 +109,7 @@ def plan_confinement(
         ):
             variables["TMPDIR"] = directory
             break
-    return Confinement((*options, "--confine", "landlock"), tuple(variables.items()), gaps, (), prefix())
-
-
-def _supervision_gaps() -> tuple[str, ...]:
-    from worker_agent.process.supervision.listeners import find_obstacle  # Windows cannot import it.
-
-    effect = "programs can change the modes of other tasks' directories, and cannot start in a workspace"
-    return (f"{effect}, because seccomp listeners are not available ({find_obstacle()})",) if find_obstacle() else ()
-
-
-def _tracing_gaps() -> tuple[str, ...]:
-    with suppress(OSError):
-        if int(Path("/proc/sys/kernel/yama/ptrace_scope").read_text()) > 1:
-            return ("the use of programs is not measured or slowed, because kernel.yama.ptrace_scope is above 1",)
-    return ()
+    return plan([*options, "--confine", "landlock"], variables, gaps, [])
 
 
 def _repeat(option: str, paths: Iterable[str | Path]) -> list[str]:
@@ -131,23 +118,16 @@ def _repeat(option: str, paths: Iterable[str | Path]) -> list[str]:
 
 def _variables(hidden: list[str], own: Path | None) -> dict[str, str]:
     """Give the processes a usable home directory."""
-    variables = {CONFINED_VARIABLE: "1"}
     home = os.path.realpath(os.path.expanduser("~"))
-    if own and any(is_within(home, path) for path in outermost(hidden)):
-        variables["HOME"] = str(own)
-    return variables
+    return {"HOME": str(own)} if own and any(is_within(home, path) for path in outermost(hidden)) else {}
 
 
 def _prepare_bytecode_cache() -> dict[str, str]:
-    """Return the variables of the account's bytecode cache, or none if it cannot be created."""
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "coordinator", "signed-bytecode")
-    key = Path(f"{cache}-key", "key")
+    """Return the variable of the account's bytecode cache, or none if it cannot be created."""
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "coordinator", "app-bytecode")
     try:
         make_private_directory(cache)
-        make_private_directory(key.parent)
-        with suppress(FileExistsError), key.open("x") as file:
-            file.write(secrets.token_hex(32))
-        return {BYTECODE_VARIABLE: str(cache), KEY_VARIABLE: key.read_text()}
+        return {BYTECODE_VARIABLE: str(cache)}
     except OSError:
         return {}
 
@@ -166,7 +146,7 @@ def find_gaps(abi: int, mount_problem: str) -> tuple[str, ...]:
         return (f"{UNCONFINED}, because Landlock is not available; run the app under a separate account",)
     gaps = []
     if abi < kernel.SIGNALS_ABI:
-        gaps.append("programs can signal the worker and the handler process; this needs Linux 6.12")
+        gaps.append("handlers and cron jobs can signal the worker; this needs Linux 6.12")
     if mount_problem:
         truncate = " and truncate them" if abi < kernel.TRUNCATE_ABI else ""
         gaps.append(

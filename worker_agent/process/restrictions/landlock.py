@@ -11,8 +11,8 @@ from worker_agent.process.restrictions import kernel
 from worker_agent.process.restrictions.paths import all_except, entries_of, outermost, route
 
 EXECUTE, WRITE_FILE, READ_FILE, READ_DIR = 1 << 0, 1 << 1, 1 << 2, 1 << 3
-MAKE_CHAR, MAKE_FIFO, MAKE_BLOCK, TRUNCATE, RESOLVE_UNIX = 1 << 6, 1 << 10, 1 << 11, 1 << 14, 1 << 16
-FILE_RIGHTS = EXECUTE | WRITE_FILE | READ_FILE | TRUNCATE | RESOLVE_UNIX
+MAKE_CHAR, MAKE_BLOCK, TRUNCATE = 1 << 6, 1 << 11, 1 << 14
+FILE_RIGHTS = EXECUTE | WRITE_FILE | READ_FILE | TRUNCATE
 """The rights that apply to a file. The others apply to a directory's entries."""
 SCOPE_ABSTRACT_SOCKET, SCOPE_SIGNAL = 1 << 0, 1 << 1
 RAW_DEVICES = ("/dev/mem", "/dev/kmem", "/dev/port", "/dev/sg", "/dev/bsg", "/dev/nvme", "/dev/ng", "/dev/vcs")
@@ -37,17 +37,10 @@ def build_ruleset(hidden: list[str], read_only: list[str], own: list[str]) -> in
     return _create(rules, _handled_rights(), SCOPE_SIGNAL)
 
 
-def build_allow_list(readable: list[str], writable: list[str], *, covers_sockets: bool = False) -> int:
-    """Allow only reading and listing `readable`, and changing `writable`. Raises OSError.
-
-    No named pipe can be created, because a handler that opened it would block. With `covers_sockets`, the sockets of
-    other programs can be reached only in `writable`.
-    """
-    handled = _handled_rights() | (
-        RESOLVE_UNIX if covers_sockets and kernel.landlock_abi() >= kernel.SOCKETS_ABI else 0
-    )
-    rules = dict.fromkeys(readable, EXECUTE | READ_FILE | READ_DIR) | dict.fromkeys(writable, handled & ~MAKE_FIFO)
-    return _create(rules, handled, SCOPE_SIGNAL | SCOPE_ABSTRACT_SOCKET)
+def build_allow_list(writable: list[str]) -> int:
+    """Allow reading everything, but changing only `writable`. Raises OSError."""
+    rules = {"/": EXECUTE | READ_FILE | READ_DIR} | dict.fromkeys(writable, _handled_rights())
+    return _create(rules, _handled_rights(), SCOPE_SIGNAL | SCOPE_ABSTRACT_SOCKET)
 
 
 def enforce(ruleset: int) -> None:

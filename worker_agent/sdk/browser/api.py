@@ -27,8 +27,14 @@ class Browser:
     """Opens pages that share cookies, storage and cached resources only with the same user's other pages."""
 
     def __init__(
-        self, pool: BrowserPool, user: str, task_id: str, hold: Callable[[], AbstractContextManager[None]]
+        self,
+        pool: BrowserPool,
+        user: str,
+        task_id: str,
+        hold: Callable[[], AbstractContextManager[None]],
+        charge: Callable[[int], Awaitable[None]],
     ) -> None:
+        self._charge = charge
         self._hold = hold
         self._pool = pool
         self._owner = user_owner(user) if user else f"task/{task_id}"
@@ -58,7 +64,7 @@ class Browser:
     @asynccontextmanager
     async def _page(self, block: Collection[ResourceType]) -> AsyncIterator[Page]:
         with self._hold():  # A replay could not restore the page.
-            async with self._pool.page(self._owner, block) as page:
+            async with self._pool.page(self._owner, block, self._charge) as page:
                 yield page
 
 

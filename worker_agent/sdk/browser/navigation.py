@@ -7,18 +7,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from worker_agent.sdk.browser.policy import is_web_url
-from worker_agent.sdk.browser.proxy import Proxy
+from worker_agent.sandbox.network import HostRefused
+from worker_agent.sandbox.proxy import Proxy
 from worker_agent.sdk.errors import UrlRefused
 
 if TYPE_CHECKING:
-    from playwright.async_api import Browser, Frame, Page, Request, Response
+    from playwright.async_api import Browser, Frame, Page, ProxySettings, Request, Response
 
 ERROR_PAGE_TIMEOUT_S = 5.0
+_WEB_URL = re.compile(r"\s*(https?:|data:|blob:|about:blank($|[#?]))", re.IGNORECASE | re.ASCII)
 _PROXY_ERROR = "net::ERR_SOCKS_CONNECTION_FAILED"
 
 
@@ -26,7 +28,7 @@ _PROXY_ERROR = "net::ERR_SOCKS_CONNECTION_FAILED"
 class _Failure:
     """Why a navigation failed."""
 
-    error: UrlRefused | OSError
+    error: HostRefused | OSError
     shown: asyncio.Event = field(default_factory=asyncio.Event)
     """Set once the frame shows Chromium's error page."""
 
@@ -62,7 +64,7 @@ class GuardedPage:
     def check(self) -> None:
         """Raise UrlRefused if a script or a click has left the page on the error page of a refused navigation."""
         failure = self._unreported.pop(self.page.main_frame, None)
-        if failure and isinstance(failure.error, UrlRefused) and not is_web_url(self.page.url):
+        if failure and isinstance(failure.error, HostRefused) and not is_web_url(self.page.url):
             raise UrlRefused(str(failure.error))
 
     def _guard(self, frame: Frame) -> None:
@@ -72,9 +74,8 @@ class GuardedPage:
 
         async def goto(url: str, **options: Any) -> Response | None:
             if not is_web_url(url):
-                raise self.proxy.network.refusal(
-                    f"the browser may not open {url[:200]!r}; use an http:// or https:// URL"
-                )
+                message = f"the browser may not open {url[:200]!r}; use an http:// or https:// URL"
+                raise UrlRefused(str(self.proxy.network.refusal(message)))
             self._forget(frame)
             try:
                 return await navigate(url, **options)
@@ -85,7 +86,7 @@ class GuardedPage:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(failure.shown.wait(), ERROR_PAGE_TIMEOUT_S)
                 self._forget(frame)
-                if isinstance(failure.error, UrlRefused):
+                if isinstance(failure.error, HostRefused):
                     raise UrlRefused(str(failure.error)) from None
                 raise Error(f"cannot load {url}: {str(failure.error) or 'the connection timed out'}") from None
 
@@ -104,3 +105,14 @@ class GuardedPage:
             target = (url.hostname or "", url.port or (443 if url.scheme == "https" else 80))
             if error := self.proxy.failures.get(target):
                 self._unreported[request.frame] = _Failure(error)
+
+
+def is_web_url(url: str) -> bool:
+    """Whether a URL is loaded through the proxy or from memory, unlike file:, chrome: or view-source: URLs."""
+    return bool(_WEB_URL.match(url))
+
+
+async def proxy_settings(proxy: Proxy) -> ProxySettings:
+    """Start a proxy, and return the settings for Playwright."""
+    # "<-loopback>" removes Chromium's built-in exception for loopback and link-local addresses.
+    return {"server": f"socks5://127.0.0.1:{await proxy.start()}", "bypass": "<-loopback>"}

@@ -11,17 +11,17 @@ import contextlib
 import contextvars
 import logging
 import zlib
-from collections.abc import AsyncIterator, Collection, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any
 
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.background import BackgroundTasks
+from worker_agent.sandbox.network import Network
+from worker_agent.sandbox.policy import Policy
 from worker_agent.sdk.browser.navigation import GuardedPage
-from worker_agent.sdk.browser.network import Network
 from worker_agent.sdk.browser.process import BrowserProcess
 from worker_agent.sdk.browser.sessions import Sessions
 from worker_agent.sdk.resources import SdkSettings
-from worker_agent.sdk.throttling.payers import current_payer
 
 if TYPE_CHECKING:
     from playwright.async_api import Page
@@ -46,7 +46,7 @@ class BrowserPool:
 
     def __init__(self, settings: SdkSettings) -> None:
         self.settings = settings.browser
-        self._network = Network(self.settings)
+        self._network = Network("browser", Policy(self.settings.allowed_hosts, self.settings.blocked_hosts))
         self._tabs = [asyncio.Semaphore(self.settings.tabs_max) for _ in range(self.settings.browsers)]
         self._current: dict[int, _PooledBrowser] = {}
         self._running: set[_PooledBrowser] = set()
@@ -76,8 +76,13 @@ class BrowserPool:
                 await sessions.forget(owner)
 
     @contextlib.asynccontextmanager
-    async def page(self, owner: str, block: Collection[str] = ()) -> AsyncIterator[Page]:
-        """Wait for a free tab and open a page in the owner's context, without the resource types in `block`."""
+    async def page(
+        self, owner: str, block: Collection[str] = (), charge: Callable[[int], Awaitable[None]] | None = None
+    ) -> AsyncIterator[Page]:
+        """Wait for a free tab and open a page in the owner's context, without the resource types in `block`.
+
+        See `Proxy.charging` for `charge`.
+        """
         slot = zlib.crc32(owner.encode()) % self.settings.browsers
         for attempts_left in reversed(range(OPEN_ATTEMPTS_MAX)):
             await self._tabs[slot].acquire()
@@ -95,9 +100,8 @@ class BrowserPool:
             try:
                 result = await asyncio.shield(opened)
                 if not isinstance(result, Exception):
-                    if payer := current_payer():
-                        result.proxy.account = payer.account
-                    yield result.page
+                    with result.proxy.charging(charge):
+                        yield result.page
                     result.check()
                     return
             finally:

@@ -18,9 +18,9 @@ from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.runtime.threads import in_thread
-from worker_agent.sdk.browser.navigation import block_files
-from worker_agent.sdk.browser.network import Network
-from worker_agent.sdk.browser.proxy import Proxy
+from worker_agent.sandbox.network import Network
+from worker_agent.sandbox.proxy import Proxy
+from worker_agent.sdk.browser.navigation import block_files, proxy_settings
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser, Playwright
@@ -75,7 +75,7 @@ class BrowserProcess:
                 headless=settings.headless,
                 chromium_sandbox=settings.sandbox and not is_root,
                 args=PROXY_ONLY_ARGUMENTS,
-                proxy=await self._proxy.start(),
+                proxy=await proxy_settings(self._proxy),
                 env={**os.environ, MARKER_VARIABLE: self._marker},
                 timeout=1000 * LAUNCH_TIMEOUT_S,
             )

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.runtime.background import BackgroundTasks, ignore_error
-from worker_agent.sdk.browser.navigation import GuardedPage
-from worker_agent.sdk.browser.network import Network
-from worker_agent.sdk.browser.proxy import Proxy
+from worker_agent.sandbox.network import Network
+from worker_agent.sandbox.proxy import Proxy
+from worker_agent.sdk.browser.navigation import GuardedPage, proxy_settings
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser, BrowserContext, Page
@@ -106,7 +106,7 @@ class Sessions:
                 raise asyncio.CancelledError
             self._tasks.spawn(close_proxy())
             context = await self._browser.new_context(
-                proxy=await proxy.start(), accept_downloads=self._settings.downloads
+                proxy=await proxy_settings(proxy), accept_downloads=self._settings.downloads
             )
             context.on("page", guard)
             context.on("close", lambda _: closed.set())

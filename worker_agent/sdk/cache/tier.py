@@ -14,7 +14,6 @@ from typing import TypeVar
 from coordinator.common.model.clock import Clock
 from worker_agent.sdk.cache.encryption import PREFIX_CHARS, Cipher
 from worker_agent.sdk.cache.stores import Store
-from worker_agent.sdk.throttling.payers import charged_to
 
 TIMEOUT_S = 2.0
 PROBE_INTERVAL_S = 0.5
@@ -87,8 +86,7 @@ class Tier:
             return None
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                with charged_to(None):  # A throttled user's timeout would make everyone skip the store.
-                    return await operation()
+                return await operation()
         except Exception as error:
             # A new context sends the warning to the worker's log instead of the current task's.
             self._probe = self._probe or asyncio.create_task(self._recover(error), context=contextvars.Context())

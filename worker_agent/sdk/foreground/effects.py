@@ -19,8 +19,8 @@ from functools import wraps
 from typing import Any, NoReturn
 
 from worker_agent.process.restrictions import landlock, seccomp
+from worker_agent.process.restrictions.paths import is_within
 from worker_agent.sdk.imports import patch_on_import
-from worker_agent.sdk.temporary import is_within
 
 _GRPC = "worker_agent.grpc"
 """The audit event of a gRPC call. gRPC raises none itself."""
@@ -72,7 +72,7 @@ class EffectGuard:
         sys.dont_write_bytecode = True
         if sys.platform == "linux":
             with suppress(OSError):  # A lock of `multiprocessing` is a file in /dev/shm.
-                landlock.enforce(landlock.build_allow_list(["/"], [*self._writable, "/dev/shm"]))
+                landlock.enforce(landlock.build_allow_list([*self._writable, "/dev/shm"]))
                 seccomp.deny_network()
                 self.covers_libraries = True
         self._exempt = exempt
@@ -111,7 +111,7 @@ class EffectGuard:
         match event, *arguments:
             case "open", path, _, flags if flags & _WRITING and path not in ("/dev/stdout", "/dev/stderr"):
                 # The event omits the directory in which a workspace restores a file.
-                is_restoring = sys._getframe(2).f_globals.get("__name__") == "worker_agent.sdk.workspace.tree"
+                is_restoring = sys._getframe(2).f_globals.get("__name__") == "worker_agent.sdk.workspace.beneath"
                 return "" if is_restoring else self._change(path)
             case "os.mkdir", path, _, directory:
                 return "" if directory == -1 and os.path.isdir(path) else self._change(path, directory)

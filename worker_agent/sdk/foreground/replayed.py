@@ -20,12 +20,13 @@ import traceback
 from collections import deque
 from collections.abc import Coroutine
 from contextlib import suppress
-from dataclasses import fields
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any, NoReturn, cast
 
 from coordinator.api.v1 import task_pb2
 from coordinator.client import AsyncClusterClient
+from coordinator.common.config.sdk import SandboxSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.errors import EXIT_FAILED
 from coordinator.common.console.output import echo
@@ -89,6 +90,7 @@ async def replay_task(app: App, config: ClusterConfig, job: Job, printer: ReplyP
             printer.note("the startup hooks are not run, because they may have effects")
         guard.enforce(exempt=reader)
         _ShownReplay.may_enter_steps = guard.covers_libraries
+        config = replace(config, sandbox=SandboxSettings())  # So that it asks for one, and stops.
         runner = Runner(app, SdkSettings.from_config(config, Path(tempfile.mkdtemp())), _ShownReplay)
         key = f"{task.id}.{task.submitted_unix_ms}"
         invocation = Invocation(task.id, attempt.number, task.name, task.user, task.arguments, key, {})
@@ -211,6 +213,8 @@ class _Recording:
                 stop_replay(f"the end of the wait for {', '.join(signals) or 'a time'} was not recorded")
             case requests.Commit():
                 stop_replay("the handler begins a wait that was not recorded")
+            case requests.StartSandbox():
+                stop_replay("a program is never recorded, unless it runs in a step")
             case requests.CacheVersion() | requests.CacheInvalidate():
                 stop_replay("ctx.cache is never recorded")
         stop_replay(f"{type(request).__name__} was not recorded")

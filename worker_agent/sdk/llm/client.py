@@ -32,6 +32,7 @@ from worker_agent.sdk.metrics import record
 from worker_agent.sdk.payloads import ResultType, encode
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.replay.identity import Identity, digest
+from worker_agent.sdk.workspace.api import BlockingWorkspace, Workspace
 
 _UNSUPPORTED_OPTIONS = {
     "timeout": "set llm.timeout_s",
@@ -130,13 +131,20 @@ class Llm:
             raise InvalidRequest("ctx.llm.respond does not take background; use ctx.submit to work in the background")
         return await self._run("responses", body, stream, cache_ttl_s, form)
 
-    def proxy(self, *, models: Sequence[str] = (), extra_fields: Sequence[str] = ()) -> Proxy:
+    def proxy(
+        self,
+        workspace: Workspace | BlockingWorkspace | None = None,
+        *,
+        models: Sequence[str] = (),
+        extra_fields: Sequence[str] = (),
+    ) -> Proxy:
         """Serve an OpenAI-compatible endpoint on loopback during an `async with` block, for an external program.
 
-        Give the program the proxy's `base_url` and `api_key`. Its calls are charged to this task's user, and it never
-        sees the real key. They are not steps.
+        Give the program `env=proxy.environment`, or the proxy's `base_url` and `api_key`. Its calls are charged to this
+        task's user, and it never sees the real key. They are not steps.
 
         Args:
+            workspace: Serve inside this workspace's sandbox. Without it, serve the handler's own subprocesses.
             models: The models that it may call; by default only `llm.model`.
             extra_fields: Further request fields that it may send, such as a server's own sampling options.
 
@@ -148,7 +156,9 @@ class Llm:
             if isinstance(values, str) or not all(isinstance(each, str) for each in values):
                 raise InvalidRequest(f"{name} is {values!r:.100}; pass a list of strings")
         models = models or [self._endpoint.settings.model]
-        return Proxy(self._meter, self._endpoint, self._replay.codec, models, extra_fields)
+        target = workspace._target if isinstance(workspace, BlockingWorkspace) else workspace
+        programs = target._programs if target else None
+        return Proxy(self._meter, self._endpoint, self._replay.codec, models, extra_fields, programs)
 
     async def complete(self, /, prompt: str, *, cache_ttl_s: float = 0, **parameters: Any) -> Reply:
         """Continue a text through the Completions API. Concurrent calls share requests; otherwise like `chat`.

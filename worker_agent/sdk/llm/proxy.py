@@ -6,8 +6,8 @@ import asyncio
 import json
 import logging
 import math
-import os
 import secrets
+import socket
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from contextvars import copy_context
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Self
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.threads import in_thread
 from coordinator.features.tasks.pacing import OverBudget, Pace, loads
-from worker_agent.process.confinement.memory import CONFINED_VARIABLE
+from worker_agent.sandbox.client import SandboxClient
 from worker_agent.sdk.blocking import BlockingView
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.llm import proxy_rules
@@ -30,7 +30,7 @@ from worker_agent.sdk.metering.attribution import already_metered
 from worker_agent.sdk.metering.call import CallRefused
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.replay.codec import Codec
-from worker_agent.sdk.temporary import private_paths
+from worker_agent.sdk.workspace.programs import Programs
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 REQUEST_BYTES_MAX = 32 << 20
 REQUEST_ITEMS_MAX = 400_000
 """JSON values. A request for embeddings can have 300,000 tokens as numbers."""
+SANDBOX_PORT = 3129
 CONNECTIONS_MAX = 256
 REQUESTS_MAX = 8
 """Further requests wait unread, because the handler process is shared and would hold their bodies."""
@@ -50,8 +51,15 @@ class Proxy:
     """An OpenAI-compatible endpoint that exists during an `async with` block."""
 
     def __init__(
-        self, meter: Meter, endpoint: Endpoint, codec: Codec, models: Sequence[str], extra_fields: Sequence[str]
+        self,
+        meter: Meter,
+        endpoint: Endpoint,
+        codec: Codec,
+        models: Sequence[str],
+        extra_fields: Sequence[str],
+        programs: Programs | None,
     ) -> None:
+        self._programs = programs
         self.base_url = ""
         """Such as "http://127.0.0.1:40123/v1"."""
         self.api_key = f"sk-proxy-{secrets.token_hex(24)}"
@@ -68,9 +76,14 @@ class Proxy:
         self._failure: BaseException | None = None
         self._has_interrupted = self._is_closing = False
         self._warnings = 0
-        self._connections: dict[asyncio.Transport, bool] = {}
-        """Oldest first, with whether each is known to come from this attempt."""
-        self._checking = asyncio.Lock()
+        self._connections: list[asyncio.Transport] = []
+        self._port = 0
+        """On the machine's own loopback; 0 in a sandbox."""
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The variables that make OpenAI's clients use this proxy."""
+        return {"OPENAI_BASE_URL": self.base_url, "OPENAI_API_KEY": self.api_key}
 
     async def __aenter__(self) -> Self:
         await self.open()
@@ -96,13 +109,19 @@ class Proxy:
                 super().connection_made(handler, transport)
                 accept(transport)
 
-        self._private_paths = private_paths(os.environ["TMPDIR"]) if CONFINED_VARIABLE in os.environ else []
+        client = self._programs and await self._programs.client()
+        listener = await client.listen(SANDBOX_PORT) if client else socket.create_server(("127.0.0.1", 0))
         self._context = copy_context()
         self._runner = web.ServerRunner(Server(self._serve, access_log=None), shutdown_timeout=0.1)
         await self._runner.setup()
-        await web.TCPSite(self._runner, "127.0.0.1", 0).start()
-        proxy_ports.add(port := self._runner.addresses[0][1])
-        self._port, self.base_url = port, f"http://127.0.0.1:{port}/v1"
+        await web.SockSite(self._runner, listener).start()
+        port = listener.getsockname()[1]
+        self.base_url = f"http://127.0.0.1:{port}/v1"
+        if isinstance(client, SandboxClient):  # Only the sandbox can connect. Constant values are the same in a replay.
+            self.api_key = "sk-sandbox"
+        else:
+            proxy_ports.add(port)
+            self._port = port
 
     async def close(self) -> None:
         """Stop listening and settle the calls. Raises the first refusal of the quota, or a rate limit."""
@@ -121,24 +140,10 @@ class Proxy:
             raise self._failure from None
 
     def _accept(self, transport: asyncio.Transport) -> None:
-        self._connections = {each: is_own for each, is_own in self._connections.items() if not each.is_closing()}
-        self._connections[transport] = False
-        if len(self._connections) > CONNECTIONS_MAX:  # A stranger's idle connections must not keep the program out.
-            del self._connections[oldest := next(each for each, is_own in self._connections.items() if not is_own)]
-            asyncio.get_running_loop().call_soon(oldest.abort)
-
-    async def _is_own(self, transport: asyncio.Transport) -> bool:
-        if self._private_paths and not self._connections.get(transport):
-            from worker_agent.process.supervision.marks import is_own_connection  # Only Linux can import it.
-
-            client, server = map(transport.get_extra_info, ("peername", "sockname"))
-            async with self._checking:
-                if not client or transport.is_closing():
-                    return False
-                if not await in_thread(is_own_connection, self._private_paths[0], client, server):
-                    return False
-        self._connections[transport] = True
-        return True
+        self._connections = [each for each in self._connections if not each.is_closing()]
+        self._connections.append(transport)
+        if len(self._connections) > CONNECTIONS_MAX:
+            asyncio.get_running_loop().call_soon(self._connections.pop(0).abort)
 
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
         from aiohttp import web
@@ -146,8 +151,8 @@ class Proxy:
         given = request.headers.get("Authorization", "").encode(errors="replace")
         if not secrets.compare_digest(given, f"Bearer {self.api_key}".encode()):
             return _error(401, "invalid API key; use the api_key of this proxy")
-        if not request.transport or not await self._is_own(request.transport) or self._is_closing:
-            return _error(401, "this key works only for the programs that its task has started, during the block")
+        if self._is_closing:
+            return _error(401, "this key works only during the block of ctx.llm.proxy")
         if (request.method, request.path) == ("GET", "/v1/models"):
             models = [{"id": name, "object": "model", "created": 0, "owned_by": "proxy"} for name in self.models]
             return web.json_response({"object": "list", "data": models})

@@ -59,7 +59,6 @@ from worker_agent.sdk.runtime import (
     Runtime,
     StartStep,
 )
-from worker_agent.sdk.throttling.payers import pay_owed
 from worker_agent.sdk.values import TaskBlobs, is_same_value, store_changes
 
 LEASE_CHECK_S = 0.005
@@ -660,7 +659,6 @@ class Replay:
 
         try:
             await self._append([])
-            await pay_owed("disk_mb", "network_mb", is_in_transfer=False)
             if asyncio.get_running_loop().time() >= self._lease_checked_until_s:
                 self.now_ms = await self._required(self._runtime.call(StartStep(self.changes.frees_space)))
             # A step that a deployment has added before a wait runs during the replay, but is not in the log yet.

@@ -14,7 +14,6 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, NamedTuple, NoReturn, Protocol
 
 from worker_agent.sdk.replay.identity import PATH_STAND_IN
-from worker_agent.sdk.temporary import current_files
 
 
 class FileChanges(NamedTuple):
@@ -68,10 +67,7 @@ class StepFiles:
     async def step(self, recorded: list[FileChanges]) -> AsyncIterator[None]:
         """Run a step in the block, and add its changes to `recorded`, if it has any. It may also have failed."""
         if (recorder := self._recorder) is None:
-            try:
-                yield
-            finally:
-                self._check_tracer()
+            yield
             return
         async with self._lock:
             if recorder not in self._running.values():
@@ -111,15 +107,7 @@ class StepFiles:
                     self._number += 1
                     recorded.append(FileChanges(self._number, recorder.origin, befores, after))
 
-    def _check_tracer(self) -> None:
-        try:
-            if files := current_files.get():
-                files.check_tracer()
-        except ChildProcessError as error:
-            self._fail(error)
-
     async def _snapshot(self, recorder: Recorder) -> str:
-        self._check_tracer()
         try:
             return await recorder.snapshot()
         except Exception as error:

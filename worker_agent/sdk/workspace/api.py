@@ -1,248 +1,256 @@
-"""`ctx.workspace()`: the user's directory.
-
-The hidden state key `WORKSPACE_KEY` refers to the current version. Leaving the block stores a new version and writes
-that key, so it commits, conflicts and is replayed like any other key. Entering makes a local copy equal to the version,
-whatever an earlier task has left in it.
-"""
+"""The workspace as a handler sees it."""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import logging
-import sys
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
-from contextvars import ContextVar
-from functools import partial
-from itertools import islice
-from pathlib import Path
+import builtins
+import os
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
 
-from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.blobs.reference import WORKSPACE_KEY
-from worker_agent.sdk.blocking import BlockingView
-from worker_agent.sdk.errors import StaleRead
-from worker_agent.sdk.replay.calls import Replay
-from worker_agent.sdk.replay.files import FileChanges
-from worker_agent.sdk.resources import Resources
-from worker_agent.sdk.runtime import ReadState, Runtime
-from worker_agent.sdk.state import add_write
-from worker_agent.sdk.temporary import current_files
-from worker_agent.sdk.values import TaskBlobs
-from worker_agent.sdk.workspace import transfer
-from worker_agent.sdk.workspace.copies import Copies, Copy
-from worker_agent.sdk.workspace.manifest import Entry, Manifest, ancestors, changed_paths, find_conflict
-from worker_agent.sdk.workspace.programs import confined_programs
-from worker_agent.sdk.workspace.threads import in_own_thread, to_end
-from worker_agent.sdk.workspace.tree import Limits, Listing
+from worker_agent.sandbox.client import Child
+from worker_agent.sandbox.client import SandboxEnded as SandboxEnded
+from worker_agent.sdk.blocking import BlockingView, blocking
+from worker_agent.sdk.workspace import beneath
+from worker_agent.sdk.workspace.beneath import FileInfo
+from worker_agent.sdk.workspace.programs import Programs
+from worker_agent.sdk.workspace.threads import in_own_thread
 
-WARNINGS_MAX = 10
-DISK_FACTOR = 2
-"""While it runs, a program may use this many times `workspace.bytes_max`, including its temporary files."""
+OUTPUT_BYTES_MAX = 1 << 20
+READ_BYTES_MAX = 16 << 20
+KILL_WAIT_S = 5.0
+"""How long `run` waits for a program that it has killed. A frozen one dies only when it is thawed."""
 
-_log = logging.getLogger("task")
-_enclosing: ContextVar[_Session | None] = ContextVar("workspace", default=None)
+StrPath = str | os.PathLike[str]
+
+
+@dataclass(frozen=True)
+class RunResult:
+    """How a program has ended. Its output is decoded as UTF-8, with U+FFFD for invalid bytes."""
+
+    exit_status: int
+    """Negative for a signal, such as -9 after a timeout or the memory limit. 127 if the program could not start."""
+    stdout: str
+    stderr: str
+    is_timed_out: bool = False
+    is_truncated: bool = False
+    """Whether the middle of `stdout` or `stderr` was left out. The text says so in its place."""
 
 
 class Workspace:
-    """The workspace as one attempt sees it."""
+    """The user's directory, and the sandbox in which programs use it. Get one from `ctx.workspace()`.
 
-    def __init__(self, user: str, runtime: Runtime, replay: Replay, resources: Resources) -> None:
-        if not user:
-            raise InvalidRequest("ctx.workspace needs a user; submit the task with one")
-        if sys.platform == "win32":
-            raise InvalidRequest("ctx.workspace is not available on Windows; run this task's pool on Linux")
-        self._user = user
-        self._runtime = runtime
-        self._replay = replay
-        self._resources = resources
-        self._turns = asyncio.Lock()
-        self._session: _Session | None = None
-        self._origin = ""
-        """The committed version on which the uncommitted changes rest."""
-        self._blocks = 0
+    A path is relative to the workspace, or begins with `/workspace` as it does for programs. Links are followed as long
+    as they stay inside; otherwise the file methods raise PermissionError. They also raise the usual kinds of OSError.
+    """
 
-    @asynccontextmanager
-    async def open(self) -> AsyncIterator[Path]:
-        """See `Context.workspace`."""
-        replay = self._replay
-        if self._session and self._session is _enclosing.get():
-            yield Path(self._session.copy.tree.path)
-            return
-        replay.refuse_in_step("opens ctx.workspace", "open it around the step")
-        self._blocks += 1
-        question = f" {WORKSPACE_KEY}/{self._blocks}"
-        memory_bytes_max = self._resources.settings.workspace.memory_bytes_max
-        with replay.waits.hold():
-            async with self._turns, self._borrow() as session:
-                path, self._session = Path(session.copy.tree.path), session
-                _enclosing.set(session)
-                try:
-                    with replay.files.recording(session, str(path)):
-                        async with confined_programs(path, DISK_FACTOR * session.limits.bytes_max, memory_bytes_max):
-                            yield path
-                finally:
-                    self._session = None
-                replay.check()
-                await self._write(session, question)
+    def __init__(self, programs: Programs) -> None:
+        self._programs = programs
 
-    @asynccontextmanager
-    async def _borrow(self) -> AsyncIterator[_Session]:
-        replay, copies = self._replay, self._resources.get(Copies)
-        if (root := replay.changes.writes.get(WORKSPACE_KEY)) is None:
-            fetch = partial(self._runtime.call, ReadState(WORKSPACE_KEY))
-            root = self._origin = await replay.read(WORKSPACE_KEY, fetch) or ""
-        store, settings = TaskBlobs(self._runtime, is_temporary=True), self._resources.settings.workspace
-        files = current_files.get()
-        assert files is not None
-        for is_new in (False, True):
-            copy, session = await copies.lend(self._user, is_new=is_new), None
-            copy.tree.links = files.links
-            try:
-                base = await transfer.load(store, root, [copy.manifest])
-                # After a limit was lowered, a task must still be able to delete files.
-                limits = Limits(max(settings.bytes_max, base.size_bytes), max(settings.files_max, len(base.entries)))
-                try:
-                    listing = await in_own_thread(copy.tree.scan, limits)
-                    await transfer.restore(store, copy.tree, listing, base, {**dict.fromkeys(listing), **base.entries})
-                except (OSError, InvalidRequest):
-                    if is_new:
-                        raise
-                    continue
-                copy.manifest = base
-                copy.tree.trust_recent()
-                session = _Session(store, copy, base, self._origin, limits)
-                yield session
-                return
-            finally:
-                await to_end(_give_back(copies, copy, session))
+    async def run(
+        self,
+        command: Sequence[str],
+        *,
+        timeout_s: float | None = None,
+        stdin: str | bytes = b"",
+        env: Mapping[str, str] | None = None,
+        cwd: StrPath = ".",
+        output_bytes_max: int = OUTPUT_BYTES_MAX,
+    ) -> RunResult:
+        """Run a program in the sandbox, and wait until it exits. What it starts in the background goes on running.
 
-    async def _write(self, session: _Session, question: str) -> None:
-        replay = self._replay
-        recorded = await replay.recall(question, _nothing)
-        if replay.reads.is_behind and recorded:  # This block was committed before a wait.
-            root, replaced_bytes = json.loads(recorded)
-        else:
-            base, new = session.base, await session.finish()
-            root = None if new is base else new.root
-            replaced_bytes = sum(pack.size_bytes for name, pack in base.packs.items() if name not in new.packs)
-            replay.reads.set(question, json.dumps([root, replaced_bytes]))
-        replay.keep_for_replays(replaced_bytes)
-        if root is not None:
-            add_write(replay.changes, WORKSPACE_KEY, root)
+        A failure of the program is no exception. A retry runs it again, unless this is called in a step.
+
+        Args:
+            command: The program and its arguments. For a shell command, pass `["bash", "-c", text]`.
+            timeout_s: After this many seconds, kill it with its process group, and set `is_timed_out`.
+            stdin: Its standard input.
+            env: Variables to add. It inherits none from the handler.
+            cwd: Its working directory.
+            output_bytes_max: How much to keep of each stream: the first half and the last half.
+
+        Raises:
+            ConfigError: This machine cannot run a sandbox. The message says why.
+            SandboxEnded: All programs were killed, as when they fill the disk.
+
+        Examples:
+            ```python
+            async with ctx.workspace() as workspace:
+                await workspace.write("report.py", code)
+                result = await workspace.run(["python3", "report.py"], timeout_s=60)
+            ```
+        """
+        data = _to_bytes(stdin)
+        child = await self._programs.start(command, env or {}, os.fspath(cwd))
+        outputs = [_Output(output_bytes_max), _Output(output_bytes_max)]
+        child.stdin.write(data)
+        child.stdin.close()
+        reading = asyncio.gather(*map(_Output.read, outputs, (child.stdout, child.stderr)))
+        status, is_timed_out = -9, False
+        try:
+            async with asyncio.timeout(timeout_s):
+                status = await child.wait()
+                await asyncio.shield(reading)
+        except TimeoutError:
+            is_timed_out = True
+            child.kill()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.gather(child.wait(), reading), KILL_WAIT_S)
+        except BaseException:
+            child.kill()
+            raise
+        finally:
+            reading.cancel()
+            reading.add_done_callback(lambda each: each.cancelled() or each.exception())
+        stdout, stderr = (each.text() for each in outputs)
+        return RunResult(status, stdout, stderr, is_timed_out, any(each.omitted_bytes for each in outputs))
+
+    async def spawn(
+        self, command: Sequence[str], *, env: Mapping[str, str] | None = None, cwd: StrPath = "."
+    ) -> Process:
+        """Start a program in the sandbox, such as an MCP server. It runs until it exits or the block ends.
+
+        The first 64 KiB of its standard error go to the task's log. The arguments and errors are those of `run`.
+        """
+        child = await self._programs.start(command, env or {}, os.fspath(cwd))
+        self._programs.log_errors(child, command[0])
+        return Process(child)
+
+    async def read(self, path: StrPath, *, bytes_max: int = READ_BYTES_MAX) -> bytes:
+        """Return the content of a regular file.
+
+        Args:
+            path: The file.
+            bytes_max: A larger file raises OSError, because a program could make one that fills the memory.
+        """
+        data: bytes = await self._call(beneath.read_file, path, bytes_max)
+        return data
+
+    async def write(self, path: StrPath, data: str | bytes, *, append: bool = False) -> None:
+        """Create or replace a regular file, with the directories above it.
+
+        Args:
+            path: The file.
+            data: Its content. Text is written as UTF-8.
+            append: Add to the end instead.
+        """
+        await self._call(beneath.write_file, path, _to_bytes(data), append)
+
+    async def list(self, path: StrPath = ".") -> builtins.list[FileInfo]:
+        """Return the entries of a directory, sorted by name.
+
+        Args:
+            path: The directory.
+        """
+        entries: builtins.list[FileInfo] = await self._call(beneath.list_directory, path)
+        return entries
+
+    async def delete(self, path: StrPath) -> None:
+        """Remove a file, a link or an empty directory.
+
+        Args:
+            path: The entry. If it is a link, its target stays.
+        """
+        await self._call(beneath.delete_entry, path)
+
+    async def _call(self, function: Callable[..., Any], path: StrPath, *arguments: object) -> Any:
+        self._programs.check_open()
+        name = os.fspath(path) if beneath.IS_POSIX else os.fspath(path).replace("\\", "/")
+        return await in_own_thread(function, self._programs.path, name, *arguments)
+
+
+class Process:
+    """A program that `Workspace.spawn` has started."""
+
+    def __init__(self, child: Child) -> None:
+        self._child = child
+
+    async def write(self, data: str | bytes) -> None:
+        """Write to its standard input, and wait while that is full. Raises ConnectionError if it is closed.
+
+        Args:
+            data: Text is written as UTF-8.
+        """
+        if self._child.stdin.is_closing():
+            raise BrokenPipeError("the program's standard input is closed")
+        self._child.stdin.write(_to_bytes(data))
+        await self._child.stdin.drain()
+
+    async def close_stdin(self) -> None:
+        """End its standard input."""
+        self._child.stdin.close()
+
+    async def read(self, bytes_max: int = 1 << 16) -> bytes:
+        """Wait for some of its standard output. Return b"" at the end.
+
+        Args:
+            bytes_max: The most to return.
+        """
+        return await self._child.stdout.read(max(1, bytes_max))
+
+    async def readline(self) -> bytes:
+        """Wait for a line of its standard output. Return b"" at the end. Raises ValueError beyond 16 MiB."""
+        return await self._child.stdout.readline()
+
+    async def wait(self) -> int:
+        """Wait until it exits, and return its status. See `RunResult.exit_status`."""
+        return await self._child.wait()
+
+    async def kill(self) -> None:
+        """Kill it with its process group, and wait until it has exited."""
+        self._child.kill()
+        await self._child.wait()
 
 
 class BlockingWorkspace(BlockingView[Workspace]):
-    """The blocking form of `Workspace`."""
+    """`Workspace` for plain handlers."""
 
-    @contextmanager
-    def open(self) -> Iterator[Path]:
-        """See `Context.workspace`."""
-        manager = self._target.open()
+    run = blocking(Workspace.run)
+    read = blocking(Workspace.read)
+    write = blocking(Workspace.write)
+    list = blocking(Workspace.list)
+    delete = blocking(Workspace.delete)
 
-        async def enter() -> tuple[Path, _Session | None]:
-            return await manager.__aenter__(), _enclosing.get()
-
-        path, session = self._wait(enter())
-        _enclosing.set(session)
-        try:
-            yield path
-        except BaseException as error:
-            self._wait(manager.__aexit__(type(error), error, error.__traceback__))
-            raise
-        self._wait(manager.__aexit__(None, None, None))
+    def spawn(
+        self, command: Sequence[str], *, env: Mapping[str, str] | None = None, cwd: StrPath = "."
+    ) -> BlockingProcess:
+        """See `Workspace.spawn`."""
+        return BlockingProcess(self._wait(self._target.spawn(command, env=env, cwd=cwd)), self._loop)
 
 
-class _Session:
-    """One `async with` block. It implements `Recorder`."""
+class BlockingProcess(BlockingView[Process]):
+    """`Process` for plain handlers."""
 
-    def __init__(self, store: TaskBlobs, copy: Copy, base: Manifest, origin: str, limits: Limits) -> None:
-        self.copy = copy
-        self.base = base
-        self.origin = origin
-        self._store = store
-        self.limits = limits
-        self._lock = asyncio.Lock()
-        self._last = base
-        self._final_listing: Listing | None = None
-        self._is_closed = False
-        self._restored: dict[str, int] = {}
-        """For each path, the number of the latest changes that were replayed."""
-
-    async def snapshot(self) -> str:
-        """See `Recorder`."""
-        async with self._lock:
-            if not self._is_closed:
-                await self._save()
-            return self._last.root
-
-    async def restore(self, step: str, changes: FileChanges | None) -> None:
-        """See `Recorder`."""
-        async with self._lock:  # Also without changes, so that steps return in their recorded order.
-            if changes is None or self._is_closed:
-                return
-            after = await self._load(changes.after)
-            wanted = await self._difference(changes.befores, after)
-            if changes.origin != self.origin:
-                theirs = await self._difference([changes.origin], await self._load(self.origin))
-                if path := await in_own_thread(find_conflict, wanted, theirs):
-                    raise StaleRead(
-                        f"step {step!r} and another task both changed {path!r:.200} in the workspace, and this task's "
-                        "changes were discarded; submit it again, or declare the tasks serial=True"
-                    )
-            # A failure enters the journal after steps that ended later.
-            wanted = {path: entry for path, entry in wanted.items() if self._restored.get(path, 0) < changes.number}
-            self._restored |= dict.fromkeys(wanted, changes.number)
-            wanted |= {each: after.entries[each] for path in wanted if wanted[path] for each in ancestors(path)}
-            listing = await in_own_thread(self.copy.tree.scan, self.limits)
-            await transfer.restore(self._store, self.copy.tree, listing, after, wanted)
-            self._last = after
-
-    async def finish(self) -> Manifest:
-        """Store the final version. The block's programs must have stopped."""
-        async with self._lock:
-            self._is_closed = True
-            self.copy.tree.doubt_recent()
-            self._final_listing = await self._save()
-            self.copy.tree.trust_recent()
-        for path, reason in islice(self.copy.tree.left_out.items(), WARNINGS_MAX):
-            _log.warning("%.200r is not kept in the workspace, because %s", path, reason)
-        self.copy.manifest = self._last
-        return self._last
-
-    async def close(self) -> Listing | None:
-        """Return what the copy holds, or None if it is not worth keeping."""
-        self._is_closed = True
-        async with self._lock:
-            self.copy.tree.doubt_recent()
-            if self._final_listing is None:
-                with suppress(OSError, InvalidRequest):
-                    self._final_listing = await in_own_thread(self.copy.tree.scan, self.limits)
-            return self._final_listing
-
-    async def _save(self) -> Listing:
-        listing: Listing = await in_own_thread(self.copy.tree.scan, self.limits)
-        known = [self.base] if self._last is self.base else [self.base, self._last]
-        self._last = await transfer.save(self._store, self.copy.tree, listing, known)
-        return listing
-
-    async def _load(self, root: str) -> Manifest:
-        return await transfer.load(self._store, root, [self.base, self._last])
-
-    async def _difference(self, old_roots: Sequence[str], new: Manifest) -> dict[str, Entry | None]:
-        paths: set[str] = set()
-        for root in old_roots:
-            paths |= await in_own_thread(changed_paths, (await self._load(root)).entries, new.entries)
-        return {path: new.entries.get(path) for path in paths}
+    write = blocking(Process.write)
+    close_stdin = blocking(Process.close_stdin)
+    read = blocking(Process.read)
+    readline = blocking(Process.readline)
+    wait = blocking(Process.wait)
+    kill = blocking(Process.kill)
 
 
-async def _give_back(copies: Copies, copy: Copy, session: _Session | None) -> None:
-    listing = None
-    try:
-        listing = await session.close() if session else None
-    finally:
-        await copies.take_back(copy, listing)
+class _Output:
+    """The beginning and the end of a stream."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._data = bytearray()
+        self.omitted_bytes = 0
+
+    async def read(self, stream: asyncio.StreamReader) -> None:
+        while chunk := await stream.read(1 << 20):
+            self._data += chunk
+            if (excess := len(self._data) - self._bytes_max) > 0:
+                del self._data[self._bytes_max // 2 : self._bytes_max // 2 + excess]
+                self.omitted_bytes += excess
+
+    def text(self) -> str:
+        if self.omitted_bytes:
+            self._data[self._bytes_max // 2 : self._bytes_max // 2] = b"\n[%d bytes omitted]\n" % self.omitted_bytes
+        return self._data.decode(errors="replace")
 
 
-async def _nothing() -> None:
-    return None
+def _to_bytes(data: str | bytes) -> bytes:
+    return data.encode(errors="surrogateescape") if isinstance(data, str) else bytes(memoryview(data))

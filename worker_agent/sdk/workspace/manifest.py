@@ -4,7 +4,8 @@ Files are cut into *chunks*, which are named by their hash. A snapshot writes it
 *packs*, which are blobs. The list of all files and chunks is cut into *pages* at places that depend only on the nearby
 names, and pages are stored like chunks. The *root* is a small blob that lists the pages and links to the packs.
 
-Stored data can come from an imported file, so decoding checks that no path or link leaves the directory.
+Stored data can come from an imported file, so decoding checks that no path leaves the directory. A link may lead
+anywhere, because only a sandbox ever follows it.
 """
 
 from __future__ import annotations
@@ -159,7 +160,7 @@ def decode_pages(pages: Iterable[bytes], packs: Mapping[str, Reference]) -> tupl
             parent, slash, name = path.rpartition("/")
             _require(name not in ("", ".", "..") and path not in entries and "\0" not in path + target, "bad path")
             _require(not slash or _is_directory(entries.get(parent)), "a path is not in a directory")
-            _require(kind in ("file", "directory") or (kind == "link" and stays_inside(path, target)), "bad link")
+            _require(kind in ("file", "directory") or (kind == "link" and target != ""), "bad link")
             _require(0 <= mode <= 0o777 and size_bytes >= 0, "bad mode or size")
             chunks = []
             for start in range(0, size_bytes, CHUNK_BYTES):

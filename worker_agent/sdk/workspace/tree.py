@@ -1,7 +1,6 @@
 """Read and change the files of a local copy. Everything here blocks.
 
-A program may change the tree at any moment, and can reach less than this process. So every call names one entry of an
-open directory, and none follows a link.
+No link is followed, even if a program changes the tree meanwhile; see beneath.py.
 
 A file is read again unless its inode, size, modification time and change time are as before. No program can set the
 change time, but it has a coarse clock, so it is trusted only once that clock has moved on.
@@ -12,24 +11,20 @@ from __future__ import annotations
 import errno
 import os
 import stat
+import sys
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Container, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from functools import partial
+from contextlib import AbstractContextManager, contextmanager
 from typing import NamedTuple
 
-from coordinator.common.model.errors import InvalidRequest
-from worker_agent.process.supervision.links import Links
 from worker_agent.sdk.errors import WorkspaceTooLarge
-from worker_agent.sdk.temporary import is_within, roots_of
+from worker_agent.sdk.workspace.beneath import DEPTH_MAX, IS_POSIX, Directory, open_root
 from worker_agent.sdk.workspace.manifest import CHUNK_BYTES, Entry, ancestors, chunk_hash, stays_inside
 
-NAME = "workspace"
-DEPTH_MAX = 100
 PATH_BYTES_MAX = 1024
 TICK_S_MAX = 0.02
-_GONE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO, errno.EINVAL)
+_GONE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO, errno.EISDIR, errno.EINVAL)
 """An entry was removed, or replaced by another kind, since it was listed."""
 
 Listing = dict[str, os.stat_result]
@@ -51,28 +46,28 @@ class _Content(NamedTuple):
 
 
 class Tree:
-    """The directory `NAME` in a private parent. One thread at a time may use it. Methods raise OSError."""
+    """A directory in a parent of its own. One thread at a time may use it. Methods raise OSError."""
 
-    def __init__(self) -> None:
-        self.path = ""
-        self.parent = -1
-        """The descriptor of the parent. It and `path` are set while a task has the copy."""
-        self.links = Links()
-        """Those of the attempt that has the copy."""
-        self.left_out: dict[str, str] = {}
-        """What the last `read` did not store, and why."""
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self.is_exposed = False
+        """Whether the handler has the path. Its own code would follow links, so those that lead outside are omitted."""
+        self.special: list[str] = []
+        """The sockets and pipes that the last `read` did not store."""
+        self._omitted: dict[str, Entry] = {}
+        """Links that are stored, but are not on the disk."""
         self._known: dict[str, _Content] = {}
         self._recent: set[str] = set()
-        self._directory: tuple[str, int] | None = None
+        self._directory: tuple[str, Directory] | None = None
+
+    def begin(self, *, is_exposed: bool) -> None:
+        """Get ready for a new block."""
+        self.is_exposed, self._omitted = is_exposed, {}
 
     def scan(self, limits: Limits) -> Listing:
         """List the tree. Raises WorkspaceTooLarge at the first entry beyond a limit."""
         listing, size_bytes, pending = Listing(), 0, [""]
-        os.fchmod(self.parent, 0o700)
-        with suppress(FileExistsError):
-            os.mkdir(NAME, 0o700, dir_fd=self.parent)
-        if not stat.S_ISDIR(os.lstat(NAME, dir_fd=self.parent).st_mode):
-            raise InvalidRequest("the workspace was replaced by a file or link; change only what is inside it")
+        os.makedirs(self.path, 0o700, exist_ok=True)
         with self.operation():
             while pending:
                 for path, status in self._list(pending.pop()):
@@ -86,13 +81,8 @@ class Tree:
         return listing
 
     def read(self, listing: Listing, entries: dict[str, Entry], stored: Container[str]) -> Iterator[tuple[str, bytes]]:
-        """Fill `entries`, and yield the hash and data of every chunk that may not be among the stored ones.
-
-        Raises:
-            InvalidRequest: A file has a hard link outside the tree.
-        """
-        self.left_out, now_ns = {}, 0
-        names = Counter(status.st_ino for status in listing.values() if status.st_nlink > 1)
+        """Fill `entries`, and yield the hash and data of every chunk that may not be among the stored ones."""
+        self.special, now_ns = [], 0
         for path, status in listing.items():
             if stat.S_ISDIR(status.st_mode):
                 entries[path] = Entry("directory", status.st_mode & 0o777 | 0o700)
@@ -100,20 +90,21 @@ class Tree:
                 with _unless_gone():
                     self._read_link(path, entries)
             elif not stat.S_ISREG(status.st_mode):
-                self.left_out[path] = "it is a socket, pipe or device"
-            elif status.st_nlink > max(1, names[status.st_ino]):
-                raise InvalidRequest(f"{path!r:.200} is a hard link to a file outside the workspace; copy it instead")
+                self.special.append(path)
             elif (chunks := self._unchanged(path, status)) is not None and all(each in stored for each in chunks):
                 entries[path] = _file(status, status.st_size, chunks)
             else:
                 now_ns = now_ns or self._next_tick()
                 with _unless_gone():
                     yield from self._read_file(path, status, now_ns, entries)
+        for path, link in self._omitted.items():
+            if "/" not in path or entries.get(path.rpartition("/")[0], link).kind == "directory":
+                entries.setdefault(path, link)
 
     def read_chunk(self, path: str, index: int) -> bytes:
         """Return one chunk of a file, or nothing if the file is gone."""
         with _unless_gone(), self._open_file(path, os.O_RDONLY) as file:
-            return os.pread(file, CHUNK_BYTES, index * CHUNK_BYTES)
+            return _read_at(file, CHUNK_BYTES, index * CHUNK_BYTES)
         return b""
 
     def doubt_recent(self) -> None:
@@ -129,6 +120,9 @@ class Tree:
     def prepare(self, listing: Listing, wanted: Mapping[str, Entry | None]) -> tuple[Missing, list[str]]:
         """Begin to make these paths as wanted, or remove them. Return what to `write`, and the files to `finish`."""
         missing, files, listing = defaultdict[str, list[tuple[str, int]]](list), [], dict(listing)
+        omitted = {path: entry for path, entry in wanted.items() if entry and self._is_omitted(path, entry)}
+        self._omitted = {path: entry for path, entry in self._omitted.items() if path not in wanted} | omitted
+        wanted = {**wanted, **dict.fromkeys(omitted)}
         with self.operation():
             doomed: dict[str, None] = {}
             for path, status in listing.items():
@@ -136,7 +130,8 @@ class Tree:
                     doomed[path] = None
             for path in reversed(doomed):
                 directory, name = self._locate(path)
-                (os.rmdir if stat.S_ISDIR(listing.pop(path).st_mode) else os.unlink)(name, dir_fd=directory)
+                remove = os.rmdir if stat.S_ISDIR(listing.pop(path).st_mode) else os.unlink
+                remove(directory.entry(name), dir_fd=directory.descriptor)
             for path in sorted(wanted):
                 found = listing.get(path)
                 if (entry := wanted[path]) is None:
@@ -164,15 +159,19 @@ class Tree:
             for chunk, data in chunks.items():
                 for path, offset in missing[chunk]:
                     with self._open_file(path, os.O_RDWR) as file:
+                        os.lseek(file, offset, os.SEEK_SET)
                         written = 0
                         while written < len(data):
-                            written += os.pwrite(file, data[written:], offset + written)
+                            written += os.write(file, data[written:])
 
     def finish(self, files: Mapping[str, Entry]) -> None:
         """Give written files their modes and times."""
         written = {}
         with self.operation():
             for path, entry in files.items():
+                if sys.platform == "win32":
+                    os.utime(os.path.join(self.path, path), ns=(entry.modified_ns, entry.modified_ns))
+                    continue
                 with self._open_file(path, os.O_RDONLY) as file:
                     os.fchmod(file, entry.mode)
                     os.utime(file, ns=(entry.modified_ns, entry.modified_ns))
@@ -191,32 +190,28 @@ class Tree:
 
     def _list(self, path: str) -> Iterator[tuple[str, os.stat_result]]:
         prefix = f"{path}/" if path else ""
-        with _unless_gone(), os.scandir(self._open_directory(path)) as found:
-            for each in found:
-                try:
-                    yield prefix + each.name, each.stat(follow_symlinks=False)
-                except FileNotFoundError:
-                    continue
+        with _unless_gone():
+            for name, status in self._open_directory(path).statuses():
+                yield prefix + name, status
 
     def _read_link(self, path: str, entries: dict[str, Entry]) -> None:
-        directory, name = self._locate(path)
-        if not stays_inside(path, target := os.readlink(name, dir_fd=directory)):
-            link = os.path.join(self.path, path)
-            try:
-                real = os.path.realpath(link)
-            except RecursionError:
-                real = ""
-            if not is_within(real, self.path):
-                self.left_out[path] = "it is a link that leads outside"
-                return
-            target = os.path.relpath(real, os.path.dirname(link))  # The next copy has another path.
+        target = self._link_target(path)
+        if self.is_exposed and target.startswith(self.path + os.sep):  # The next copy has another path.
+            target = os.path.relpath(target, os.path.dirname(os.path.join(self.path, path)))
         entries[path] = Entry("link", target=target)
+
+    def _link_target(self, path: str) -> str:
+        directory, name = self._locate(path)
+        return os.readlink(directory.entry(name), dir_fd=directory.descriptor)
+
+    def _is_omitted(self, path: str, entry: Entry) -> bool:
+        return entry.kind == "link" and (not IS_POSIX or (self.is_exposed and not stays_inside(path, entry.target)))
 
     def _read_file(
         self, path: str, listed: os.stat_result, now_ns: int, entries: dict[str, Entry]
     ) -> Iterator[tuple[str, bytes]]:
         self._known.pop(path, None)
-        with self._open_file(path, os.O_RDONLY, listed.st_nlink) as file:
+        with self._open_file(path, os.O_RDONLY) as file:
             status, chunks, size_bytes = os.fstat(file), [], 0
             for data in _chunks(file, listed.st_size):  # Only this size was checked against the limit.
                 chunks.append(chunk_hash(data))
@@ -231,24 +226,21 @@ class Tree:
         if entry is None:
             return False
         if entry.kind == "link":
-            directory, name = self._locate(path)
-            return stat.S_ISLNK(status.st_mode) and os.readlink(name, dir_fd=directory) == entry.target
+            return stat.S_ISLNK(status.st_mode) and self._link_target(path) == entry.target
         if entry.kind == "directory":
             return stat.S_ISDIR(status.st_mode)
         return stat.S_ISREG(status.st_mode) and status.st_nlink == 1
 
     def _make(self, path: str, entry: Entry, found: os.stat_result | None) -> None:
-        if entry.kind == "link":
+        if not found:
             directory, name = self._locate(path)
-            with self.links.lock:
-                self.links.admit_link(entry.target, directory, [self.path, *roots_of(self.links)])
-                if not found:
-                    os.symlink(entry.target, name, dir_fd=directory)
-        elif not found:
-            directory, name = self._locate(path)
-            os.mkdir(name, 0o700, dir_fd=directory)
-        if entry.kind == "directory" and (not found or stat.S_IMODE(found.st_mode) != entry.mode):
-            os.fchmod(self._open_directory(path), entry.mode | 0o700)
+            if entry.kind == "link":
+                os.symlink(entry.target, name, dir_fd=directory.descriptor)
+            else:
+                os.mkdir(directory.entry(name), 0o700, dir_fd=directory.descriptor)
+        is_changed = entry.kind == "directory" and (not found or stat.S_IMODE(found.st_mode) != entry.mode)
+        if is_changed and (descriptor := self._open_directory(path).descriptor) is not None:
+            os.fchmod(descriptor, entry.mode | 0o700)
 
     def _unchanged(self, path: str, status: os.stat_result) -> tuple[str, ...] | None:
         known = self._known.get(path)
@@ -256,7 +248,7 @@ class Tree:
         return known.chunks if known and is_plain and known.signature == _signature(status) else None
 
     def _remember(self, path: str, content: _Content, now_ns: int) -> None:
-        if content.signature[-1] < now_ns:
+        if IS_POSIX and content.signature[-1] < now_ns:  # Windows has no change time.
             self._known[path] = content
             self._recent.add(path)
 
@@ -264,71 +256,50 @@ class Tree:
         """Return the file system's time, after giving it a moment to advance."""
 
         def now_ns() -> int:
-            os.utime(self.parent)
-            return os.fstat(self.parent).st_ctime_ns
+            os.utime(parent := os.path.dirname(self.path))
+            return os.stat(parent).st_ctime_ns
 
         first_ns, deadline_s = now_ns(), time.monotonic() + TICK_S_MAX
         while (last_ns := now_ns()) == first_ns and time.monotonic() < deadline_s:
             time.sleep(0.001)
         return last_ns
 
-    def _locate(self, path: str) -> tuple[int, str]:
+    def _locate(self, path: str) -> tuple[Directory, str]:
         directory, _, name = path.rpartition("/")
         return self._open_directory(directory), name
 
-    def _open_directory(self, path: str) -> int:
-        """Return a descriptor that lasts until the next call."""
+    def _open_directory(self, path: str) -> Directory:
+        """Return a directory that lasts until the next call."""
         if self._directory and self._directory[0] == path:
             return self._directory[1]
         if not self._directory or self._directory[0] not in ("", *ancestors(path)):
             self._close_directory()
-            self._directory = "", _open_subdirectory(self.parent, NAME)
+            self._directory = "", open_root(self.path)
         while (current := self._directory[0]) != path:
             name = path[len(current) :].removeprefix("/").partition("/")[0]
-            child = _open_subdirectory(self._directory[1], name)
+            child = self._directory[1].child(name)
             self._close_directory()
             self._directory = f"{current}/{name}" if current else name, child
         return self._directory[1]
 
     def _close_directory(self) -> None:
         if self._directory:
-            os.close(self._directory[1])
+            self._directory[1].close()
             self._directory = None
 
-    @contextmanager
-    def _open_file(self, path: str, flags: int, links_max: int = 1) -> Iterator[int]:
+    def _open_file(self, path: str, flags: int) -> AbstractContextManager[int]:
         directory, name = self._locate(path)
-        file = _open(directory, name, flags | os.O_NONBLOCK, 0o600 if flags & os.O_RDWR else 0o400)
-        try:
-            if not stat.S_ISREG((status := os.fstat(file)).st_mode) or status.st_nlink > links_max:
-                raise FileNotFoundError(errno.ENOENT, "The file was replaced", path)
-            yield file
-        finally:
-            os.close(file)
+        return directory.file(name, flags)
 
 
-def _open_subdirectory(parent: int, name: str) -> int:
-    directory = _open(parent, name, os.O_RDONLY | os.O_DIRECTORY, 0o700)
-    if (mode := os.fstat(directory).st_mode) & 0o700 != 0o700:
-        os.fchmod(directory, mode & 0o777 | 0o700)
-    return directory
-
-
-def _open(directory: int, name: str, flags: int, needed_mode: int) -> int:
-    """Open an entry, even if a program has taken its owner's permissions away."""
-    attempt = partial(os.open, name, flags | os.O_NOFOLLOW, 0o600, dir_fd=directory)
-    try:
-        return attempt()
-    except PermissionError:
-        mode = os.lstat(name, dir_fd=directory).st_mode & 0o777
-        with suppress(NotImplementedError, ValueError):  # It has just become a link.
-            os.chmod(name, mode | needed_mode, dir_fd=directory, follow_symlinks=False)
-        return attempt()
+def _read_at(file: int, size_bytes: int, offset: int) -> bytes:
+    os.lseek(file, offset, os.SEEK_SET)  # Windows has no pread.
+    return os.read(file, size_bytes)
 
 
 def _chunks(file: int, size_bytes: int) -> Iterator[bytes]:
     for offset in range(0, size_bytes, CHUNK_BYTES):
-        if data := os.pread(file, min(CHUNK_BYTES, size_bytes - offset), offset):
+        if data := _read_at(file, min(CHUNK_BYTES, size_bytes - offset), offset):
             yield data
         if len(data) < CHUNK_BYTES:
             return

@@ -8,6 +8,7 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar, assert_never, cast
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
@@ -24,13 +25,13 @@ from coordinator.common.model.errors import (
     VersionConflict,
     WouldMissDeadline,
 )
-from coordinator.features.quotas.model import MEASURED
 from coordinator.features.tasks import model
 from coordinator.features.tasks.history import FAILED_OUTCOMES
 from coordinator.features.tasks.router import TaskRouter, task_result
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.quotas.attempt import AttemptQuotas
 from worker_agent.quotas.instance import InstanceFull, InstanceQuotas
+from worker_agent.sandbox.service import Sandboxes
 from worker_agent.sdk.replay.inputs import InputRecorder
 from worker_agent.sdk.runtime import (
     Append,
@@ -42,6 +43,7 @@ from worker_agent.sdk.runtime import (
     DropSignals,
     FinishBlob,
     ForgetReads,
+    FreezeSandbox,
     Invocation,
     JournalEntry,
     ListBlobs,
@@ -60,15 +62,19 @@ from worker_agent.sdk.runtime import (
     RuntimeRequest,
     SendSignal,
     SettleTokens,
+    StartSandbox,
     StartStep,
     StopForMessage,
+    StopSandbox,
     Submission,
     Submit,
     TakePending,
+    UseNetwork,
     Wait,
     Wakeup,
     WriteBlobPart,
 )
+from worker_agent.sdk.workspace.serving import AttemptSandbox
 from worker_agent.state.limits import HOW_TO_FREE
 from worker_agent.tasks.executor import outbox
 from worker_agent.tasks.executor.blobs import AttemptBlobs
@@ -81,6 +87,7 @@ from worker_agent.tasks.executor.pause import Pause, TimeLimit, resident_s
 from worker_agent.tasks.executor.process import HandlerProcess
 from worker_agent.tasks.executor.supervisor import Supervisor
 from worker_agent.tasks.executor.terminal import Terminal
+from worker_agent.tasks.executor.usage import AttemptUsage
 from worker_agent.tasks.executor.user_state import add_logs, read_keys, read_log
 from worker_agent.tasks.journal.layout import OUTPUTS, STEPS, Address
 from worker_agent.tasks.journal.lines import LineLimiter
@@ -88,6 +95,7 @@ from worker_agent.tasks.journal.store import Journals, Send
 from worker_agent.tasks.journal.taken import taken_rows
 from worker_agent.tasks.journal.writer import AlreadyEnded, Fenced, JournalWriter
 from worker_agent.tasks.timers.layout import DEFINITION
+from worker_agent.telemetry.recorded import RecordedMetrics
 
 Outcome: TypeAlias = task_pb2.AttemptOutcome.ValueType
 Q = TypeVar("Q")
@@ -132,6 +140,8 @@ class Services(NamedTuple):
     pause_pool: Callable[[Stream, float], None]
     """Passes a pool's throttle from one partition to the others."""
     full_users: FullUsers
+    sandboxes: Sandboxes
+    recorded: RecordedMetrics
     terminal: Terminal | None = None
 
 
@@ -162,6 +172,7 @@ class Attempt:
         self._blobs = AttemptBlobs(lambda user: self._router.blobs(user), assignment.task_id, assignment.user)
         self._stopped: AttemptResult | None = None
         self._process: HandlerProcess | None = None
+        self._sandbox: AttemptSandbox | None = None
         self._interruption: task_pb2.Interruption | None = None
         self._is_interruptible = self._has_late_child = False
         self._result: AttemptResult | None = None
@@ -169,7 +180,6 @@ class Attempt:
         self._older_reads: dict[str, Item] = {}
         """Reads since the last commit point that are no longer answered from `_reads`."""
         self._inputs = InputRecorder()
-        self._slowed_by: set[str] = set()
         self._limit = TimeLimit(assignment, self._journals.clock, self._time_out)
         self.pause = Pause(assignment, self._journals.clock, self._on_pause)
         self._calls: set[asyncio.Task[Any]] = set()
@@ -214,6 +224,8 @@ class Attempt:
             if self._is_interruptible:
                 self.task.cancel()
             self._cancel_calls()
+            if self._sandbox:  # A thread of the handler may be waiting for a program.
+                self._sandbox.end()
 
     def unconfirmed(self) -> Iterator[Report]:
         """Yield what must be sent again on a new stream."""
@@ -230,14 +242,21 @@ class Attempt:
             if is_running:  # Otherwise it goes with the result.
                 self._stream.send(self, self._timing)
 
-    def note_delays(self, delays_s: dict[str, float]) -> None:
-        """Take how long its user has lately been slowed, by resource. That is not running time, nor a hang."""
-        self._limit.extend(sum(delays_s.values()))
-        self._note_progress()
-        for resource in (delays_s.keys() & MEASURED.keys()) - self._slowed_by:
-            self._slowed_by.add(resource)
-            text = f"[this user is being slowed to the limit {MEASURED[resource].limit}; see `clusterctl quota show`]"
-            self.write_log(self._journals.clock.wall_ms(), text)
+    @cached_property
+    def _usage(self) -> AttemptUsage:
+        services, clock = self._services, self._journals.clock
+
+        def log(text: str) -> None:
+            if self._result is None:
+                self.write_log(clock.wall_ms(), text)
+
+        def on_delay(delay_s: float) -> None:  # It is neither running time nor a hang.
+            self._limit.extend(delay_s)
+            self._note_progress()
+
+        return AttemptUsage(
+            self.user, services.quotas.rates, services.recorded, clock, lambda: self.grant, log, on_delay
+        )
 
     def write_log(self, unix_ms: int, text: str) -> None:
         """Add a line to the task's log."""
@@ -330,6 +349,8 @@ class Attempt:
             return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_CRASHED, error=process.exit_reason)
         finally:
             self._limit.close()
+            if self._sandbox:
+                self._sandbox.end()
         self._is_interruptible = False
         result = AttemptResult(**{name: value for name, value in vars(handled).items() if name != "started_s"})
         result.is_child_late = self._has_late_child and result.error.startswith(_LATE_CHILD_ERRORS)
@@ -410,6 +431,8 @@ class Attempt:
 
     async def serve(self, request: RuntimeRequest) -> Response:
         """Serve a request in the current task, which is cancelled if the attempt ends first."""
+        if isinstance(request, StopSandbox):  # The handler must know that its programs are gone, however it ends.
+            return await self._dispatch(request)
         is_charge = isinstance(request, ReportUsage | SettleTokens) or (
             isinstance(request, ReserveTokens) and request.is_sent
         )
@@ -439,7 +462,18 @@ class Attempt:
             case ReadState(key):
                 return request.respond(await self._blobs.keep(await self._read_state(key)))
             case OpenBlob() | WriteBlobPart() | FinishBlob() | ReadBlobPart() | ListBlobs():
-                return await self._blobs.serve(request)
+                response = await self._blobs.serve(request)
+                if isinstance(part := request.data if isinstance(request, WriteBlobPart) else response, str):
+                    await self._usage.pay("disk_mb", len(part) * 3 / 4 / 1e6)  # It is in base64.
+                return response
+            case StartSandbox() | FreezeSandbox() | StopSandbox():
+                assert self._process
+                sandboxes, parent = self._services.sandboxes, self._process.temporary
+                self._sandbox = self._sandbox or AttemptSandbox(sandboxes, self._usage, parent)
+                return await self._sandbox.serve(request)
+            case UseNetwork(size_bytes):
+                await self._usage.pay("network_mb", size_bytes / 1e6)
+                return request.respond(None)
             case ReadLog():
                 return request.respond(await self._ask(read_log, request))
             case ReadKeys(prefix):

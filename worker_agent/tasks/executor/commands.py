@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runtime import Changes, Invocation, Request
-from worker_agent.sdk.throttling.buckets import Allowance, Use
 from worker_agent.sdk.webhooks.endpoint import Routed
 from worker_agent.sdk.webhooks.model import Reply
 
@@ -73,7 +72,6 @@ class Run(Request[tuple[RunResult, bool]]):
 
     number: int
     invocation: Invocation
-    allowance: Allowance = field(default_factory=lambda: Allowance({}, {}))
 
 
 @dataclass(frozen=True)
@@ -110,18 +108,6 @@ class CollectMetrics(
 @dataclass(frozen=True)
 class CollectLatencies(Request[tuple[list[tuple[str, str, str, int, int]], list[tuple[int, float]]]]):
     """Return the latencies since the last call, and the number and `started_s` of each attempt that started since."""
-
-
-@dataclass(frozen=True)
-class CollectUse(Request[dict[str, Use]]):
-    """Return what each user has used of the measured resources since the last call."""
-
-
-@dataclass(frozen=True)
-class SetAllowances(Request[None]):
-    """Update the rates and backlogs of these users."""
-
-    by_user: dict[str, Allowance]
 
 
 @dataclass(frozen=True)
@@ -192,8 +178,6 @@ Command: TypeAlias = (
     | ForgetUser
     | CollectMetrics
     | CollectLatencies
-    | CollectUse
-    | SetAllowances
     | Ping
     | CheckDependencies
     | Close

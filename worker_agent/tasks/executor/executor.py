@@ -25,11 +25,13 @@ from coordinator.common.model import Clock
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
+from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls.terms import allows_pool
 from coordinator.features.tasks import model
 from coordinator.features.tasks.ownership import changed_pools, own_part, restoration
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement, app_directory
 from worker_agent.quotas.instance import InstanceQuotas
+from worker_agent.sandbox.service import Sandboxes
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.tasks.executor.attempt import Services, Stream
@@ -79,7 +81,9 @@ class Executor:
         sdk = replace(SdkSettings.from_config(config, app_directory(config, settings.id)), cache_key=cache_key)
         self.recorded = RecordedMetrics(clock.monotonic())
         self._quotas = InstanceQuotas(cluster.quotas, settings.id, clock, self._lease_s, self._send_status)
-        self._supervisor = Supervisor(settings, sdk, self.recorded, self._quotas.rates, self._send_status, confinement)
+        self._supervisor = Supervisor(settings, sdk, self.recorded, self._send_status, confinement)
+        self.sandboxes = Sandboxes(config.sandbox, confinement.secrets)
+        self._directory = sdk.directory
         self.cache = CacheVersions(cluster)
         endpoint = os.environ.get(TERMINAL_VARIABLE)
         self._terminal = Terminal(endpoint, settings.id) if endpoint else None
@@ -92,6 +96,8 @@ class Executor:
             self._quotas,
             self._pause_pool,
             FullUsers(),
+            self.sandboxes,
+            self.recorded,
             self._terminal,
         )
         self._registration = catalog_pb2.RegisterAppRequest()
@@ -120,7 +126,14 @@ class Executor:
         """Import the app in a child process, and begin its startup hooks. Raises ConfigError."""
         if self._terminal:
             await self._terminal.connect()
-        app = await self._supervisor.load()
+        await in_thread(self.sandboxes.claim_cgroup, self._directory)
+        probe = asyncio.create_task(self.sandboxes.probe())
+        try:
+            app = await self._supervisor.load()
+        finally:
+            await probe
+        if self.sandboxes.gap:
+            _log.warning("%s", self.sandboxes.gap)
         self._serve(app, self._registration_of(app), STARTING)
         self._report(app, 0)
 

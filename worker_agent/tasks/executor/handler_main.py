@@ -27,7 +27,6 @@ from weakref import WeakSet
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
-from worker_agent.process.confinement import memory
 from worker_agent.sdk import metrics
 from worker_agent.sdk.app import App
 from worker_agent.sdk.errors import NeedsOwnProcess, PermanentError, RetryAfter, StateChanged, Suspended, Throttled
@@ -40,12 +39,7 @@ from worker_agent.sdk.replay import branches
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
 from worker_agent.sdk.runtime import Changes, Invocation, R, Request, Response, Result, Wait
-from worker_agent.sdk.temporary import guard_new_entries, guard_open, redirect_tempfile
 from worker_agent.sdk.threads import carry_context
-from worker_agent.sdk.throttling.files import measure_files
-from worker_agent.sdk.throttling.network import measure_network
-from worker_agent.sdk.throttling.payers import Accounts, Payer, charged_to, follow_threads
-from worker_agent.sdk.workspace.programs import adapt_starters
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, RequestDecoder
 from worker_agent.tasks.executor.commands import (
     SPARE_ARGUMENT,
@@ -57,7 +51,6 @@ from worker_agent.tasks.executor.commands import (
     Close,
     CollectLatencies,
     CollectMetrics,
-    CollectUse,
     Command,
     ForgetUser,
     HandlerResult,
@@ -67,7 +60,6 @@ from worker_agent.tasks.executor.commands import (
     RouteWebhook,
     Run,
     RunResult,
-    SetAllowances,
     Start,
     TakeSnapshot,
     VerifyWebhook,
@@ -108,7 +100,6 @@ class _Service:
         code: PinnedCode,
         data_files: DataFileReporter,
         logs: LogWriter,
-        watch_programs: Callable[[int], None] | None,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> None:
@@ -117,10 +108,8 @@ class _Service:
         self._code = code
         self._data_files = data_files
         self._logs = logs
-        self._watch_programs = watch_programs
-        self._accounts = Accounts(lambda _: False)
         self._collections = metrics.CollectionCounter()
-        self._running: dict[int, tuple[asyncio.Task[Any], AttemptLog, Payer]] = {}
+        self._running: dict[int, tuple[asyncio.Task[Any], AttemptLog]] = {}
         self._starts: dict[int, float] = {}
         """When the running handlers were called, until that is collected. It needs no message of its own."""
 
@@ -135,9 +124,8 @@ class _Service:
                 await self._start()
                 self._data_files.is_starting = False
                 return command.respond(None)
-            case Run(number, invocation, allowance):
-                payer = Payer(self._accounts.update(invocation.user, allowance))
-                return command.respond(await self._run_logged(number, invocation, payer))
+            case Run(number, invocation):
+                return command.respond(await self._run_logged(number, invocation))
             case Cancel(number):
                 self._cancel(number)
                 return command.respond(None)
@@ -153,12 +141,6 @@ class _Service:
             case CollectLatencies():
                 starts, self._starts = self._starts, {}
                 return command.respond((metrics.drain_latencies(), list(starts.items())))
-            case CollectUse():
-                return command.respond(self._accounts.collect())
-            case SetAllowances(by_user):
-                for user, allowance in by_user.items():
-                    self._accounts.update(user, allowance)
-                return command.respond(None)
             case Ping():
                 return command.respond(None)
             case CheckDependencies(timeout_s):
@@ -180,14 +162,6 @@ class _Service:
 
     def _load(self, settings: SdkSettings) -> tuple[str, dict[str, tuple[int, int]]]:
         app = self._loaded_app()
-        if memory.CONFINED_VARIABLE in os.environ:
-            settings = replace(settings, private_directory=os.environ["TMPDIR"])
-        if self._watch_programs:
-            self._watch_programs(settings.workspace.memory_bytes_max)
-        else:
-            sys.stderr.write(
-                "the programs that tasks start are not measured or limited, because they are not confined\n"
-            )
         PROCESS.refuses_unattributed = settings.llm.refuse_unattributed
         self._runner = Runner(app, settings)
         tasks = [handler.definition for handler in app.handlers.values()]
@@ -206,15 +180,14 @@ class _Service:
             reason = locate_error(error).removesuffix(describe_error(error)) + type(error).__name__
             raise ConfigError([f"a startup hook failed: {reason}; see the worker's log"]) from None
 
-    async def _run_logged(self, number: int, invocation: Invocation, payer: Payer) -> tuple[RunResult, bool]:
+    async def _run_logged(self, number: int, invocation: Invocation) -> tuple[RunResult, bool]:
         task, log = asyncio.current_task(), AttemptLog(partial(self._logs.write, number))
         assert task is not None
-        self._running[number] = task, log, payer
+        self._running[number] = task, log
         current_logs.set((log,))
         branches.started_tasks.set(WeakSet())
         try:
-            with charged_to(payer), contextlib.closing(payer):
-                result, changes = await self._run(number, invocation, log)
+            result, changes = await self._run(number, invocation, log)
             return (replace(result, started_s=self._starts.pop(number, 0)), changes), log.is_used
         finally:
             del self._running[number]
@@ -262,8 +235,7 @@ class _Service:
 
     def _cancel(self, number: int) -> None:
         if number in self._running:
-            task, log, payer = self._running[number]
-            payer.is_cancelled = True
+            task, log = self._running[number]
             task.cancel()
             self._runner.unblock_threads(task)
             log.flush()  # The handler may never stop.
@@ -327,7 +299,7 @@ def _stand_by(target: str, code: PinnedCode, connection: socket.socket) -> None:
 
 
 async def _serve(create: Callable[..., _Service], connection: socket.socket) -> None:
-    await create(*await asyncio.streams.open_connection(sock=connection)).channel.run()  # This name is not measured.
+    await create(*await asyncio.open_connection(sock=connection)).channel.run()
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
@@ -347,33 +319,12 @@ def main(target: str) -> None:
     """Serve the app until the executor closes the connection."""
     endpoint = os.environ.pop(ENDPOINT_VARIABLE)
     faulthandler.enable(all_threads=False)
-    if is_confined := memory.CONFINED_VARIABLE in os.environ:
-        memory.hide_from_programs()
     logs = LogWriter(os.dup(sys.stdout.fileno()))  # The app may close or redirect the original.
     capture_output()
     loop = _new_loop()
     connection, is_spare = _connect(endpoint), SPARE_ARGUMENT in sys.argv
     code = PinnedCode(target, b"" if is_spare else _receive_code(connection))
     skip_breakpoints(_debugging_advice)
-    follow_threads()
-    measure_files()
-    measure_network()
-    watch_programs = None
-    if is_confined:
-        from worker_agent.process.confinement.locks import refuse_waits_on_loop  # Windows cannot import these.
-        from worker_agent.process.confinement.programs import Programs
-        from worker_agent.sdk.throttling.programs import ProgramWatcher
-
-        temporary = os.environ["TMPDIR"]
-        redirect_tempfile(temporary)
-        guard_open()
-        guard_new_entries()
-        refuse_waits_on_loop(temporary)
-        watcher = ProgramWatcher(temporary)
-        programs, watch_programs = Programs(temporary, watcher.expect_program, watcher.tracer_of), watcher.start
-        programs.protect_import_path()
-        programs.confine_children()
-        adapt_starters()  # Before the app can import one of them by name.
     carry_context()
     meter_clients()  # Before the import, which may call a model too.
     data_files = DataFileReporter(code.is_library)
@@ -385,14 +336,10 @@ def main(target: str) -> None:
         code.seal()
     except ConfigError as error:
         app = error
-    if is_confined:
-        memory.hide_from_file_tools()  # After the import, which it would slow down.
-        programs.protect_import_path()
-        programs.guard_file_tools()
     gc.freeze()
     asyncio.set_event_loop(loop)
     with asyncio.Runner(loop_factory=lambda: loop):  # It cancels the remaining tasks and closes the loop.
-        loop.run_until_complete(_serve(partial(_Service, app, code, data_files, logs, watch_programs), connection))
+        loop.run_until_complete(_serve(partial(_Service, app, code, data_files, logs), connection))
 
 
 if __name__ == "__main__":

@@ -28,15 +28,12 @@ from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import Activity
 from worker_agent.process.child import RunProcess, describe_exit
 from worker_agent.process.confinement.plan import Confinement
-from worker_agent.process.confinement.private import create_directory
 from worker_agent.process.environment import without_secrets
+from worker_agent.process.temporary import create_directory
 from worker_agent.process.watchdog import Watchdog
-from worker_agent.process.watchdog_main import RUN_ID_VARIABLE
 from worker_agent.quotas.process_limits import limit_process
-from worker_agent.quotas.rates import UserRates
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runtime import Invocation, R, Request, Response, RuntimeRequest
-from worker_agent.sdk.throttling.buckets import Use
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed, RequestDecoder
 from worker_agent.tasks.executor.commands import (
     SPARE_ARGUMENT,
@@ -44,13 +41,11 @@ from worker_agent.tasks.executor.commands import (
     Close,
     CollectLatencies,
     CollectMetrics,
-    CollectUse,
     ListWebhooks,
     Load,
     Ping,
     Run,
     RunResult,
-    SetAllowances,
     Snapshot,
     Start,
     TakeSnapshot,
@@ -102,7 +97,6 @@ class RunningAttempt(Protocol):
     """The part of `Attempt` that its process and the supervisor use."""
 
     user: str
-    grant: bytes
 
     @property
     def is_waiting(self) -> bool: ...
@@ -114,9 +108,6 @@ class RunningAttempt(Protocol):
 
     def note_start(self, started_s: float, *, is_running: bool) -> None:
         """Take the host's monotonic time at which the handler was called."""
-
-    def note_delays(self, delays_s: dict[str, float]) -> None:
-        """Take how long its user has lately been slowed, by resource."""
 
     def write_log(self, unix_ms: int, text: str) -> None:
         """Take one line of the handler's log: valid Unicode of limited length, without the newline."""
@@ -130,7 +121,6 @@ class HandlerProcess:
         settings: WorkerSettings,
         sdk: SdkSettings,
         recorded: RecordedMetrics,
-        rates: UserRates,
         watchdog: Watchdog,
         on_change: Callable[[], None],
         confinement: Confinement,
@@ -141,9 +131,6 @@ class HandlerProcess:
         self._sdk = sdk
         self._is_spare = is_spare
         self._recorded = recorded
-        self._rates = rates
-        self._grants: dict[str, bytes] = {}
-        """By user, of the attempts that have ended since use was last collected."""
         self._watchdog = watchdog
         self._on_change = on_change
         self._confinement = confinement
@@ -169,6 +156,8 @@ class HandlerProcess:
         """Whether it has been given any attempt or webhook."""
         self.activity = Activity()
         self.serves_webhooks = False
+        self.temporary = ""
+        """Its TMPDIR, which holds its copies of workspaces, and is removed with it."""
         self.exit_reason = ""
         self.app_version = ""
         """Empty until it has imported the app."""
@@ -232,7 +221,7 @@ class HandlerProcess:
             ChannelClosed: The process died. See `exit_reason`.
         """
         number, output_start = next(self._numbers), self._output_chars
-        reply = self.call(Run(number, invocation, self._rates.allowance(attempt.user)))
+        reply = self.call(Run(number, invocation))
         self.attempts[number], self._log_ends[number] = attempt, self._loop.create_future()
         self.activity.note()
         self.has_worked = True
@@ -247,7 +236,6 @@ class HandlerProcess:
         finally:
             if reply.done() and not reply.exception() and (started_s := reply.result()[0][0].started_s):
                 attempt.note_start(started_s, is_running=False)
-            self._grants[attempt.user] = attempt.grant
             del self.attempts[number], self._log_ends[number]
             if not self.attempts and self.retired.is_set():
                 self._ending.set()
@@ -331,16 +319,14 @@ class HandlerProcess:
         run_id = f"handler-{secrets.token_hex(8)}"
         temporary = ""
         try:
-            if prefix := self._confinement.temporary_prefix:
-                temporary = await in_thread(create_directory, prefix)
+            temporary = self.temporary = await in_thread(create_directory, self._confinement.temporary_prefix)
             self._watchdog.begin(run_id, temporary)
             with contextlib.closing(await asyncio.start_server(self._accept, "127.0.0.1", 0)) as self._listener:
                 endpoint = f"{self._listener.sockets[0].getsockname()[1]}:{self._token}"
                 command = [sys.executable, "-P", "-u", "-m", f"{__package__}.handler_main", self._settings.app]
                 command += [SPARE_ARGUMENT] * self._is_spare
-                command.append(f"{RUN_ID_VARIABLE}={run_id}")  # Only root can read the environment of this process.
                 environment = {**without_secrets(), **dict(self._confinement.variables), ENDPOINT_VARIABLE: endpoint}
-                environment |= {"TMPDIR": temporary} if temporary else {}
+                environment |= {"TMPDIR": temporary}
                 self._child = await RunProcess.start(self._confinement.wrap(command), environment, run_id, self)
                 _prefer_to_kill(self._child.process_id)
                 exited = asyncio.create_task(self._child.wait())
@@ -408,12 +394,9 @@ class HandlerProcess:
             self._recorded.set_gauges(self, [])
 
     async def _collect_metrics(self) -> None:
-        grants, self._grants = self._grants, {}
-        (events, gauges, notes), (latencies, starts), used = await asyncio.gather(
-            self.call(CollectMetrics()), self.call(CollectLatencies()), self.call(CollectUse())
+        (events, gauges, notes), (latencies, starts) = await asyncio.gather(
+            self.call(CollectMetrics()), self.call(CollectLatencies())
         )
-        if used:
-            self._add_use(used, grants | self._grants)
         self._recorded.add_latencies(latencies)
         for number, started_s in starts:
             if attempt := self.attempts.get(number):
@@ -421,17 +404,6 @@ class HandlerProcess:
         self._recorded.add(events)
         self._recorded.set_gauges(self, gauges)
         self._recorded.add_notes(notes)
-
-    def _add_use(self, used: dict[str, Use], grants: dict[str, bytes]) -> None:
-        for attempt in self.attempts.values():
-            grants[attempt.user] = attempt.grant
-            if (use := used.get(attempt.user)) and use.delays_s:
-                attempt.note_delays(use.delays_s)
-        for user, (amounts, delays_s) in used.items():
-            self._rates.add(user, amounts, grants.get(user))
-            self._recorded.add(("", f"task_{name}_per_min", amount, 1) for name, amount in amounts.items())
-            self._recorded.add([("", "user_slowed_s_per_min", sum(delays_s.values()), 1)])
-        self.call(SetAllowances({user: self._rates.allowance(user) for user in used})).cancel()
 
     async def _monitor(self) -> None:
         assert self._child is not None

@@ -23,7 +23,6 @@ from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import Activity, next_tick
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.watchdog import Watchdog
-from worker_agent.quotas.rates import UserRates
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.tasks.executor.commands import SPARE_OUTDATED, ForgetUser, Snapshot
 from worker_agent.tasks.executor.process import HandlerProcess, LoadedApp
@@ -55,7 +54,6 @@ class Supervisor:
         settings: WorkerSettings,
         sdk: SdkSettings,
         recorded: RecordedMetrics,
-        rates: UserRates,
         on_change: Callable[[], None],
         confinement: Confinement,
     ) -> None:
@@ -63,7 +61,6 @@ class Supervisor:
         self._settings = settings
         self._sdk = sdk
         self._recorded = recorded
-        self._rates = rates
         self._on_change = on_change
         self._confinement = confinement
         self._watchdog = Watchdog(grace_s=0.5)
@@ -262,7 +259,6 @@ class Supervisor:
             self._settings,
             self._sdk,
             self._recorded,
-            self._rates,
             self._watchdog,
             self._notify,
             self._confinement,

@@ -34,7 +34,7 @@ GUIDES.sort(key=lambda page: any(each.file.endswith(".py") for each in samples(p
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory, chromium_binary: Path) -> Iterator[Reader]:
+def running(tmp_path_factory: pytest.TempPathFactory, chromium_binary: Path, bubblewrap: None) -> Iterator[Reader]:
     """A small quickstart on free ports, in a home directory of its own, with a scripted model."""
     home, config, gateway = tmp_path_factory.mktemp("home"), make_config(1, 2), f"127.0.0.1:{free_ports(1)[0]}"
     config = replace(

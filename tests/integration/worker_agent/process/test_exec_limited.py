@@ -17,7 +17,7 @@ from tests.integration.worker_agent.cron.test_launcher import FAILED, SETTINGS, 
 from worker_agent.cron import command
 from worker_agent.cron.command import build_arguments
 from worker_agent.process import exec_limited
-from worker_agent.process.bytecode import BYTECODE_VARIABLE, PIPE_VARIABLE
+from worker_agent.process.bytecode import BYTECODE_VARIABLE
 from worker_agent.process.restrictions import kernel
 
 pytestmark = pytest.mark.skipif(os.name != "posix", reason="users and limits of POSIX")
@@ -166,7 +166,7 @@ def test_the_wrapper_uses_the_workers_bytecode_and_not_the_jobs(
     """It also avoids the slow imports."""
     monkeypatch.setattr(sys, "pycache_prefix", str(tmp_path / "worker"))
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
-    variables = dict.fromkeys((BYTECODE_VARIABLE, PIPE_VARIABLE, "PYTHONPYCACHEPREFIX"), str(tmp_path / "job"))
+    variables = dict.fromkeys((BYTECODE_VARIABLE, "PYTHONPYCACHEPREFIX"), str(tmp_path / "job"))
     subprocess.run(exec_limited.command_line(["--confine", "landlock"], ["true"]), env=variables, check=True)
     cached = {path.name.partition(".")[0] for path in tmp_path.glob("worker/**/*.pyc")}
     assert cached & {"landlock", "signal", "hashlib"} == {"landlock"}

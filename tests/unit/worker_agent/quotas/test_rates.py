@@ -8,15 +8,15 @@ import pytest
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.common.model.errors import QuotaExceeded, Unreachable
 from coordinator.features.quotas.policy import Policy
+from worker_agent.quotas.buckets import Buckets
 from worker_agent.quotas.rates import UserRates
-from worker_agent.sdk.throttling.buckets import Allowance, Buckets
 from worker_agent.tasks.executor.pause import EXTENSION_S_MAX, TimeLimit
 
 
 def test_use_beyond_the_burst_waits_in_order() -> None:
     """20 Mbps is 2.5 MB/s, and idle time earns no more than the burst of 25 MB."""
     buckets = Buckets()
-    buckets.update(Allowance(Policy().rates_per_s("ann"), {}), 1)
+    buckets.set_rates(Policy().rates_per_s("ann"), 1)
     buckets.add({"network_mb": 30}, 1000)
     place = buckets.added["network_mb"]
     buckets.add({"network_mb": 10}, 1001)
@@ -24,7 +24,7 @@ def test_use_beyond_the_burst_waits_in_order() -> None:
     assert buckets.delay_s("disk_mb", 1001) == buckets.delay_s("network_mb", 1006) == 0
 
 
-async def test_the_worker_sums_its_processes_and_reports_whole_units() -> None:
+async def test_the_worker_reports_whole_units() -> None:
     """Small use sends nothing, and a report that fails is part of the next."""
     router = Mock(reserve=AsyncMock(side_effect=[Unreachable("down"), Mock(reservation_id="r")]))
     rates = UserRates(Mock(router=router, policy_cache=Mock(latest=Policy)), "w1", Mock(monotonic=lambda: 1))
@@ -34,7 +34,6 @@ async def test_the_worker_sums_its_processes_and_reports_whole_units() -> None:
         await asyncio.sleep(0)
         assert router.reserve.call_count == reports
     router.settle_soon.assert_called_once_with("r", {"disk_mb": 400.5})
-    assert Buckets().update(rates.allowance("ann"), 1).backlogs == {"disk_mb": 400.5}
     rates.admit("bob")
     with pytest.raises(QuotaExceeded, match="disk_mb_per_s"):
         rates.admit("ann")

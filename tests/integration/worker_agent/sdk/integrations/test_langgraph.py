@@ -579,7 +579,7 @@ async def test_a_retry_restores_the_files_of_finished_nodes() -> None:
     graph = durable(build(writes("a"), writes("b"), stall, writes("c")))
 
     async def edit(ctx: Context) -> Any:
-        async with ctx.workspace() as path:
+        async with ctx.workspace_path() as path:
             paths.append(path)
             await graph.ainvoke({"log": []})
             return sorted(each.name for each in path.iterdir())

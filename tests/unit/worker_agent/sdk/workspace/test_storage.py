@@ -1,14 +1,12 @@
 """What a workspace keeps, in `AppTester` and on real files. The tester also replays each task that has steps."""
 
 import asyncio
-import ctypes
 import json
 import mmap
 import os
 import random
 import shutil
 import stat
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -25,7 +23,8 @@ from worker_agent import App, BlockingContext, Context, WorkspaceTooLarge
 from worker_agent.sdk.errors import StaleRead
 from worker_agent.sdk.testing import AppTester
 from worker_agent.sdk.workspace import manifest
-from worker_agent.sdk.workspace.copies import FILE_COST_BYTES
+from worker_agent.sdk.workspace.beneath import FileInfo
+from worker_agent.sdk.workspace.copies import FILE_COST_BYTES, Copies
 
 SETTINGS = WorkspaceSettings(bytes_max=8 << 20, files_max=3000)
 
@@ -61,13 +60,14 @@ class World:
 
         @self.app.task
         def plain(ctx: BlockingContext, line: str) -> str:
-            with ctx.workspace() as path, ctx.workspace() as again:
+            with ctx.workspace_path() as path, ctx.workspace_path() as again:
                 ctx.step("add", add_line, again / "log", line)
                 if line == "fail":
                     raise RuntimeError(line)
                 return (path / "log").read_text()
 
         self.tester = AppTester(self.app, replace(ClusterConfig(), workspace=settings))
+        self.directory = self.tester._runner._resources.get(Copies).directory
 
     async def run(self, body: Callable[[Context], Awaitable[Any]], user: str = "ann", task_id: str = "") -> Any:
         if body not in self._bodies:
@@ -78,7 +78,7 @@ class World:
         results = []
 
         async def body(ctx: Context) -> None:
-            async with ctx.workspace() as path:
+            async with ctx.workspace_path() as path:
                 results.append(await result if isawaitable(result := function(path)) else result)
 
         await self.run(body, user)
@@ -99,14 +99,7 @@ class World:
         return sum(map(len, self.tester._blobs._parts.values()))
 
     def on_disk(self) -> list[str]:
-        return sorted(name for *_, names in os.walk(self._unlocked()) for name in names if not name.endswith(".lock"))
-
-    def _unlocked(self) -> Path:
-        pending = [top := Path(self.tester._settings.directory)]
-        for directory in pending:
-            directory.chmod(0o700)
-            pending += [each for each in directory.iterdir() if each.is_dir()]
-        return top
+        return sorted(name for *_, names in os.walk(self.directory) for name in names)
 
 
 @pytest.fixture
@@ -180,7 +173,7 @@ async def test_edits_that_keep_the_size_and_time_are_stored(world: World) -> Non
     assert await world.texts() == {"file": "c"}
 
     async def mapped(ctx: Context) -> None:
-        async with ctx.workspace() as path:
+        async with ctx.workspace_path() as path:
             with (path / "file").open("r+b") as file, mmap.mmap(file.fileno(), 1) as memory:
                 memory[:] = b"d"
                 await ctx.step("snapshot", int)
@@ -221,46 +214,26 @@ async def test_a_turn_stores_only_what_it_changes_and_garbage_is_dropped(world: 
     assert len(await world.files()) == 2040
 
 
-def link_unchecked(link: Path, target: object) -> None:
-    """Create a link as native code or an unconfined program does."""
-    os.symlink(str(target), os.path.relpath(link))
-
-
-async def test_the_handler_cannot_make_a_link_lead_outside(world: World) -> None:
-    def change(path: Path) -> None:
-        (path / "a/b").mkdir(parents=True)
-        (path / "a/b/top").symlink_to("../..")
-        for call, source in ((os.symlink, "/etc"), (os.rename, path / "a/b/top"), (os.replace, path / "a/b")):
-            with pytest.raises(OSError, match="leads outside"):
-                call(source, path / "new")
-        link_unchecked(path / "planted", __file__)
-        with pytest.raises(PermissionError, match="leads outside"):
-            (path / "planted").read_text()
-
-    await world.inside(change)
-
-
-async def test_links_that_lead_outside_and_special_files_are_not_kept(world: World, tmp_path: Path) -> None:
+async def test_links_that_lead_outside_are_stored_but_missing_from_a_real_path(world: World, tmp_path: Path) -> None:
     (secret := tmp_path / "secret").write_text("secret")
+    outside = {"out": secret, "up": "..", "trick": "self/..", "in": tmp_path, "gone/link": "/etc"}
 
     def plant(path: Path) -> None:
+        (path / "gone").mkdir()
         (path / "file").write_text("mine")
         os.link(path / "file", path / "twin")
         os.mkfifo(path / "pipe")
-        links = {"out": secret, "up": "..", "self": ".", "trick": "self/..", "absolute": path / "file", "in": tmp_path}
-        for name, target in links.items():
-            link_unchecked(path / name, target)
+        for name, target in (outside | {"self": ".", "absolute": path / "file"}).items():
+            (path / name).symlink_to(str(target))
 
     await world.inside(plant)
     files = await world.files()
-    assert set(files) == {"file", "twin", "self", "absolute"}
+    assert set(files) == {"file", "twin", "self", "absolute", "gone"}
     assert files["absolute"] == "file"
-    with pytest.raises(InvalidRequest, match="hard link"):
-        await world.inside(lambda path: os.link(secret, path / "stolen"))
 
     def redirect(path: Path) -> None:
         (path / "file").unlink()
-        link_unchecked(path / "file", secret)
+        (path / "file").symlink_to(secret)
         (path / "twin").unlink()
         os.link(secret, path / "twin")
         raise RuntimeError
@@ -268,7 +241,58 @@ async def test_links_that_lead_outside_and_special_files_are_not_kept(world: Wor
     with pytest.raises(RuntimeError):
         await world.inside(redirect)
     assert await world.files() == files
+    await world.inside(lambda path: (path / "gone").rmdir())
+    await world.inside(lambda path: (path / "out").write_text("replaced"))
     assert secret.read_text() == "secret"
+
+    async def links(ctx: Context) -> list[str]:
+        async with ctx.workspace() as workspace:
+            return [each.name for each in await workspace.list() if each.kind == "link"]
+
+    assert await world.run(links) == ["absolute", "in", "self", "trick", "up"]
+
+
+async def test_file_methods_follow_links_only_within_the_workspace(world: World, tmp_path: Path) -> None:
+    (tmp_path / "secret").write_text("secret")
+    links = {"a/top": "/workspace", "a/up": "..", "out": tmp_path, "over": "..", "loop": "loop", "new": "a/made"}
+
+    def plant(path: Path) -> None:
+        (path / "a").mkdir()
+        for name, target in links.items():
+            (path / name).symlink_to(str(target))
+
+    async def use(ctx: Context) -> None:
+        async with ctx.workspace() as workspace:
+            await workspace.write("a/b/c", "é")
+            await workspace.write(Path("/workspace/a/top/a/up/a/b/../b/c"), b"!", append=True)
+            await workspace.write("new", "")
+            assert await workspace.read("./a//b/c") == "é!".encode()
+            assert await workspace.list("a/top/a/b") == [FileInfo("c", "file", 3)]
+            assert [each.name for each in await workspace.list("a")] == ["b", "made", "top", "up"]
+            for path in ("out/secret", "over/x", "../x", "a/up/..", str(tmp_path / "secret"), "/", "/workspace2/x"):
+                for call in (workspace.read(path), workspace.write(path, ""), workspace.list(path)):
+                    with pytest.raises(PermissionError, match="leads outside"):
+                        await call
+            os.mkfifo(Path(workspace._programs.path, "pipe"))
+            errors = {
+                "loop": "levels",
+                "a": "Is a directory",
+                "pipe": "regular",
+                "no/x": "'no/x'",
+                "a/b/c": "bytes_max",
+            }
+            for path, error in errors.items():
+                with pytest.raises(OSError, match=error):
+                    await workspace.read(path, bytes_max=2)
+            for path in ("out", "a/b/c", "a/b/"):
+                await workspace.delete(path)
+            with pytest.raises(InvalidRequest, match="cannot be nested"):
+                await ctx.workspace_path().__aenter__()
+
+    await world.inside(plant)
+    await world.run(use)
+    assert await world.texts() == {"a/made": ""}
+    assert (tmp_path / "secret").read_text() == "secret"
 
 
 @pytest.mark.parametrize(
@@ -276,8 +300,7 @@ async def test_links_that_lead_outside_and_special_files_are_not_kept(world: Wor
     [
         [["../x", "directory", 0, 0, 0, ""]],
         [["/x", "directory", 0, 0, 0, ""]],
-        [["a", "link", 0, 0, 0, "/etc"]],
-        [["a", "link", 0, 0, 0, "b/.."]],
+        [["a", "link", 0, 0, 0, "/etc"], ["a/b", "file", 0, 0, 0, ""]],
         [["a", "link", 0, 0, 0, "."], ["a/b", "link", 0, 0, 0, ".."]],
         [["a", "file", 0o4755, 0, 0, ""]],
         [["a", "file", 0o644, 0, 1 << 60, ""]],
@@ -315,14 +338,14 @@ async def test_too_large_a_workspace_keeps_the_last_version(world: World, grow: 
     assert await world.texts() == {"log": "kept\n"}
     await world.tester._runner.forget("ann")
     assert world.on_disk() == []
-    assert not list(world._unlocked().glob("workspaces/*/*/*/*"))
+    assert not os.listdir(world.directory)
 
 
 async def test_broken_modes_are_repaired(world: World) -> None:
     def lock_everything(path: Path) -> None:
         (path / "directory").mkdir()
         add_line(file := path / "directory" / "file", "kept")
-        for each in (file, *file.parents[:8]):
+        for each in (file, *file.parents[:2]):
             each.chmod(0)
 
     await world.inside(lock_everything)
@@ -333,7 +356,7 @@ async def test_broken_modes_are_repaired(world: World) -> None:
     assert await world.files() == {}
 
 
-async def test_copies_are_reused_under_new_private_paths_within_a_budget() -> None:
+async def test_copies_are_reused_within_a_budget() -> None:
     world = World(replace(SETTINGS, cache_bytes_max=2 * FILE_COST_BYTES + 100))
     async with world.tester:
         for user in ("ann", "bob", "cat"):
@@ -341,41 +364,10 @@ async def test_copies_are_reused_under_new_private_paths_within_a_budget() -> No
         await world.tester._runner.forget("ann")  # This only waits for the eviction.
         assert world.on_disk() == ["bob", "cat"]
         world.tester._blobs._parts.clear()
-        first, second = [await world.inside(lambda path: (path, os.listdir(path.parent)), "bob") for _ in range(2)]
-        assert first[1] == ["workspace"]
-        assert not set(first[0].parts[-4:-1]) & set(second[0].parts)
+        assert await world.inside(os.listdir, "bob") == ["bob"]
         await world.tester._runner.forget("bob")
         assert world.on_disk() == ["cat"]
     assert world.on_disk() == []
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="needs inotify")
-async def test_watching_the_shared_directories_reveals_no_copy(world: World) -> None:
-    libc, all_events = ctypes.CDLL(None), 0xFFF
-    watcher = libc.inotify_init1(os.O_NONBLOCK)
-
-    def watch(path: Path) -> Path:
-        """Watch the shared directories, and the one whose name they reveal."""
-        for directory in path.parents[2:5]:
-            directory.chmod(0o700)
-            assert libc.inotify_add_watch(watcher, bytes(directory), all_events) > 0
-        return path
-
-    async def body(ctx: Context) -> None:
-        async with ctx.workspace() as path:
-            watch(path)
-            await ctx.step("add", add_line, path / "log", "x")
-            events = os.read(watcher, 1 << 20).decode("latin-1")
-        path.parents[3].chmod(0o700)
-        [hidden] = os.listdir(path.parents[3])
-        assert path.parts[-4] in events
-        assert not any(name in events for name in (hidden, *path.parts[-3:-1]))
-
-    try:
-        await world.inside(watch, "bob")
-        await world.run(body)
-    finally:
-        os.close(watcher)
 
 
 async def test_a_plain_handler_commits_or_discards_its_changes(world: World) -> None:
@@ -397,7 +389,7 @@ async def test_a_retry_restores_the_files_of_finished_failed_and_cancelled_steps
         return str(path)
 
     async def body(ctx: Context) -> None:
-        async with ctx.workspace() as path:
+        async with ctx.workspace_path() as path:
             add_line(path / "log", "before")
             log = Path(await ctx.step("first", work, path / "log", "first"))
             with suppress(ValueError):
@@ -424,14 +416,14 @@ async def test_a_retry_restores_the_files_of_finished_failed_and_cancelled_steps
 async def test_waits_commit_only_outside_the_block(world: World) -> None:
     @world.app.task
     async def waiter(ctx: Context) -> None:
-        async with ctx.workspace() as path:
+        async with ctx.workspace_path() as path:
             add_line(path / "log", "first")
             await ctx.wait_for("inside")
         await ctx.wait_for("outside")
-        async with ctx.workspace() as path:
+        async with ctx.workspace_path() as path:
             add_line(path / "log", "second")
         await ctx.sleep(60)
-        async with ctx.workspace() as path:
+        async with ctx.workspace_path() as path:
             add_line(path / "log", "lost")
         raise RuntimeError
 
@@ -450,7 +442,7 @@ async def test_concurrent_tasks_keep_both_writes_or_fail(world: World, step_file
     has_begun, may_end = asyncio.Event(), asyncio.Event()
 
     async def slow(ctx: Context) -> None:
-        async with ctx.workspace() as path:
+        async with ctx.workspace_path() as path:
             add_line(path / "log", "slow")
             await ctx.step("add", add_line, path / step_file, "step")
             has_begun.set()
@@ -471,7 +463,7 @@ async def test_concurrent_tasks_keep_both_writes_or_fail(world: World, step_file
 
 async def test_branches_take_turns_and_a_step_cannot_open_the_workspace(world: World) -> None:
     async def branch(ctx: Context, line: str) -> None:
-        async with ctx.workspace() as path:
+        async with ctx.workspace_path() as path:
             add_line(path / "log", line)
             if line == "raises":
                 raise ValueError

@@ -16,7 +16,7 @@ async def test_replacement_continues_after_any_error(monkeypatch: pytest.MonkeyP
     """The error is reported as the pool's problem, and the failed process is retired."""
     process = Mock(load=AsyncMock(side_effect=KeyError("odd")), attempts={})
     monkeypatch.setattr(supervisor, "HandlerProcess", Mock(return_value=process))
-    owner = supervisor.Supervisor(Mock(), Mock(), Mock(), Mock(), lambda: None, Mock())
+    owner = supervisor.Supervisor(Mock(), Mock(), Mock(), lambda: None, Mock())
     owner.start({"default": 0})
     await owner._changed.wait()
     with pytest.raises(ConfigError, match="KeyError: 'odd'"):
@@ -39,7 +39,7 @@ async def test_an_idle_instance_checks_its_private_files_before_the_next_task(mo
     monkeypatch.setattr(supervisor, "in_thread", identities)
     monkeypatch.setattr(supervisor, "HandlerProcess", spawn)
     monkeypatch.setattr(supervisor, "Watchdog", lambda **_: Mock(stop=AsyncMock()))
-    owner = supervisor.Supervisor(Mock(), Mock(), Mock(), Mock(), lambda: None, Mock())
+    owner = supervisor.Supervisor(Mock(), Mock(), Mock(), lambda: None, Mock())
     await owner.load()
     owner.start({"default": 0})
     owner.confine(1, 2)

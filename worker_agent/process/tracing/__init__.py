@@ -1,1 +1,0 @@
-"""Count what the programs of tasks use, and pause them. Linux only; see tracer.py."""

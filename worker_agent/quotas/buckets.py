@@ -1,0 +1,51 @@
+"""One user's leaky buckets. Pure.
+
+Use is known only afterwards, so nothing is refused: it is added to a backlog, which drains at the user's rate. Whoever
+has filled that beyond the burst waits.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Mapping
+
+BURST_S = 10.0
+"""A user who has been idle can use this many seconds of each rate at once."""
+
+
+class Buckets:
+    """The backlog of each resource in `MEASURED`."""
+
+    def __init__(self) -> None:
+        self.added: dict[str, float] = defaultdict(float)
+        """Running totals. A waiter keeps one as its place in line, so that later use does not delay it further."""
+        self._drained: dict[str, float] = defaultdict(float)
+        self._rates_per_s: dict[str, float] = {}
+        self._time_s = 0.0
+
+    def add(self, amounts: Mapping[str, float], now_s: float) -> None:
+        """Count use."""
+        self._drain(now_s)
+        for resource in amounts.keys() & self._rates_per_s.keys():
+            self.added[resource] += amounts[resource]
+
+    def delay_s(self, resource: str, now_s: float, place: float = math.inf) -> float:
+        """Return how long it takes until the backlog, or its part up to `place`, fits the burst."""
+        self._drain(now_s)
+        backlog = min(place, self.added[resource]) - self._drained[resource]
+        if (rate := self._rates_per_s.get(resource)) is None or backlog <= BURST_S * rate:
+            return 0
+        return backlog / rate - BURST_S if rate else math.inf
+
+    def set_rates(self, rates_per_s: dict[str, float], now_s: float) -> None:
+        """Adopt new rates. They omit the unlimited resources."""
+        self._drain(now_s)
+        self._rates_per_s = rates_per_s
+
+    def _drain(self, now_s: float) -> None:
+        if (elapsed_s := now_s - self._time_s) > 0:
+            self._time_s = now_s
+            for resource, total in list(self.added.items()):
+                drained = self._drained[resource] + elapsed_s * self._rates_per_s.get(resource, math.inf)
+                self._drained[resource] = min(total, drained)

@@ -1,0 +1,1 @@
+"""The sandbox in which a workspace's programs run. See README.md."""

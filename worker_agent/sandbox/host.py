@@ -1,0 +1,201 @@
+"""The worker's side of a sandbox: start it, apply its limits, freeze it and end it.
+
+The worker never reads what a program writes. Pipes and proxies are served by the handler process (client.py).
+
+Order rules:
+- No program starts before the limits apply. The launcher waits for the worker's first byte.
+- Each sandbox has a thread of its own, which does all its blocking work in order. Linux kills the sandbox when that
+  thread ends, and so also when the worker dies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Protocol, TypeVar
+
+from worker_agent.process.restrictions.paths import is_within
+from worker_agent.sandbox.bubblewrap import WORKSPACE, Bubblewrap, StartError
+from worker_agent.sandbox.cgroups import Cgroups, Group
+from worker_agent.sandbox.disk import DiskLimit
+from worker_agent.sandbox.processes import TASKS_MAX, Processes
+
+if sys.platform == "linux":
+    import resource
+
+T = TypeVar("T")
+
+SAMPLE_INTERVAL_S = 0.1
+NICENESS = 10
+CONTROL_NAME = "control"
+"""The Unix socket, beside the workspace, on which the handler waits for the launcher."""
+
+
+class Account(Protocol):
+    """Whoever pays for a sandbox."""
+
+    user: str
+
+    def throttle(self, amounts: dict[str, float], pause_s: float) -> bool:
+        """Count use. Return whether the programs must pause, which they then do for `pause_s`."""
+
+    def log(self, text: str) -> None:
+        """Add a line to the task's log."""
+
+
+class Sandbox:
+    """One sandbox. Call `start`, and then `stop` even if that has failed."""
+
+    def __init__(
+        self, bubblewrap: Bubblewrap, cgroups: Cgroups | None, memory_bytes_max: int, account: Account
+    ) -> None:
+        self._bubblewrap = bubblewrap
+        self._cgroups = cgroups
+        self._memory_bytes_max = memory_bytes_max
+        self._account = account
+        self._thread = ThreadPoolExecutor(1, "sandbox")
+        self._process: subprocess.Popen[bytes] | None = None
+        self._launcher_id = 0
+        self._processes: Processes | None = None
+        self._monitor: asyncio.Task[None] | None = None
+        self._stopping: asyncio.Task[None] | None = None
+        self._is_held = self._is_throttled = self._is_frozen = False
+        self._totals = {"program_cpu_s": 0.0, "disk_mb": 0.0}
+        self._kills = 0
+        self._disk_problem = ""
+
+    async def start(self, workspace: str, parent: str, disk_bytes_max: int) -> None:
+        """Start it on a directory, which must be beneath `parent`. Raises StartError."""
+        try:
+            await self._in_thread(lambda: self._start(workspace, parent, disk_bytes_max))
+        except OSError as error:
+            raise StartError(str(error)) from None
+        if not self._stopping:
+            self._monitor = asyncio.create_task(self._watch())
+
+    async def freeze(self, is_frozen: bool) -> None:
+        """Keep the programs from running, or let them continue."""
+        self._is_held = is_frozen
+        if not self._stopping:
+            await self._in_thread(self._apply_freeze)
+
+    def begin_stop(self) -> asyncio.Task[None]:
+        """Kill all processes, without waiting for them."""
+        self._stopping = self._stopping or asyncio.create_task(self._stop())
+        return self._stopping
+
+    async def stop(self) -> str:
+        """Kill all processes and wait until they are gone. Return why they were killed earlier, or ""."""
+        await asyncio.shield(self.begin_stop())
+        return self._disk_problem
+
+    async def _stop(self) -> None:
+        if self._monitor:
+            self._monitor.cancel()
+        try:
+            self._report(*await self._in_thread(self._finish), pause_s=0)
+        finally:
+            self._thread.shutdown(wait=False)
+
+    async def _watch(self) -> None:
+        try:
+            while not self._disk_problem:
+                await asyncio.sleep(SAMPLE_INTERVAL_S)
+                self._is_throttled = self._report(*await self._in_thread(self._sample), pause_s=SAMPLE_INTERVAL_S)
+                if self._is_throttled or self._is_frozen != self._is_held:
+                    await self._in_thread(self._apply_freeze)
+        finally:  # Nothing may run unwatched.
+            self.begin_stop()
+
+    def _report(self, totals: dict[str, float], kills: int, pause_s: float) -> bool:
+        if kills > self._kills:
+            limits = f"sandbox.memory_bytes_max = {self._memory_bytes_max} bytes, or {TASKS_MAX} processes and threads"
+            self._account.log(f"[a program was killed, because this user's programs exceeded {limits}]")
+        amounts = {name: max(0, total - self._totals[name]) for name, total in totals.items()}
+        self._totals, self._kills = {name: self._totals[name] + amounts[name] for name in totals}, kills
+        return self._account.throttle(amounts, pause_s)
+
+    def _in_thread(self, function: Callable[[], T]) -> Awaitable[T]:
+        return asyncio.get_running_loop().run_in_executor(self._thread, function)
+
+    # These run in the sandbox's thread.
+
+    def _start(self, workspace: str, parent: str, disk_bytes_max: int) -> None:
+        with ExitStack() as stack:
+            # A handler must not get the worker to mount its keys, so check what was opened, and what was mounted.
+            stack.callback(os.close, directory := os.open(workspace, os.O_PATH | os.O_DIRECTORY))
+            if not is_within(workspace := os.readlink(f"/proc/self/fd/{directory}"), os.path.realpath(parent)):
+                raise StartError(f"{workspace} is not a workspace")
+            stack.callback(os.close, address := os.open(f"../{CONTROL_NAME}", os.O_PATH, dir_fd=directory))
+            control = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
+            control.connect(f"/proc/self/fd/{address}")  # The path of a socket can have only 107 bytes.
+            process, self._launcher_id = self._bubblewrap.start(workspace, control.fileno())
+            self._process = process
+            if not os.path.samestat(os.fstat(directory), os.stat(f"/proc/{self._launcher_id}/root{WORKSPACE}")):
+                raise StartError(f"{workspace} was replaced")
+        self._limit(self._launcher_id)
+        if self._cgroups:
+            self._processes = Group(self._launcher_id, self._send_signal, self._cgroups, self._account.user)
+        else:
+            self._processes = Processes(self._launcher_id, self._send_signal)
+        self._disk = DiskLimit(workspace, disk_bytes_max, self._processes.directories)
+        assert process.stdin
+        os.write(process.stdin.fileno(), b"\n")
+
+    def _limit(self, launcher_id: int) -> None:
+        os.setpriority(os.PRIO_PROCESS, launcher_id, max(NICENESS, os.getpriority(os.PRIO_PROCESS, 0)))
+        Path(f"/proc/{launcher_id}/oom_score_adj").write_text("1000")
+        resource.prlimit(launcher_id, resource.RLIMIT_CORE, (0, 0))
+        if not self._cgroups:
+            with suppress(OSError):  # The account's own limit is lower.
+                resource.prlimit(launcher_id, resource.RLIMIT_NPROC, (TASKS_MAX, TASKS_MAX))
+
+    def _send_signal(self, process_id: int, number: int) -> None:
+        assert self._process
+        assert self._process.stdin
+        assert self._process.stdout
+        with suppress(BrokenPipeError):
+            os.write(self._process.stdin.fileno(), b"%d %d" % (process_id, number))
+            self._process.stdout.readline()
+
+    def _apply_freeze(self) -> None:
+        if self._processes:
+            self._is_frozen = self._is_held or self._is_throttled
+            self._processes.freeze(self._is_frozen)
+
+    def _sample(self) -> tuple[dict[str, float], int]:
+        try:
+            if self._disk.is_exceeded(lambda: self._stopping is not None):
+                self._disk_problem = f"they wrote over {self._disk.bytes_max} bytes"
+        except OSError as error:
+            self._disk_problem = f"its size cannot be measured: {error.strerror}"
+        return self._measure()
+
+    def _measure(self) -> tuple[dict[str, float], int]:
+        if not (processes := self._processes):
+            return self._totals, self._kills
+        totals = {"program_cpu_s": processes.cpu_s(), "disk_mb": processes.disk_bytes() / 1e6}
+        return totals, processes.enforce(self._memory_bytes_max)
+
+    def _finish(self) -> tuple[dict[str, float], int]:
+        try:
+            return self._measure()
+        finally:
+            if self._process:
+                # Bubblewrap exits as soon as it has reaped the launcher, so until then the id cannot be reused.
+                with suppress(ProcessLookupError):
+                    if self._process.poll() is None:
+                        os.kill(self._launcher_id, signal.SIGKILL)
+                if self._processes and self._is_frozen:  # In cgroups v1, a frozen process does not die.
+                    self._processes.freeze(False)
+                self._process.communicate()
+            if self._processes:
+                self._processes.close()

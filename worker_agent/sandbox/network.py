@@ -1,0 +1,130 @@
+"""Open the connections that a sandbox or a browser asks for, if the policy permits them.
+
+Invariant: a name is resolved once, and the connection goes to an address that was checked. A second DNS answer or an
+unusual spelling of an address therefore changes nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import logging
+import re
+import socket
+import urllib.request
+from concurrent.futures import Executor
+from typing import Literal
+from urllib.parse import SplitResult, unquote, urlsplit
+
+import psutil
+from cachetools import TTLCache
+
+from coordinator.common.model.errors import ConfigError
+from coordinator.common.model.hosts import Address
+from worker_agent.sandbox.policy import Policy, is_public, parse_address
+
+CONNECT_TIMEOUT_S = 10.0
+"""For each address of a host."""
+LOG_WINDOW_S = 60.0
+LOGGED_REFUSALS_MAX = 20
+"""Per window. A repeated refusal is logged once."""
+
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+_log = logging.getLogger(__name__)
+
+
+class HostRefused(Exception):
+    """The policy does not permit a connection."""
+
+
+class Network:
+    """The network as one sandbox, or the browsers of one pool, see it."""
+
+    def __init__(self, section: Literal["sandbox", "browser"], policy: Policy, *, is_probe: bool = False) -> None:
+        """Read the upstream proxy from the environment. Raises ConfigError. A probe's refusals are not logged."""
+        self._section = section
+        self._policy = policy
+        self._is_probe = is_probe
+        self._upstream = None if is_probe else _upstream_proxy()
+        self._logged: TTLCache[str, bool] = TTLCache(LOGGED_REFUSALS_MAX, LOG_WINDOW_S)
+
+    def refusal(self, message: str) -> HostRefused:
+        """Log a refusal, unless there have been too many, and return its exception."""
+        if not self._is_probe and message not in self._logged and len(self._logged) < LOGGED_REFUSALS_MAX:
+            self._logged[message] = True
+            is_last = len(self._logged) == LOGGED_REFUSALS_MAX
+            _log.warning("%s%s", message, " (further refusals may be omitted for a minute)" if is_last else "")
+        return HostRefused(message)
+
+    async def connect(self, name: str, port: int, resolver: Executor) -> Streams:
+        """Connect to a lowercase host name or an address. Raises HostRefused or OSError."""
+        if self._policy.is_blocked(name):  # Most pages cause this, so it is not logged.
+            raise HostRefused(f"the browser may not reach {name!r}: it is in browser.blocked_hosts")
+        refused = f"the {self._section} may not reach {name!r:.260} on port {port}"
+        if not self._policy.is_listed(name, port):
+            raise self.refusal(f"{refused}: it is not among the hosts of this ctx.workspace block")
+        addresses, own = await asyncio.get_running_loop().run_in_executor(resolver, _resolve, name)
+        failure: OSError | None = None
+        for address in self._policy.permitted(name, port, addresses, own):
+            try:
+                async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                    if self._upstream and is_public(address, own) and not urllib.request.proxy_bypass(name):
+                        return await _tunnel(self._upstream, address, port)
+                    return await asyncio.open_connection(str(address), port)
+            except OSError as error:
+                failure = error
+        # The message omits the address, because it may be passed on to whoever chose the URL.
+        raise failure or self.refusal(
+            f"{refused}: its address is private or local; to allow it, add it to {self._section}.allowed_hosts"
+        )
+
+
+def _resolve(name: str) -> tuple[list[Address], list[Address]]:
+    """Return a host's addresses and this machine's. Blocks. Raises OSError."""
+    # Browsers treat all of .localhost as loopback (RFC 6761), but not every resolver does.
+    query = "localhost" if name.endswith(".localhost") else name
+    found = socket.getaddrinfo(query.encode(), None, type=socket.SOCK_STREAM)
+    own = [
+        parse_address(each.address)
+        for interface in psutil.net_if_addrs().values()
+        for each in interface
+        if each.family in (socket.AF_INET, socket.AF_INET6)
+    ]
+    return [parse_address(str(each[4][0])) for each in found], own
+
+
+def _upstream_proxy() -> SplitResult | None:
+    proxies = urllib.request.getproxies()
+    if not (url := proxies.get("https") or proxies.get("http") or proxies.get("all")):
+        return None
+    try:
+        proxy = urlsplit(url if "://" in url else f"http://{url}")
+        if proxy.scheme == "http" and proxy.hostname and proxy.port != 0:
+            return proxy
+    except ValueError:
+        pass
+    # The URL may hold a password.
+    raise ConfigError(["cannot use the proxy in the environment; set HTTPS_PROXY to http://HOST:PORT"])
+
+
+async def _tunnel(proxy: SplitResult, address: Address, port: int) -> Streams:
+    """Connect through an HTTP proxy. It gets the address, because it could resolve the name differently."""
+    target = f"[{address}]:{port}" if address.version == 6 else f"{address}:{port}"
+    request = f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n"
+    if proxy.username:
+        login = base64.b64encode(unquote(f"{proxy.username}:{proxy.password or ''}").encode()).decode()
+        request += f"Proxy-Authorization: Basic {login}\r\n"
+    reader, writer = await asyncio.open_connection(proxy.hostname, proxy.port or 80)
+    try:
+        writer.write(f"{request}\r\n".encode())
+        try:
+            status = (await reader.readuntil(b"\r\n\r\n")).splitlines()[0]
+        except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+            status = b""
+        if not re.match(rb"HTTP/1\.\d 2", status):
+            raise ConnectionError(f"the proxy {proxy.hostname} replied {status[:100]!r} to CONNECT {target}")
+    except BaseException:
+        writer.close()
+        raise
+    return reader, writer

@@ -1,0 +1,140 @@
+"""Decide whether this machine can run sandboxes, by trying one, and create them."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import tempfile
+from collections.abc import Iterable
+
+from coordinator.common.config.sdk import SandboxSettings
+from coordinator.common.model.errors import ConfigError, CoordinatorError
+from coordinator.common.runtime.threads import in_thread
+from worker_agent.sandbox.bubblewrap import Bubblewrap, StartError
+from worker_agent.sandbox.cgroups import Cgroups
+from worker_agent.sandbox.client import SandboxClient
+from worker_agent.sandbox.host import Account, Sandbox
+from worker_agent.sandbox.network import Network
+from worker_agent.sandbox.policy import Policy
+
+PROBE_BYTES_MAX = 1 << 20
+_PROBE = r"""
+import _socket, os, sys
+
+def attempt(what, works):
+    try:
+        works() or sys.exit(f"a program {what}")
+    except OSError as error:
+        sys.exit(f"a program {what}: {error}")
+
+def is_readable(path):
+    try:
+        return os.listdir(path) if os.path.isdir(path) else open(path, "rb").read(1)
+    except OSError:
+        return False
+
+def ask_proxy():
+    proxy = _socket.socket()
+    proxy.connect(("127.0.0.1", int(os.environ["http_proxy"].rpartition(":")[2])))
+    proxy.sendall(b"CONNECT probe:1 HTTP/1.1\r\n\r\n")
+    return proxy.recv(12) == b"HTTP/1.1 403"
+
+for script in ("./script", "/tmp/script"):
+    attempt(f"cannot write {script}", lambda: open(script, "wb", 0).write(b"#!/bin/sh\n"))
+    attempt("cannot change a mode", lambda: not os.chmod(script, 0o755))
+    attempt(f"cannot execute {script}; mount the worker's TMPDIR with exec", lambda: not os.system(script))
+attempt("cannot use the proxy", ask_proxy)
+for path in sys.argv[1:]:
+    attempt(f"can read {path}", lambda: not is_readable(path))
+"""
+
+
+class Unmetered:
+    """An `Account` without rates or a log."""
+
+    user = ""
+
+    def throttle(self, amounts: dict[str, float], pause_s: float) -> bool:
+        """See `Account`."""
+        return False
+
+    def log(self, text: str) -> None:
+        """See `Account`."""
+        sys.stderr.write(f"{text}\n")
+
+
+class Sandboxes:
+    """Starts the sandboxes of one worker or `AppTester`."""
+
+    def __init__(self, settings: SandboxSettings, hidden: Iterable[str] = ()) -> None:
+        """Take the paths that programs must not see."""
+        self._settings = settings
+        self._hidden = list(hidden)
+        self._cgroups: Cgroups | None = None
+        self._cgroup_problem = ""
+        self._problem: str | None = None
+        """Why no sandbox can run. None until the probe has ended."""
+        self._probing = asyncio.Lock()
+
+    def claim_cgroup(self, worker: str) -> None:
+        """Use the worker's cgroup if it is delegated. See `Cgroups`. Blocks."""
+        if self._settings.enabled and sys.platform == "linux":
+            try:
+                self._cgroups = Cgroups(worker, self._settings.memory_bytes_max)
+            except OSError as error:
+                self._cgroup_problem = error.strerror or str(error)
+
+    @property
+    def gap(self) -> str:
+        """What an operator should know about the sandboxes of this worker, or ""."""
+        if not self._settings.enabled:
+            return "the programs of workspaces run without a sandbox, because sandbox.enabled is false"
+        if self._problem:
+            return f"workspaces cannot run programs, because {self._problem}"
+        if self._cgroup_problem:
+            return f"the limits of sandboxes are approximate, because no cgroup is delegated ({self._cgroup_problem})"
+        return ""
+
+    async def probe(self) -> None:
+        """Try a sandbox, unless one has been tried."""
+        async with self._probing:
+            if self._problem is None and self._settings.enabled:
+                self._problem = await self._try() if sys.platform == "linux" else "the sandbox needs Linux"
+
+    async def create(self, account: Account) -> tuple[Sandbox, dict[str, str]]:
+        """Return a sandbox to start, and the environment of its programs. Raises ConfigError."""
+        await self.probe()
+        if self._problem:
+            advice = "or set sandbox.enabled = false to run programs unprotected; see tools/docs/secure/confinement.md"
+            raise ConfigError([f"cannot run a program in the workspace, because {self._problem}; fix that, {advice}"])
+        return self._create(account)
+
+    def _create(self, account: Account) -> tuple[Sandbox, dict[str, str]]:
+        sandbox = Sandbox(self._bubblewrap, self._cgroups, self._settings.memory_bytes_max, account)
+        return sandbox, self._bubblewrap.environment()
+
+    async def _try(self) -> str:
+        self._bubblewrap = await in_thread(Bubblewrap, self._settings, self._hidden)
+        sandbox, environment = self._create(Unmetered())
+        try:
+            with tempfile.TemporaryDirectory(prefix="sandbox-probe-") as parent:
+                os.mkdir(workspace := os.path.join(parent, "workspace"))
+
+                async def start() -> dict[str, str]:
+                    await sandbox.start(workspace, parent, PROBE_BYTES_MAX)
+                    return environment
+
+                client = SandboxClient(Network("sandbox", Policy((), only=()), is_probe=True))
+                try:
+                    await client.connect(workspace, start)
+                    command = [sys.executable, "-I", "-S", "-c", _PROBE, *self._bubblewrap.secrets]
+                    child = await client.start(command, {}, ".")
+                    child.stdin.close()
+                    errors, status = await child.stderr.read(), await child.wait()
+                    return errors.decode(errors="replace").strip() or f"exit status {status}" if status else ""
+                finally:
+                    await client.close()
+                    await sandbox.stop()
+        except (StartError, CoordinatorError, OSError) as error:
+            return str(error)

@@ -1,0 +1,203 @@
+"""Use the files of a workspace without leaving it. Everything here blocks, and raises OSError.
+
+A program may change the tree at any moment, and can reach less than this process. So every call names one entry of an
+open directory, and the kernel follows no link.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import posixpath
+import re
+import stat
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Literal
+
+from worker_agent.process.restrictions.paths import SYMLINKS_MAX
+from worker_agent.sandbox.bubblewrap import WORKSPACE
+
+IS_POSIX = sys.platform != "win32"
+DEPTH_MAX = 100
+_FLAGS = sum(getattr(os, name, 0) for name in ("O_NOFOLLOW", "O_NONBLOCK", "O_BINARY"))
+_NOT_ON_WINDOWS = re.compile(r'.*[\\:*?"<>|\0-\x1f].*|.*[. ]|(con|prn|aux|nul|com\d|lpt\d)(\..*)?', re.I | re.S)
+
+
+@dataclass(frozen=True)
+class FileInfo:
+    """An entry of a directory."""
+
+    name: str
+    kind: Literal["file", "directory", "link", "other"]
+    size_bytes: int
+    """0 unless it is a file."""
+
+
+@dataclass(frozen=True)
+class Directory:
+    """An open directory. Windows cannot open one, but has no sandbox either, so there it is only a path."""
+
+    path: str
+    descriptor: int | None = None
+    """For `dir_fd`, with the result of `entry`."""
+
+    def entry(self, name: str) -> str:
+        """Return how to refer to one of its entries."""
+        if not IS_POSIX and _NOT_ON_WINDOWS.fullmatch(name):
+            raise OSError(errno.EINVAL, "Windows does not allow this name", name)
+        return name if self.descriptor is not None else os.path.join(self.path, name)
+
+    def status(self, name: str) -> os.stat_result:
+        """Return the status of an entry itself."""
+        return os.lstat(self.entry(name), dir_fd=self.descriptor)
+
+    def statuses(self) -> Iterator[tuple[str, os.stat_result]]:
+        """Yield the name and status of each entry."""
+        with os.scandir(self.path if self.descriptor is None else self.descriptor) as found:
+            for each in found:
+                try:
+                    yield each.name, self.status(each.name)
+                except FileNotFoundError:
+                    continue
+
+    def child(self, name: str) -> Directory:
+        """Open a directory in it."""
+        path = os.path.join(self.path, name)
+        if sys.platform == "win32":
+            if not stat.S_ISDIR((status := self.status(name)).st_mode) or status.st_reparse_tag:
+                raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), name)
+            return Directory(path)
+        descriptor = self._open(name, os.O_RDONLY | os.O_DIRECTORY, 0o700)
+        if (mode := os.fstat(descriptor).st_mode) & 0o700 != 0o700:
+            os.fchmod(descriptor, mode & 0o777 | 0o700)
+        return Directory(path, descriptor)
+
+    @contextmanager
+    def file(self, name: str, flags: int) -> Iterator[int]:
+        """Open a regular file in it."""
+        descriptor = self._open(name, flags, 0o600 if flags & (os.O_RDWR | os.O_WRONLY) else 0o400)
+        try:
+            if stat.S_ISDIR(mode := os.fstat(descriptor).st_mode):
+                raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), name)
+            if not stat.S_ISREG(mode):
+                raise OSError(errno.ENXIO, "Not a regular file", name)
+            yield descriptor
+        finally:
+            os.close(descriptor)
+
+    def close(self) -> None:
+        """Release it."""
+        if self.descriptor is not None:
+            os.close(self.descriptor)
+
+    def _open(self, name: str, flags: int, needed_mode: int) -> int:
+        """Open an entry, even if a program has taken its owner's permissions away."""
+        attempt = partial(os.open, self.entry(name), flags | _FLAGS, 0o644, dir_fd=self.descriptor)
+        try:
+            return attempt()
+        except PermissionError:
+            mode = self.status(name).st_mode & 0o777 | needed_mode
+            with suppress(NotImplementedError, ValueError):  # It has just become a link.
+                os.chmod(self.entry(name), mode, dir_fd=self.descriptor, follow_symlinks=not IS_POSIX)
+            return attempt()
+
+
+def open_root(root: str) -> Directory:
+    """Open a workspace. Programs cannot change the path that leads to it."""
+    return Directory(os.path.dirname(root)).child(os.path.basename(root))
+
+
+def read_file(root: str, path: str, bytes_max: int) -> bytes:
+    """Return the content of a file."""
+    with _resolve(root, path) as (directory, name), directory.file(name, os.O_RDONLY) as descriptor:
+        size_bytes = os.fstat(descriptor).st_size
+        if size_bytes > bytes_max:
+            raise OSError(errno.EFBIG, f"The file has {size_bytes} bytes, over bytes_max = {bytes_max}")
+        with open(descriptor, "rb", closefd=False) as file:
+            return file.read(size_bytes)
+
+
+def write_file(root: str, path: str, data: bytes, appends: bool) -> None:
+    """Write a file, and create the directories above it."""
+    flags = os.O_WRONLY | os.O_CREAT | (os.O_APPEND if appends else os.O_TRUNC)
+    with (
+        _resolve(root, path, creates=True) as (directory, name),
+        directory.file(name, flags) as descriptor,
+        open(descriptor, "wb", closefd=False) as file,
+    ):
+        file.write(data)
+
+
+def list_directory(root: str, path: str) -> list[FileInfo]:
+    """Return the entries of a directory, sorted by name."""
+    kinds: dict[int, Literal["file", "directory", "link"]]
+    kinds = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "link"}
+    with _resolve(root, f"{path or '.'}/.") as (directory, _):
+        return [
+            FileInfo(name, kinds.get(stat.S_IFMT(each.st_mode), "other"), each.st_size * stat.S_ISREG(each.st_mode))
+            for name, each in sorted(directory.statuses())
+        ]
+
+
+def delete_entry(root: str, path: str) -> None:
+    """Remove a file, a link or an empty directory."""
+    with _resolve(root, path.rstrip("/"), follows=False) as (directory, name):
+        remove = os.rmdir if stat.S_ISDIR(directory.status(name).st_mode) else os.unlink
+        remove(directory.entry(name), dir_fd=directory.descriptor)
+
+
+@contextmanager
+def _resolve(root: str, path: str, *, creates: bool = False, follows: bool = True) -> Iterator[tuple[Directory, str]]:
+    """Yield the directory and the name that a path leads to, as a program would see it. Errors name `path`."""
+    trail = [open_root(root)]
+    try:
+        names, links = _names(path), 0
+        while names:
+            if len(names) + len(trail) > 2 * DEPTH_MAX:
+                raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
+            name, directory = names.pop(0), trail[-1]
+            if name == "..":
+                if len(trail) == 1:
+                    raise _outside()
+                trail.pop().close()
+            elif name != "." and (names or follows) and (target := _target(directory, name)):
+                if (links := links + 1) > SYMLINKS_MAX:
+                    raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+                names = _names(target) + names
+                while posixpath.isabs(target) and len(trail) > 1:
+                    trail.pop().close()
+            elif name != "." and names:
+                with suppress(FileExistsError):
+                    if creates:
+                        os.mkdir(directory.entry(name), 0o755, dir_fd=directory.descriptor)
+                trail.append(directory.child(name))
+        yield trail[-1], "." if name == ".." else name
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, path) from None
+    finally:
+        for directory in trail:
+            directory.close()
+
+
+def _names(path: str) -> list[str]:
+    """Split a path. An absolute one must be in the workspace, and becomes relative to that."""
+    names = [name for name in path.split("/") if name]
+    if posixpath.isabs(path) and f"/{names.pop(0) if names else ''}" != WORKSPACE:
+        raise _outside()
+    return names or ["."]
+
+
+def _target(directory: Directory, name: str) -> str:
+    """Return the target of a link, or "" for anything else."""
+    try:
+        return os.readlink(directory.entry(name), dir_fd=directory.descriptor)
+    except OSError:
+        return ""
+
+
+def _outside() -> OSError:
+    return PermissionError(errno.EACCES, f"The path leads outside {WORKSPACE}")

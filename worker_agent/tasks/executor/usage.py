@@ -1,0 +1,78 @@
+"""Charge an attempt's use of the disk, the network and the CPU to its user, and make it wait for the user's rates."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from coordinator.common.model import Clock
+from coordinator.features.quotas.model import AMOUNT_MAX, MEASURED
+from worker_agent.quotas.rates import UserRates
+from worker_agent.telemetry.recorded import RecordedMetrics
+
+PAUSE_S_MAX = 0.25
+"""A wait is made of short pauses, because the rate can be raised meanwhile."""
+
+
+class AttemptUsage:
+    """Implements the sandbox's `Account`."""
+
+    def __init__(
+        self,
+        user: str,
+        rates: UserRates,
+        recorded: RecordedMetrics,
+        clock: Clock,
+        grant: Callable[[], bytes],
+        log: Callable[[str], None],
+        on_delay: Callable[[float], None],
+    ) -> None:
+        """`on_delay` takes the seconds for which the attempt is about to be held up."""
+        self.user = user
+        self._rates = rates
+        self._recorded = recorded
+        self._clock = clock
+        self._grant = grant
+        self._log = log
+        self._on_delay = on_delay
+        self._slowed_by: set[str] = set()
+        self._delayed_until_s = 0.0
+
+    def log(self, text: str) -> None:
+        """See `Account`."""
+        self._log(text)
+
+    def throttle(self, amounts: dict[str, float], pause_s: float) -> bool:
+        """See `Account`."""
+        self._add(amounts)
+        buckets, now_s = self._rates.buckets(self.user), self._clock.monotonic()
+        exceeded = [resource for resource in amounts if pause_s and buckets.delay_s(resource, now_s)]
+        for resource in exceeded:
+            self._note_pause(resource, pause_s)
+        return bool(exceeded)
+
+    async def pay(self, resource: str, amount: float) -> None:
+        """Count use of a resource in `MEASURED`, and wait until the use so far is within the rate."""
+        self._add({resource: amount})
+        place = (buckets := self._rates.buckets(self.user)).added[resource]
+        while delay_s := buckets.delay_s(resource, self._clock.monotonic(), place):
+            self._note_pause(resource, pause_s := min(delay_s + 0.001, PAUSE_S_MAX))
+            await asyncio.sleep(pause_s)
+            buckets = self._rates.buckets(self.user)
+
+    def _add(self, amounts: dict[str, float]) -> None:
+        if used := {name: amount for name, amount in amounts.items() if 0 < amount < AMOUNT_MAX}:
+            self._rates.add(self.user, used, self._grant())
+            self._recorded.add(("", f"task_{name}_per_min", amount, 1) for name, amount in used.items())
+
+    def _note_pause(self, resource: str, pause_s: float) -> None:
+        if resource not in self._slowed_by:
+            self._slowed_by.add(resource)
+            self.log(
+                f"[this user is being slowed to the limit {MEASURED[resource].limit}; see `clusterctl quota show`]"
+            )
+        now_s = self._clock.monotonic()
+        if (added_s := now_s + pause_s - max(now_s, self._delayed_until_s)) > 0:  # Concurrent pauses count once.
+            self._delayed_until_s = now_s + pause_s
+            self._recorded.add([("", "user_slowed_s_per_min", added_s, 1)])
+            self._on_delay(added_s)
