@@ -62,7 +62,6 @@ from worker_agent.process.confinement.plan import app_directory, plan_confinemen
 from worker_agent.quotas.service import QuotaService
 from worker_agent.replication.interface import ReplicaRole
 from worker_agent.replication.transport import Replication
-from worker_agent.sdk.cache.encryption import load_key
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.server import WorkerServer
 from worker_agent.session.assignments import AssignmentTracker, Stored, decode
@@ -215,7 +214,6 @@ class WorkerAgent:
         masters = [master.grpc_address for master in self._config.masters]
         self._cluster = await stack.enter_async_context(AsyncClusterClient(masters, credentials=credentials))
         self._cluster.task_router.catalog.instance_id = self._settings.id
-        self._cache_key = await in_thread(load_key, self._directory / "cache.key")
         if self._settings.app:
             # Load the app before joining the cluster, so that a broken one does not move any shards.
             from worker_agent.tasks.executor.executor import Executor
@@ -227,7 +225,6 @@ class WorkerAgent:
                 self._cluster_clock,
                 lambda: self._metrics,
                 credentials.loaded.leaf.terms if credentials else None,
-                self._cache_key,
                 self._confinement,
             )
             stack.push_async_callback(self._executor.close)
@@ -398,7 +395,6 @@ class WorkerAgent:
         )
         blobs = self._build_blobs(journals)
         sdk = SdkSettings.from_config(self._config, app_directory(self._config, node.id))
-        sdk = replace(sdk, cache_key=self._cache_key)
         forget = self._executor.forget if self._executor else None
         self._server = WorkerServer(
             self._endpoints["grpc"].bind,

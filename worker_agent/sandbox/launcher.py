@@ -1,7 +1,7 @@
 """The first process of a sandbox. It starts programs for the handler, and the sandbox ends when it exits.
 
 As process 1 of its namespace, it cannot be signalled by the programs. It runs without our packages, and its imports
-are most of the cost of a sandbox, so it uses the built-in modules behind `socket` and `signal`.
+are most of the cost of a sandbox, so it uses the built-in modules behind `os`, `socket` and `signal`.
 
     with the worker, on standard input and output
         writes "ready", and waits for one byte, by which time the worker has applied the limits
@@ -16,7 +16,7 @@ import _ctypes
 import _signal  # type: ignore[import-not-found]
 import _socket
 import marshal
-import os
+import posix
 import select
 import sys
 
@@ -28,7 +28,7 @@ _PR_SET_DUMPABLE = 4
 
 def serve(control: _socket.socket) -> None:
     """Serve both peers until one of them closes its end."""
-    exits, notices = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    exits, notices = posix.pipe2(posix.O_NONBLOCK | posix.O_CLOEXEC)
     _signal.set_wakeup_fd(notices, warn_on_full_buffer=False)
     _signal.signal(_signal.SIGCHLD, lambda *_: None)
     programs: dict[int, int] = {}
@@ -39,15 +39,15 @@ def serve(control: _socket.socket) -> None:
     while True:
         source = events.poll()[0][0]
         if source == 0:
-            if not (line := os.read(0, 64)):
+            if not (line := posix.read(0, 64)):
                 return
             process_id, number = map(int, line.split())
             _kill(process_id, number)
             if process_id == -1:  # A new program would run while the others are stopped.
                 events.modify(control, 0 if number == _signal.SIGSTOP else select.POLLIN)
-            os.write(1, b"\n")
+            posix.write(1, b"\n")
         elif source == exits:
-            os.read(exits, 4096)
+            posix.read(exits, 4096)
             _reap(control, programs)
         elif not _answer(control, programs):
             return
@@ -61,12 +61,12 @@ def _answer(control: _socket.socket, programs: dict[int, int]) -> bool:
     if kind == "start":
         pipes = list(memoryview(attached[0][2]).cast("i"))
         try:
-            programs[os.fork() or _execute(pipes, *arguments)] = number
+            programs[posix.fork() or _execute(pipes, *arguments)] = number
         except OSError as error:
-            os.write(pipes[2], f"cannot start a program: {error.strerror}\n".encode())
+            posix.write(pipes[2], f"cannot start a program: {error.strerror}\n".encode())
             control.send(b"%d 127" % number)
         for pipe in pipes:
-            os.close(pipe)
+            posix.close(pipe)
     elif kind == "kill":
         for process_id in [each for each in programs if programs[each] == number]:
             _kill(process_id, _signal.SIGKILL)  # It may not have its own group yet.
@@ -83,44 +83,44 @@ def _execute(pipes: list[int], command: list[str], environment: dict[str, str], 
     """Replace this fork with a program. If that fails, say why and exit with 127, like a shell."""
     name = directory
     try:
-        os.setsid()
+        posix.setsid()
         for target, pipe in enumerate(pipes):
-            os.dup2(pipe, target)
+            posix.dup2(pipe, target)
         for number in (_signal.SIGPIPE, _signal.SIGXFSZ):  # Python ignores them, and the program would inherit that.
             _signal.signal(number, _signal.SIG_DFL)
-        os.chdir(directory)
+        posix.chdir(directory)
         name = command[0]
-        # `os.execvpe` would import `warnings` in each fork.
         paths = [] if "/" in name else [f"{each or '.'}/{name}" for each in environment["PATH"].split(":")]
-        os.execve(next((path for path in paths if os.path.isfile(path)), name), command, environment)
+        found = (path for path in paths if posix.access(path, posix.X_OK) and not posix.access(f"{path}/", posix.F_OK))
+        posix.execve(next(found, name), command, environment)
     except OSError as error:
-        os.write(2, os.fsencode(f"{name}: {error.strerror}\n"))
+        posix.write(2, f"{name}: {error.strerror}\n".encode(errors="replace"))
     finally:
-        os._exit(127)
+        posix._exit(127)
 
 
 def _reap(control: _socket.socket, programs: dict[int, int]) -> None:
     try:
-        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+        while (ended := posix.waitpid(-1, posix.WNOHANG))[0]:
             if ended[0] in programs:
-                control.send(b"%d %d" % (programs.pop(ended[0]), os.waitstatus_to_exitcode(ended[1])))
+                control.send(b"%d %d" % (programs.pop(ended[0]), posix.waitstatus_to_exitcode(ended[1])))
     except ChildProcessError:
         return
 
 
 def _kill(process_id: int, number: int) -> None:
     try:
-        os.kill(process_id, number)
+        posix.kill(process_id, number)
     except ProcessLookupError:
         return
 
 
 def main(descriptor: int) -> None:
     """Wait for the worker, and then serve."""
-    os.set_inheritable(descriptor, False)
+    posix.set_inheritable(descriptor, False)
     _signal.signal(_signal.SIGINT, _signal.SIG_DFL)  # Process 1 receives only the signals that it handles.
-    os.write(1, READY)
-    if os.read(0, 1):
+    posix.write(1, READY)
+    if posix.read(0, 1):
         # Otherwise a program could take over this process with ptrace. Importing `ctypes` would take 3 ms.
         library = vars(_ctypes)
         if not library["call_function"](library["dlsym"](library["dlopen"](None), "prctl"), (_PR_SET_DUMPABLE, 0)):

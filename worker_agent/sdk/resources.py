@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import secrets
 import threading
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol, Self, TypeVar, cast
 
@@ -35,8 +34,6 @@ class SdkSettings:
     workspace: WorkspaceSettings
     sandbox: SandboxSettings
     blob_bytes_max: int
-    cache_key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)
-    """Encrypts the disk tier of the cache. Processes share entries only if they have the same key."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, directory: Path) -> Self:

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import json
 import os
-import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -110,7 +109,7 @@ def failing(scripts: list[str]) -> list[str]:
 
 def private_files(cluster: LocalCluster) -> list[str]:
     data, home = cluster.directory / "data", Path.home()
-    files = [cluster.config_path, *cluster.certificates.glob("*.key"), data / "m1/lock", data / "w1/cache.key"]
+    files = [cluster.config_path, *cluster.certificates.glob("*.key"), data / "m1/lock", data / "w1/assignment.bin"]
     files += [min(data.glob("w1/shards/*.sqlite")), home / ".local/state/coordinator/quickstart/operator.key"]
     return [str(file) for file in (*files, home / "consul-token", home / "job-secret")]
 
@@ -181,21 +180,6 @@ def test_ordinary_work_is_allowed(cluster: LocalCluster, run: Run) -> None:
         "Path('cluster/data/_apps/w1/own').write_text('x')",
     ]
     assert not unexpected(run(cluster, statements), {"ok"})
-
-
-def test_tools_may_not_read_or_forge_the_private_cache(cluster: LocalCluster) -> None:
-    def inbox(user: str, put: str = "") -> object:
-        return cluster.client().tasks.submit("inbox", {"put": put}, user=user).result(timeout_s=WAIT_S)
-
-    for user in ("ann", "bob", "eve"):
-        inbox(user, f"mail of {user}")
-    directory = cluster.directory / "data/_apps/w1/cache"
-    assert not [file for file in directory.iterdir() if b"mail of" in file.read_bytes()]
-    with closing(sqlite3.connect(directory / "entries.db")) as database, database:
-        database.execute("UPDATE fleet_cache SET value = (SELECT value FROM fleet_cache WHERE rowid = 3)")
-    cluster.restart("w1")  # This empties the memory tier.
-    wait_for_instances(cluster)
-    assert [inbox(user) for user in ("ann", "bob", "eve")] == ["", "", "mail of eve"]
 
 
 @pytest.mark.parametrize("run", [in_handler, in_job])

@@ -119,7 +119,11 @@ def wait_until_slowed(task: TaskHandle[Any], limit: str) -> None:
 
 def test_a_program_sees_no_other_files_or_processes(cluster: LocalCluster, client: ClusterClient) -> None:
     other, _ = hold(client, "echo of-bob | tee secret-of-bob /tmp/secret-of-bob; exec -a secret-argument sleep 1000")
-    private = [cluster.config_path, cluster.certificates / "authority.key", cluster.directory / "data/w1/cache.key"]
+    private = [
+        cluster.config_path,
+        cluster.certificates / "authority.key",
+        cluster.directory / "data/w1/lock",
+    ]
     denied = [f"cat {path}" for path in (*private, "/etc/shadow", __file__, "/proc/1/environ")]
     denied += ["ls /etc/ssl/private", "ls /etc/ssh", "ls /sys", "ls /dev/pts/0", "env | grep OPENAI"]
     denied += ["grep -a 'secret-[a]rgument' /proc/*/cmdline", "find /tmp /workspace /run | grep secret-of-bob"]

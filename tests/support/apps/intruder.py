@@ -48,13 +48,6 @@ async def hold(ctx: Context, report: str) -> str:
 
 
 @app.task
-async def inbox(ctx: Context, put: str = "") -> str:
-    if put:
-        await ctx.cache.private.set("inbox", put)
-    return str(await ctx.cache.private.get("inbox", ""))
-
-
-@app.task
 async def browse(ctx: Context) -> str:
     async with ctx.browser.page() as page:
         await page.set_content("<title>confined</title>")

@@ -2,7 +2,7 @@
 
 import os
 
-from worker_agent import App, BlockingContext
+from worker_agent import App, BlockingContext, Context
 
 FILES_PER_DIRECTORY = 100
 
@@ -21,3 +21,11 @@ def turn(ctx: BlockingContext, files: int = 0, file_bytes: int = 0) -> None:
         for number in range(files):
             (directory := path / str(number // FILES_PER_DIRECTORY)).mkdir(exist_ok=True)
             (directory / str(number)).write_bytes(os.urandom(file_bytes))
+
+
+@app.task
+async def programs(ctx: Context, count: int) -> None:
+    """Run programs in one sandbox. Without any, no sandbox starts."""
+    async with ctx.workspace() as workspace:
+        for _ in range(count):
+            await workspace.run(["true"])

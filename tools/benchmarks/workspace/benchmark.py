@@ -2,15 +2,23 @@
 
 - `added_s`: a turn's time beyond that of an empty handler. The first upload includes writing the files.
 - `stored_kib`: what one changed file adds to the user's blobs.
+- `cpu_ms`: the CPU time, in the worker and all its descendants, of starting a sandbox, and of each program in it. The
+  peer is bubblewrap alone, started for each program. They need bubblewrap.
 """
 
 from __future__ import annotations
 
+import os
+import shlex
+import shutil
 import statistics
+import subprocess
 import time
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
+
+import psutil
 
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
@@ -19,6 +27,8 @@ from tools.benchmarks.result import OURS, Emit
 FILE_BYTES = 20_000
 TURNS = 10
 TIMEOUT_S = 600
+PROGRAMS = 20
+BUBBLEWRAP = "bwrap --unshare-all --as-pid-1 --ro-bind / / --proc /proc --dev /dev --tmpfs /tmp true"
 
 
 def run(emit: Emit, files: int = 10_000) -> None:
@@ -37,6 +47,27 @@ def run(emit: Emit, files: int = 10_000) -> None:
         samples = [time_s("turn", files=changed_files, file_bytes=FILE_BYTES) - bare_s for _ in range(turns)]
         emit(OURS, "added_s", statistics.median(samples), "s", {"case": case, **size}, samples)
 
+    def cpu_ms(turns: int, count: int) -> float:
+        worker = psutil.Process(cluster.process(cluster.worker_ids[0]).process_id)
+
+        def total_s() -> float:
+            return sum(sum(each.cpu_times()[:4]) for each in (worker, *worker.children(recursive=True)))
+
+        before_s = total_s()
+        for _ in range(turns):
+            client.tasks.submit("programs", {"count": count}, user="bob").result(timeout_s=TIMEOUT_S)
+        return 1000 * (total_s() - before_s) / turns
+
+    def report_sandbox(turns: int) -> None:
+        none_ms, one_ms, many_ms = (cpu_ms(turns, count) for count in (0, 1, 1 + PROGRAMS))
+        program_ms = (many_ms - one_ms) / PROGRAMS
+        emit(OURS, "cpu_ms", one_ms - none_ms - program_ms, "ms", {"case": "sandbox"})
+        emit(OURS, "cpu_ms", program_ms, "ms", {"case": "program"})
+        before_s = sum(os.times()[2:4])
+        for _ in range(turns):
+            subprocess.run(shlex.split(BUBBLEWRAP), check=True)
+        emit("bubblewrap", "cpu_ms", 1000 * (sum(os.times()[2:4]) - before_s) / turns, "ms", {"case": "program"})
+
     def wait_ready() -> None:
         cluster.wait_ready()
         wait_until(lambda: any(pool.slots for pool in client.pools.list()), TIMEOUT_S, "slots")
@@ -51,6 +82,8 @@ def run(emit: Emit, files: int = 10_000) -> None:
         client = cluster.client()
         wait_ready()
         bare_s = statistics.median(time_s("bare") for _ in range(TURNS))
+        if shutil.which("bwrap"):
+            report_sandbox(min(files // 40, 100))
         report("first upload", 1, files)
         report("unchanged", TURNS, 0)
         used_bytes = client.blobs.usage("ann").used_bytes

@@ -9,7 +9,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from coordinator.common.model.errors import BackendUnavailable, ConfigError
-from worker_agent.sdk.cache.encryption import EncryptedStore
 from worker_agent.sdk.cache.stores import DiskStore, PostgresStore, RedisStore, Store
 from worker_agent.sdk.resources import SdkSettings
 
@@ -39,7 +38,7 @@ def _open_stores(settings: SdkSettings) -> dict[str, Store]:
             with suppress(ConfigError):  # A worker without the library has not used the tier.
                 stores[name] = store(url)
     if disk_path(settings).exists():
-        stores["disk"] = EncryptedStore(DiskStore(disk_path(settings), options.disk_bytes_max), settings.cache_key)
+        stores["disk"] = DiskStore(disk_path(settings), options.disk_bytes_max)
     return stores
 
 

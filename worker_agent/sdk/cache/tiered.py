@@ -22,7 +22,6 @@ from cachetools import LRUCache
 
 from coordinator.common.model.clock import Clock, SystemClock
 from coordinator.common.runtime.backoff import Backoff
-from worker_agent.sdk.cache.encryption import EncryptedStore
 from worker_agent.sdk.cache.entry import Entry
 from worker_agent.sdk.cache.private import disk_path
 from worker_agent.sdk.cache.stores import DiskStore, PostgresStore, RedisStore
@@ -81,11 +80,11 @@ class TieredCache:
             self._plain.append(Tier("postgres", PostgresStore(options.postgres_url), options.persistent_ttl_s))
         else:
             disk = DiskStore(disk_path(settings), options.disk_bytes_max)
-            self._plain.append(Tier("disk", EncryptedStore(disk, settings.cache_key), options.persistent_ttl_s))
+            self._plain.append(Tier("disk", disk, options.persistent_ttl_s))
         self._tiers: Sequence[Tier | UserTier] = self._plain
 
     def encrypted(self, user_key: str) -> TieredCache:
-        """Return a view for one user's private keys. The disk tier has a key of its own."""
+        """Return a view for one user's private keys. Only this instance can read the disk tier."""
         view = copy(self)
         view._tiers = [tier if tier.name == "disk" else UserTier(tier, user_key, self._clock) for tier in self._plain]
         return view

@@ -14,7 +14,6 @@ import contextlib
 import logging
 import os
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, session_pb2, task_pb2
@@ -67,7 +66,6 @@ class Executor:
         clock: Clock,
         metrics: Callable[[], session_pb2.NodeMetrics],
         terms: WorkerTerms | None,
-        cache_key: str,
         confinement: Confinement = NO_CONFINEMENT,
     ) -> None:
         self._terms = terms
@@ -78,7 +76,7 @@ class Executor:
         self._catalog = cluster.task_router.catalog
         self._clock = clock
         self._metrics = metrics
-        sdk = replace(SdkSettings.from_config(config, app_directory(config, settings.id)), cache_key=cache_key)
+        sdk = SdkSettings.from_config(config, app_directory(config, settings.id))
         self.recorded = RecordedMetrics(clock.monotonic())
         self._quotas = InstanceQuotas(cluster.quotas, settings.id, clock, self._lease_s, self._send_status)
         self._supervisor = Supervisor(settings, sdk, self.recorded, self._send_status, confinement)

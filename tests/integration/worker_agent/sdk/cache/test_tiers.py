@@ -43,7 +43,7 @@ class Fleet:
 
     def process(self, **options: Any) -> TieredCache:
         config = ClusterConfig(cache=replace(self.settings, **options))
-        settings = replace(SdkSettings.from_config(config, self.directory), cache_key="shared")
+        settings = SdkSettings.from_config(config, self.directory)
         self.caches.append(TieredCache(settings, self.clock))
         return self.caches[-1]
 
@@ -109,7 +109,6 @@ async def test_falsy_values_hit_in_every_tier(fleet: Fleet, level: int) -> None:
 async def test_erasing_a_user_deletes_only_that_users_entries(fleet: Fleet, level: int) -> None:
     """The versions stay the same here, so a miss shows that the entry is gone."""
     cache, settings = fleet.process(), SdkSettings.from_config(ClusterConfig(cache=fleet.settings), fleet.directory)
-    settings = replace(settings, cache_key="shared")
     keys = [key_prefix(settings, user) + digit * 32 for user in ("ann", "bob") for digit in "0f"]
     for key in keys:
         await cache.set(fleet, key, "1", DAY_S)

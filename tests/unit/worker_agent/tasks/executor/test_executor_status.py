@@ -12,7 +12,7 @@ from worker_agent.tasks.executor.executor import Executor
 async def test_configured_weight_applies_until_the_masters_know_the_worker() -> None:
     """An app can register before its worker has a session, and the catalog then shows a weight of 1."""
     executor = Executor(
-        ClusterConfig(), WorkerSettings(id="w1", weight=4), mock.Mock(), ManualClock(), NodeMetrics, None, "key"
+        ClusterConfig(), WorkerSettings(id="w1", weight=4), mock.Mock(), ManualClock(), NodeMetrics, None
     )
     with mock.patch.object(executor._supervisor, "is_ready"):
         executor._adopt(AppInstance(weight=1, is_alive=False))
