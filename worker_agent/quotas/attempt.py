@@ -12,9 +12,10 @@ from typing import Any, NamedTuple, TypeVar
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.quota_pb2 import ReserveQuota
 from coordinator.api.v1.task_pb2 import JournalEntry
-from coordinator.common.model.errors import CoordinatorError, QuotaExceeded
+from coordinator.common.model.errors import CoordinatorError, QuotaExceeded, QuotaTooSmall
 from coordinator.common.model.usage import Usage
 from coordinator.common.rpc.retry import may_retry
+from coordinator.features.quotas.model import USD_DIGITS
 from coordinator.features.tasks.model import CLASSES
 from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.quotas.instance import InstanceQuotas
@@ -64,7 +65,14 @@ class AttemptQuotas:
             self.settle_tokens(reservation_id, usage, record and replace(record, error="the attempt ended first"))
 
     async def allocate(self) -> None:
-        """Reserve the task's allocation. See `InstanceQuotas.allocate`."""
+        """Reserve the task's allocation. See `InstanceQuotas.allocate`.
+
+        No limit can stop a call that blocks the event loop, so after one has exceeded a limit, the task itself waits.
+        """
+        if call := self._instance.overdrawn.get(key := (self._assignment.user, self._assignment.name)):
+            smallest = replace(call, tokens=1, cost_usd=call.cost_usd and 10**-USD_DIGITS)
+            self._instance.settle(await self._reserve(smallest, is_forced=False), Usage())
+            self._instance.overdrawn.pop(key, None)
         self._allocation_id = await self._instance.allocate(self._request(), CLASSES[self._assignment.priority].name)
 
     async def wait_unallocated(self, wait: Awaitable[T], continues: Callable[[T], bool] = lambda _: True) -> T:
@@ -87,14 +95,18 @@ class AttemptQuotas:
 
         Throttling the task earlier would abandon those calls, and one that fans out beyond a limit would never finish.
         """
+        is_forced = False
         while True:
             had_calls = bool(self._calls)
-            request = self._request(task=self._assignment.name, model=call.model, usage=call.usage.to_proto())
-            request.is_sent = call.is_sent
             try:
-                reservation_id = await self._instance.reserve_tokens(request, call.tokens, call.cost_usd)
-            except QuotaExceeded as error:
-                if self._calls:
+                reservation_id = await self._reserve(call, is_forced)
+            except (QuotaExceeded, QuotaTooSmall) as error:
+                if call.is_sent and not is_forced:
+                    self._instance.overdrawn[self._assignment.user, self._assignment.name] = replace(call, record=None)
+                    is_forced = True
+                elif isinstance(error, QuotaTooSmall):
+                    raise
+                elif self._calls:
                     with suppress(TimeoutError):
                         async with asyncio.timeout(error.retry_after_s):
                             await self._settled.wait()
@@ -131,6 +143,11 @@ class AttemptQuotas:
                     finished_unix_ms=now_ms,
                 )
             )
+
+    async def _reserve(self, call: ReserveTokens, is_forced: bool) -> str:
+        usage = call.usage.to_proto()
+        request = self._request(task=self._assignment.name, model=call.model, usage=usage, is_sent=is_forced)
+        return await self._instance.reserve_tokens(request, call.tokens, call.cost_usd)
 
     def _request(self, **fields: Any) -> ReserveQuota:
         task = self._assignment

@@ -10,6 +10,8 @@ import asyncio
 import math
 from collections.abc import Callable
 
+from cachetools import LRUCache
+
 from coordinator.api.v1.quota_pb2 import QuotaDecision, QuotaOperation, RenewQuota, ReserveQuota, SettleQuota
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, QuotaExceeded, QuotaTooSmall
@@ -17,7 +19,8 @@ from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import TASK_RESOURCES, TTL_S_MAX
 from coordinator.features.quotas.policy import Amounts, Subject
-from worker_agent.quotas.rates import UserRates
+from worker_agent.quotas.rates import USERS_MAX, UserRates
+from worker_agent.sdk.runtime import ReserveTokens
 
 TTL_LEASES = 3
 """A reservation lives for this many task leases, and is renewed once per lease."""
@@ -41,6 +44,8 @@ class InstanceQuotas:
         self, client: AsyncQuotasClient, instance_id: str, clock: Clock, lease_s: float, on_change: Callable[[], None]
     ) -> None:
         self.rates = UserRates(client, instance_id, clock)
+        self.overdrawn: LRUCache[tuple[str, str], ReserveTokens] = LRUCache(USERS_MAX)
+        """By user and task name, a call that was sent before its reservation and exceeded a limit."""
         self._client = client
         self._id = instance_id
         self._clock = clock

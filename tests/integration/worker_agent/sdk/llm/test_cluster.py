@@ -177,11 +177,23 @@ def test_a_budget_in_money_refuses_dear_and_unpriced_calls(client: ClusterClient
     assert not provider.requests
 
 
-def test_a_call_that_blocks_the_event_loop_is_charged_beyond_a_limit(client: ClusterClient) -> None:
+def test_a_call_that_blocks_the_event_loop_is_charged_and_holds_the_next_task(client: ClusterClient) -> None:
     client.quotas.set("user", "max", limits={"tokens_per_day": 1})
     wait_until(lambda: client.quotas.usage("max").accounts[0].limits.get("tokens_per_day") == 1, "the limit applies")
     assert client.tasks.submit("block_loop", user="max").result(WAIT_S) == ["HI", "HI"]
     assert settled_tokens(client, "max") == 2 * TOKENS
+
+    def is_held() -> bool:
+        """Each worker runs at most one such task before it holds the next."""
+        task = tasks[-1].get()
+        if task.state == "succeeded":
+            tasks.append(client.tasks.submit("block_loop", user="max"))
+        return any("tokens_per_day" in attempt.error for attempt in task.attempts)
+
+    tasks = [client.tasks.submit("block_loop", user="max")]
+    wait_until(is_held, "a task waits for the budget")
+    assert len(tasks) <= 2
+    tasks[-1].cancel()
 
 
 @pytest.mark.campaign
