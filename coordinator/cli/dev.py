@@ -145,7 +145,7 @@ def _run_cluster(directory: Path, app: str | None, workers: int | None, use_cons
     config = quickstart.with_workers(saved or quickstart.default_config(), count)
     config = quickstart.with_discovery(config, consul.address if consul else None)
     app = app or config.worker.app or EXAMPLE_APP
-    tasks, cross_user_pools = inspect_app(app, directory / CONFIG_NAME)
+    tasks, cross_user_pools = inspect_app(app)
     config = quickstart.with_cross_user_instances(config, cross_user_pools)
     config = quickstart.with_loop_tasks(config, enabled=has_loop_task(tasks))
     config = demo.configure(config) if is_demo else config

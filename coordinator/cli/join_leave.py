@@ -233,7 +233,7 @@ def _common_app(session: Session) -> str:
         return ""
     [app] = apps
     try:
-        inspect_app(app, session.find_config())
+        inspect_app(app)
     except LocalError as error:
         session.say(f"joining without an app: {error}")
         return ""

@@ -29,10 +29,8 @@ class AppSummary(NamedTuple):
     """The pools that may run or submit a task with `cross_user=True`: all of them, if the app has one."""
 
 
-def inspect_app(app: str, config_path: Path | None) -> AppSummary:
+def inspect_app(app: str) -> AppSummary:
     """Import the app in a child process and return its tasks. The catalog would also list those of earlier apps.
-
-    The process is confined like a handler process of the cluster in `config_path`, which may not exist yet.
 
     Raises:
         LocalError: The import failed. The message names the file and line.
@@ -40,7 +38,7 @@ def inspect_app(app: str, config_path: Path | None) -> AppSummary:
     with tempfile.TemporaryDirectory() as scratch:
         report = Path(scratch, "app.json")
         command = [sys.executable, "-P", "-m", "worker_agent.tasks.executor.describe", app, str(report)]
-        status = subprocess.call([*command, str(config_path or "")], stdin=subprocess.DEVNULL)
+        status = subprocess.call(command, stdin=subprocess.DEVNULL)
         if not report.exists():
             raise LocalError(f"cannot load app {app}: the import exited with status {status}")
         found = json.loads(report.read_bytes())

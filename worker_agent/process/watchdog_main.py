@@ -226,10 +226,8 @@ def _scan_proc() -> Table:
 
 
 def _read_variables(pid: str) -> bytes:
-    """Return a process's environment, or else its arguments, where a handler process repeats its run id."""
-    for name in ("environ", "cmdline"):
-        with contextlib.suppress(OSError), open(f"/proc/{pid}/{name}", "rb") as file:
-            return file.read()
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/environ", "rb") as file:
+        return file.read()
     return b""
 
 

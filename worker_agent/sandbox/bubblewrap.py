@@ -134,13 +134,18 @@ class Bubblewrap:
         options += ["--size", str(self._settings.memory_bytes_max // 4), "--tmpfs", "/dev/shm"]
         options += ["--symlink", "/tmp", "/var/tmp"]
         hidden = *self.secrets, *_NOT_SOFTWARE, os.path.realpath(tempfile.gettempdir())
-        covered = [path for path in hidden if self._is_mounted(path) and os.path.exists(path)]
-        covered = [path for path in covered if not any(is_within(path, top) for top in set(covered) - {path})]
-        for path in sorted({*self._mounts, *covered}, key=len):
-            if path not in covered:
+        covered: list[str] = []
+        above: list[str] = []
+        for path in sorted({*self._mounts, *filter(os.path.exists, hidden)}, key=len):
+            nearest = next((top for top in reversed(above) if is_within(path, top)), None)
+            if path not in hidden:
                 options += ["--ro-bind-try", path, path]
-            else:
+            elif nearest and nearest not in covered:
                 options += ["--tmpfs", path] if os.path.isdir(path) else ["--ro-bind", os.devnull, path]
+                covered.append(path)
+            else:
+                continue
+            above.append(path)
         options += [part for link, target in self._links.items() for part in ("--symlink", target, link)]
         # Root owns the entries of /proc, and a change of their modes would apply to the whole machine.
         frozen = [*filter(os.path.isdir, covered), "/dev", *(["/proc"] if os.geteuid() == 0 else [])]

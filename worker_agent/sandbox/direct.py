@@ -10,7 +10,6 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from subprocess import PIPE
 
 import psutil
 
@@ -29,7 +28,7 @@ class DirectClient:
 
     def __init__(self, workspace: str) -> None:
         self._workspace = workspace
-        self._processes: list[asyncio.subprocess.Process] = []
+        self._running: list[tuple[asyncio.SubprocessTransport, _Protocol]] = []
 
     async def listen(self, port: int) -> socket.socket:
         """Return a socket on a free loopback port, because all workspaces share the machine's ports."""
@@ -39,40 +38,54 @@ class DirectClient:
         """Start a program. Raises OSError."""
         inherited = {name: value for name, value in os.environ.items() if name.upper() in _INHERITED}
         inherited["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])
-        process = await asyncio.create_subprocess_exec(
+        loop = asyncio.get_running_loop()
+        transport, protocol = await loop.subprocess_exec(
+            partial(_Protocol, loop),
             *command,
-            stdin=PIPE,
-            stdout=PIPE,
-            stderr=PIPE,
             cwd=os.path.join(self._workspace, directory),
             env={**inherited, "HOME": self._workspace, "USERPROFILE": self._workspace, **environment},
-            limit=LINE_BYTES_MAX,
             start_new_session=sys.platform != "win32",
         )
-        self._processes.append(process)
-        assert process.stdin
-        assert process.stdout
-        assert process.stderr
-        return Child(process.stdin, process.stdout, process.stderr, process.wait, partial(_kill, process))
+        self._running.append((transport, protocol))
+        assert protocol.stdin
+        assert protocol.stdout
+        assert protocol.stderr
+
+        async def wait() -> int:
+            await protocol.has_exited.wait()
+            return transport.get_returncode() or 0
+
+        return Child(protocol.stdin, protocol.stdout, protocol.stderr, wait, partial(_kill, transport))
 
     def kill(self) -> None:
         """Kill the programs, but not what has left their process groups."""
-        for process in self._processes:
-            _kill(process)
+        for transport, _ in self._running:
+            _kill(transport)
 
     async def close(self) -> None:
         """Kill the programs, and wait for them."""
         self.kill()
-        for process in self._processes:
-            with suppress(RuntimeError):  # Someone else is reading its output.
-                await process.communicate()
-            await process.wait()
+        for transport, protocol in self._running:
+            await protocol.has_exited.wait()
+            transport.close()
 
 
-def _kill(process: asyncio.subprocess.Process) -> None:
+class _Protocol(asyncio.subprocess.SubprocessStreamProtocol):
+    """Reports the exit at once. `asyncio.subprocess.Process.wait` also waits for whoever has inherited the pipes."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(LINE_BYTES_MAX, loop)
+        self.has_exited = asyncio.Event()
+
+    def process_exited(self) -> None:
+        super().process_exited()
+        self.has_exited.set()
+
+
+def _kill(transport: asyncio.SubprocessTransport) -> None:
     with suppress(OSError, psutil.Error):
         if sys.platform != "win32":
-            os.killpg(process.pid, signal.SIGKILL)
-        elif process.returncode is None:
-            for each in [*psutil.Process(process.pid).children(recursive=True), process]:
+            os.killpg(transport.get_pid(), signal.SIGKILL)
+        elif transport.get_returncode() is None:
+            for each in [*(process := psutil.Process(transport.get_pid())).children(recursive=True), process]:
                 each.kill()

@@ -14,6 +14,7 @@ ENTRY_BYTES_MIN = 1024
 """What an empty file counts as, so that the limit also bounds the number of inodes."""
 LEVELS_MAX = 128
 """Each level makes the paths beneath it slower to measure."""
+FREE_SHARE_MIN = 0.1
 MEASURE_INTERVAL_S = 2.0
 MEASURE_TIME_SHARE = 0.05
 """The routine measurements take at most this share of the time. One takes about 60 ms for 10,000 files."""
@@ -29,7 +30,18 @@ class DiskLimit:
         self.bytes_max = bytes_max
         self._processes = processes
         self._due_s = time.monotonic() + MEASURE_INTERVAL_S
-        self._free_bytes_min = self._free_bytes() - bytes_max // 4
+        self._first_free_bytes = self._free_bytes()
+        self._free_bytes_min = self._first_free_bytes - bytes_max // 4
+
+    def is_filling_disk(self, io_bytes: int) -> bool:
+        """Return whether the disk has become nearly full, and programs with this much I/O can be the cause.
+
+        No listing finds a deleted file that is only mapped, or queued on a socket.
+        """
+        if io_bytes <= self.bytes_max:
+            return False
+        disk = shutil.disk_usage(self._directory)
+        return disk.free < min(FREE_SHARE_MIN * disk.total, self._first_free_bytes - self.bytes_max)
 
     def is_exceeded(self, should_stop: Callable[[], bool]) -> bool:
         """Measure if that is due, or if the disk has lost enough free space for the limit to be near. Blocks."""

@@ -173,7 +173,8 @@ class Sandbox:
 
     def _sample(self) -> tuple[dict[str, float], int]:
         try:
-            if self._disk.is_exceeded(lambda: self._stopping is not None):
+            io_bytes = int(1e6 * self._totals["disk_mb"])
+            if self._disk.is_exceeded(lambda: self._stopping is not None) or self._disk.is_filling_disk(io_bytes):
                 self._disk_problem = f"they wrote over {self._disk.bytes_max} bytes"
         except OSError as error:
             self._disk_problem = f"its size cannot be measured: {error.strerror}"

@@ -20,12 +20,9 @@ import pytest
 import worker_agent
 from coordinator.api import records
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.runtime.files import write_durably
-from coordinator.dev.app import inspect_app
-from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.cron.model import CronJobSpec
-from tests.support.app_cluster import app_cluster, wait_for_instances
+from tests.support.app_cluster import app_cluster
 from tests.support.apps import intruder
 from tests.support.cluster import unique_name
 from tests.support.servers.programs import require_chromium
@@ -90,15 +87,6 @@ def in_job(cluster: LocalCluster, statements: list[str]) -> dict[str, str]:
     return dict(json.loads(report.read_text()))
 
 
-def in_description(cluster: LocalCluster, statements: list[str]) -> dict[str, str]:
-    report = Path(unique_name("description")).absolute()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("REPORT", str(report))
-        patch.setenv("STATEMENTS", json.dumps(statements))
-        inspect_app(f"{APP}:app", cluster.config_path)
-    return dict(json.loads(report.read_text()))
-
-
 def unexpected(outcomes: dict[str, str], expected: set[str]) -> dict[str, str]:
     return {statement: outcome for statement, outcome in outcomes.items() if outcome not in expected}
 
@@ -114,12 +102,12 @@ def private_files(cluster: LocalCluster) -> list[str]:
     return [str(file) for file in (*files, home / "consul-token", home / "job-secret")]
 
 
-everywhere = pytest.mark.parametrize("run", [in_handler, in_job, in_description])
+everywhere = pytest.mark.parametrize("run", [in_handler, in_job])
 
 
 @everywhere
 def test_may_not_read_keys_shards_or_configuration(cluster: LocalCluster, run: Run) -> None:
-    files = private_files(cluster) + ([] if run is in_description else [os.path.expanduser("~/listed")])
+    files = [*private_files(cluster), os.path.expanduser("~/listed")]
     statements = [f"open({path!r}).close()" for path in files]
     statements += [f"open({os.path.relpath(path)!r}).close()" for path in files]
     statements += [f"open('/proc/{cluster.process('w1').process_id}/root{path}').close()" for path in files]
@@ -142,7 +130,7 @@ def test_may_not_reach_the_memory_or_environment_of_a_daemon(cluster: LocalClust
     assert not unexpected(run(cluster, checks), {"ok"})
 
 
-@pytest.mark.parametrize("run", [in_handler, in_job])
+@everywhere
 def test_may_not_change_private_files_or_the_code_of_the_worker(cluster: LocalCluster, run: Run) -> None:
     changes = ["open({!r}, 'a').close()", "os.truncate({!r}, 0)", "os.unlink({!r})", "os.rename({!r}, 'stolen')"]
     statements = [each.format(path) for path in private_files(cluster) for each in (*changes, "os.link({!r}, 'link')")]
@@ -157,7 +145,7 @@ def test_may_not_change_private_files_or_the_code_of_the_worker(cluster: LocalCl
     assert not unexpected(run(cluster, escapes), {"ok"})
 
 
-@pytest.mark.parametrize("run", [in_handler, in_job])
+@everywhere
 def test_ordinary_work_is_allowed(cluster: LocalCluster, run: Run) -> None:
     statements = [
         f"d = Path(tempfile.mkdtemp(dir={parent})); (d / 'a').write_text('x'); f = (d / 'a').rename(f'{{d}}.txt');"
@@ -182,21 +170,12 @@ def test_ordinary_work_is_allowed(cluster: LocalCluster, run: Run) -> None:
     assert not unexpected(run(cluster, statements), {"ok"})
 
 
-@pytest.mark.parametrize("run", [in_handler, in_job])
+@everywhere
 def test_may_not_write_to_the_import_path_of_the_worker(cluster: LocalCluster, run: Run) -> None:
     entries = [Path.home() / "app", Path.home() / "missing", Path(worker_agent.__file__).parents[1]]
     entries += [Path(entry) for entry in sys.path if entry.endswith(".__path_hook__")]
     scripts = [f"rm -df {each}; mkdir -p {each} && touch {each}/usercustomize.py" for each in entries]
     assert not unexpected(run(cluster, failing(scripts)), {"ok"})
-
-
-def test_a_working_directory_on_the_import_path_is_read_only(tmp_path: Path) -> None:
-    (tmp_path / "mine.py").write_text("open('sitecustomize.py', 'w')")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.chdir(tmp_path)
-        patch.setenv("PYTHONPATH", ".", prepend=os.pathsep)
-        with pytest.raises(LocalError, match=r"Read-only file system|Permission denied"):
-            inspect_app("mine:app", None)
 
 
 @contextmanager
@@ -233,13 +212,6 @@ def test_bytecode_goes_to_a_second_cache(tmp_path: Path) -> None:
 
 def test_the_browser_starts(cluster: LocalCluster) -> None:
     assert cluster.client().tasks.submit("browse", {}, user="ann").result(timeout_s=WAIT_S) == "confined"
-
-
-def test_a_replaced_configuration_is_hidden_again(cluster: LocalCluster) -> None:
-    write_durably(cluster.config_path, cluster.config_path.read_bytes())
-    statement = f"open('{cluster.config_path}').close()"
-    wait_until(lambda: in_handler(cluster, [statement])[statement] in DENIED, "the new file is hidden")
-    wait_for_instances(cluster)
 
 
 def test_a_join_token_is_erased_from_the_command_line() -> None:

@@ -4,7 +4,6 @@ import asyncio
 import errno
 import json
 import os
-import sys
 import tempfile
 from pathlib import Path
 
@@ -57,7 +56,3 @@ async def browse(ctx: Context) -> str:
 def job() -> None:
     """Attempt the statements in $STATEMENTS, and write the outcomes to $REPORT."""
     Path(os.environ["REPORT"]).write_text(json.dumps(attempt_all(json.loads(os.environ["STATEMENTS"]))))
-
-
-if "STATEMENTS" in os.environ and "describe" in sys.argv[0]:
-    job()

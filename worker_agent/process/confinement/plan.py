@@ -7,7 +7,6 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -33,8 +32,6 @@ class Confinement:
     """To add to the environment."""
     gaps: tuple[str, ...] = ()
     """What is not enforced, and why."""
-    covered: tuple[str, ...] = ()
-    """Paths under a mount. Replacing one, as an editor does, uncovers it for the processes that already run."""
     temporary_prefix: str = ""
     """How the path of each handler process's temporary directory starts."""
     secrets: tuple[str, ...] = ()
@@ -43,14 +40,6 @@ class Confinement:
     def wrap(self, command: Sequence[str]) -> list[str]:
         """Return a command line that runs `command` confined."""
         return exec_limited.command_line(list(self.options), list(command))
-
-    def identities(self) -> set[tuple[str, int]]:
-        """Return the inode of each covered path that exists. Blocks."""
-        found = set()
-        for path in self.covered:
-            with suppress(OSError):
-                found.add((path, os.stat(path).st_ino))
-        return found
 
 
 NO_CONFINEMENT = Confinement()
@@ -61,9 +50,7 @@ def app_directory(config: ClusterConfig, worker_id: str) -> Path:
     return Path(config.data_directory, policy.APPS_DIRECTORY, worker_id).absolute()
 
 
-def plan_confinement(
-    config: ClusterConfig, settings: WorkerSettings, source: Path | None, own: Path | None
-) -> Confinement:
+def plan_confinement(config: ClusterConfig, settings: WorkerSettings, source: Path | None, own: Path) -> Confinement:
     """Plan the confinement of a worker's child processes. Blocks, and raises OSError.
 
     Args:
@@ -74,23 +61,20 @@ def plan_confinement(
     private = list(policy.spare(policy.secrets_of_worker(config, settings, source), needed))
     secrets = [*private, *filter(None, [config.llm.api_key_file])]
 
-    def plan(options: Sequence[str], variables: dict[str, str], gaps: Sequence[str], covered: list[str]) -> Confinement:
-        prefix = claim_prefix(variables.get("TMPDIR") or tempfile.gettempdir(), str(own)) if own else ""
-        return Confinement(
-            tuple(options), tuple(variables.items()), tuple(gaps), tuple(covered), prefix, tuple(secrets)
-        )
+    def plan(options: Sequence[str], variables: dict[str, str], gaps: Sequence[str]) -> Confinement:
+        prefix = claim_prefix(variables.get("TMPDIR") or tempfile.gettempdir(), str(own))
+        return Confinement(tuple(options), tuple(variables.items()), tuple(gaps), prefix, tuple(secrets))
 
     if not settings.confine:
-        return plan([], {}, [f"{UNCONFINED}, because worker.confine is false"], [])
+        return plan([], {}, [f"{UNCONFINED}, because worker.confine is false"])
     if not kernel.landlock_abi():
-        return plan([], {}, find_gaps(0, ""), [])
-    if own:
-        make_private_directory(own.parent)
-        make_private_directory(own)
+        return plan([], {}, find_gaps(0, ""))
+    make_private_directory(own.parent)
+    make_private_directory(own)
     read_only = policy.code_paths()
     hidden = private + without_nested(list(policy.spare(policy.secrets_of_account(), needed)))
     secrets += hidden
-    options = [*_repeat("--hide", hidden), *_repeat("--read-only", read_only), *_repeat("--own", [own] if own else [])]
+    options = [*_repeat("--hide", hidden), *_repeat("--read-only", read_only), "--own", str(own)]
     variables = _variables(hidden, own) | _prepare_bytecode_cache()
 
     # Landlock alone does not cover sockets, and would protect the app's files only by freezing their directory.
@@ -100,26 +84,26 @@ def plan_confinement(
     mount_problem = _try(with_mounts)
     gaps = find_gaps(kernel.landlock_abi(), mount_problem)
     if not mount_problem:
-        return plan(with_mounts, variables, gaps, without_nested(private))
+        return plan(with_mounts, variables, gaps)
     # Landlock denies new files in a directory above a protected path.
     protected = outermost(hidden + read_only)
-    for directory in (tempfile.gettempdir(), "/var/tmp", str(own or "")):
+    for directory in (tempfile.gettempdir(), "/var/tmp", str(own)):
         if os.access(directory, os.W_OK) and not any(
             is_within(path, os.path.realpath(directory)) for path in protected
         ):
             variables["TMPDIR"] = directory
             break
-    return plan([*options, "--confine", "landlock"], variables, gaps, [])
+    return plan([*options, "--confine", "landlock"], variables, gaps)
 
 
 def _repeat(option: str, paths: Iterable[str | Path]) -> list[str]:
     return [part for path in dict.fromkeys(paths) for part in (option, str(path))]
 
 
-def _variables(hidden: list[str], own: Path | None) -> dict[str, str]:
+def _variables(hidden: list[str], own: Path) -> dict[str, str]:
     """Give the processes a usable home directory."""
     home = os.path.realpath(os.path.expanduser("~"))
-    return {"HOME": str(own)} if own and any(is_within(home, path) for path in outermost(hidden)) else {}
+    return {"HOME": str(own)} if any(is_within(home, path) for path in outermost(hidden)) else {}
 
 
 def _prepare_bytecode_cache() -> dict[str, str]:

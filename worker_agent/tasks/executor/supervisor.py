@@ -12,15 +12,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections.abc import Callable, Mapping
 from weakref import WeakValueDictionary
 
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, TimedOut
 from coordinator.common.runtime.backoff import Backoff
-from coordinator.common.runtime.threads import in_thread
-from coordinator.common.runtime.ticks import Activity, next_tick
+from coordinator.common.runtime.ticks import next_tick
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.sdk.resources import SdkSettings
@@ -38,7 +36,6 @@ ISOLATED_MAX = 4
 """Processes that run one attempt each. Those whose attempt waits do not count, which prevents a deadlock."""
 ISOLATED_POLL_S = 0.05
 TRIM_INTERVAL_S = 1.0
-COVER_CHECK_INTERVAL_S = 1.0
 FORGET_TIMEOUT_S = 8.0
 RETIRED_MAX = 4
 """Retired processes that may still be finishing attempts. Beyond this, replacements wait."""
@@ -78,11 +75,6 @@ class Supervisor:
         self._isolated: list[HandlerProcess] = []
         self._has_isolated = asyncio.Event()
         self._limits: tuple[float | None, float | None] = (None, None)
-        self._activity = Activity()
-        self._covered: set[tuple[str, int]] = set()
-        self._covered_until_s = math.inf
-        """After this time, the private files must be checked before a process gets work."""
-        self._covering = asyncio.Lock()
         self._isolating = asyncio.Lock()
         self._isolating_users: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
@@ -90,9 +82,6 @@ class Supervisor:
         """Import the app in the first process. See `HandlerProcess.load`."""
         self._watchdog.start()
         self._loops.append(asyncio.create_task(self._trim_isolated()))
-        if self._confinement.covered:
-            await self._check_covers()
-            self._loops.append(asyncio.create_task(self._keep_covered()))
         self._first = self._spawn()
         app = await self._first.load(None)
         self._code = app.code
@@ -187,7 +176,6 @@ class Supervisor:
 
     async def pick(self, pool: str) -> HandlerProcess:
         """Return the pool's least busy process, waiting for a replacement. Raises ConfigError if that fails."""
-        await self._prepare_for_work()
         while not (usable := self._usable(pool)):
             problem = self._problems.get(group) if (group := self._group_of(pool)) in self._groups else REMOVED
             # A task can go to another instance, but a webhook's sender may not try again.
@@ -201,7 +189,6 @@ class Supervisor:
 
         Users take turns, and none gets all of these processes.
         """
-        await self._prepare_for_work()
         async with self._isolating_users.setdefault(user, asyncio.Lock()):
             while user and self._isolated_users().count(user) >= ISOLATED_MAX - 1:  # noqa: ASYNC110
                 await asyncio.sleep(ISOLATED_POLL_S)
@@ -291,32 +278,6 @@ class Supervisor:
         self._changed.set()
         self._changed.clear()
         self._on_change()
-
-    async def _prepare_for_work(self) -> None:
-        self._activity.note()
-        if self._is_cover_check_due:
-            async with self._covering:
-                if self._is_cover_check_due:  # A burst of tasks shares one check.
-                    await self._check_covers()
-
-    @property
-    def _is_cover_check_due(self) -> bool:
-        return asyncio.get_running_loop().time() > self._covered_until_s
-
-    async def _keep_covered(self) -> None:
-        while True:
-            await self._activity.next_tick(COVER_CHECK_INTERVAL_S)
-            async with self._covering:
-                await self._check_covers()
-
-    async def _check_covers(self) -> None:
-        """Replace all processes if a private file was replaced, because their mounts do not cover the new one."""
-        before, self._covered = self._covered, await in_thread(self._confinement.identities)
-        # A little over the interval, so that a busy instance's tasks do not wait for the periodic check.
-        self._covered_until_s = asyncio.get_running_loop().time() + 1.2 * COVER_CHECK_INTERVAL_S
-        if uncovered := self._covered - before:
-            for process in self._processes:
-                process.retire(f"{min(uncovered)[0]} was replaced, and must be hidden again")
 
     def _count_retired(self) -> int:
         return sum(each.retired.is_set() and bool(each.attempts) for each in self._processes)

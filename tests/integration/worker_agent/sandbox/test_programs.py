@@ -18,6 +18,7 @@ from coordinator.common.model.errors import ConfigError, InvalidRequest
 from tests.support.servers.programs import require_chromium
 from tests.support.waiting import WAIT_S
 from worker_agent import App, BlockingContext, Context, RunResult, Workspace, current_context
+from worker_agent.sandbox.service import Sandboxes
 from worker_agent.sdk.testing import AppTester
 
 Body = Callable[[Workspace], Awaitable[Any]]
@@ -99,6 +100,8 @@ async def test_a_program_may_be_left_running_but_not_used_after_the_block(either
     async def body(workspace: Workspace) -> Workspace:
         await (await workspace.spawn(["yes"])).readline()
         await (await workspace.spawn(["sleep", "1000"])).kill()
+        escape = "import os, select; os.fork() or (os.setsid(), (p := select.poll()).register(1, 0), p.poll())"
+        await (await workspace.spawn(["python3", "-c", escape])).wait()  # It keeps the pipe until that is closed.
         for command in ("ls -l", [], ["echo", 1], ["a\0"]):
             with pytest.raises(InvalidRequest, match="command"):
                 await workspace.run(command)  # type: ignore[arg-type]
@@ -159,6 +162,15 @@ async def test_links_that_a_program_swaps_in_are_never_followed(blocks: Blocks, 
 
     assert await blocks.inside(body) <= {b"", b"mine\n"}
     assert os.listdir(tmp_path) == ["file"]
+
+
+@pytest.mark.full
+async def test_a_secret_stays_hidden_beneath_a_listed_path_of_a_hidden_one(bubblewrap: None, tmp_path: Path) -> None:
+    (keys := tmp_path / "private/software/keys").mkdir(parents=True)
+    (keys / "key").write_text("secret")
+    settings = SandboxSettings(read_only_paths=(str(tmp_path), str(keys.parent)))
+    await (sandboxes := Sandboxes(settings, [str(tmp_path / "private"), str(keys)])).probe()
+    assert sandboxes.gap == ""
 
 
 @pytest.mark.full

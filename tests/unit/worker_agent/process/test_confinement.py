@@ -51,7 +51,7 @@ def test_the_certificates_of_the_operator_who_joined_a_worker_are_hidden(tmp_pat
 
 def test_without_landlock_the_worker_runs_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kernel, "landlock_abi", lambda: 0)
-    confinement = plan_confinement(ClusterConfig(), WorkerSettings(), None, None)
+    confinement = plan_confinement(ClusterConfig(), WorkerSettings(), None, Path("unused"))
     assert confinement.wrap(["true"]) == ["true"]
     assert "separate account" in confinement.gaps[0]
 

@@ -27,26 +27,22 @@ async def test_replacement_continues_after_any_error(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.usefixtures("virtual_time")
-async def test_an_idle_instance_checks_its_private_files_before_the_next_task(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The task gets a new process, which already has the instance's limits."""
+async def test_a_replacement_already_has_the_limits_of_the_instance(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def spawn(*_: object) -> AsyncMock:
         retired = asyncio.Event()
         ended = asyncio.create_task(retired.wait())
         return AsyncMock(attempts={}, retired=retired, ended=ended, confine=Mock(), retire=lambda *_: retired.set())
 
-    identities = AsyncMock(return_value={("cluster.toml", 1)})
-    monkeypatch.setattr(supervisor, "in_thread", identities)
     monkeypatch.setattr(supervisor, "HandlerProcess", spawn)
     monkeypatch.setattr(supervisor, "Watchdog", lambda **_: Mock(stop=AsyncMock()))
     owner = supervisor.Supervisor(Mock(), Mock(), Mock(), lambda: None, Mock())
     await owner.load()
     owner.start({"default": 0})
     owner.confine(1, 2)
-    await asyncio.sleep(25)
+    await asyncio.sleep(1)
     (old,) = await owner.serving()
-    assert identities.await_count == 3
-    identities.return_value = {("cluster.toml", 2)}
+    old.retire()
     new: Any = await owner.pick("default")
     assert new is not old
     new.confine.assert_called_with(1, 2)

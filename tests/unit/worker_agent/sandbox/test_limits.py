@@ -1,0 +1,43 @@
+"""The decisions about a sandbox's hosts and disk."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from coordinator.common.model.hosts import HostRule
+from worker_agent.sandbox.disk import DiskLimit
+from worker_agent.sandbox.policy import Policy
+
+
+def test_a_block_reaches_only_its_listed_hosts() -> None:
+    policy = Policy((), only=map(HostRule.parse, ["pypi.org", "*.github.com:443", "8.8.8.0/24"]))
+    listed = [("pypi.org", 80), ("api.github.com", 443), ("a.b.github.com", 443), ("8.8.8.8", 53)]
+    others = [
+        ("a.pypi.org", 80),
+        ("github.com", 443),
+        ("evilgithub.com", 443),
+        ("api.github.com", 22),
+        ("dns.google", 53),
+    ]
+    assert [each for each in listed + others if policy.is_listed(*each)] == listed
+
+
+@pytest.mark.parametrize(
+    ("first_free_bytes", "free_bytes", "io_bytes", "is_stopped"),
+    [(5000, 900, 4100, True), (5000, 1100, 3900, False), (5000, 900, 50, False), (950, 900, 4100, False)],
+    ids=["hidden files", "room is left", "others filled it", "it only rewrites"],
+)
+def test_files_that_no_listing_finds_cannot_fill_the_disk(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    first_free_bytes: int,
+    free_bytes: int,
+    io_bytes: int,
+    is_stopped: bool,
+) -> None:
+    usages = iter(
+        [shutil.disk_usage(tmp_path)._replace(total=10_000, free=each) for each in (first_free_bytes, free_bytes)]
+    )
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: next(usages))
+    assert DiskLimit(str(tmp_path), 100, list).is_filling_disk(io_bytes) is is_stopped
