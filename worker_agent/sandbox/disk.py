@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import errno
 import os
-import shutil
 import stat
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
-ENTRY_BYTES_MIN = 1024
-"""What an empty file counts as, so that the limit also bounds the number of inodes."""
 LEVELS_MAX = 128
 """Each level makes the paths beneath it slower to measure."""
 FREE_SHARE_MIN = 0.1
@@ -23,15 +20,19 @@ MEASURE_TIME_SHARE = 0.05
 class DiskLimit:
     """A limit on the size of a directory, and of the deleted files that processes keep open."""
 
-    def __init__(self, directory: str, bytes_max: int, processes: Callable[[], list[str]]) -> None:
+    def __init__(self, directory: str, bytes_max: int, files_max: int, processes: Callable[[], list[str]]) -> None:
         """`processes` returns their directories in /proc."""
         self._directory = directory
         self._device = os.stat(directory).st_dev
         self.bytes_max = bytes_max
+        self.files_max = files_max
         self._processes = processes
         self._due_s = time.monotonic() + MEASURE_INTERVAL_S
-        self._first_free_bytes = self._free_bytes()
-        self._free_bytes_min = self._first_free_bytes - bytes_max // 4
+        self._first_free_bytes, free_files = self._free()
+        self._free_bytes_min, self._free_files_min = (
+            self._first_free_bytes - bytes_max // 4,
+            free_files - files_max // 4,
+        )
 
     def is_filling_disk(self, io_bytes: int) -> bool:
         """Return whether the disk has become nearly full, and programs with this much I/O can be the cause.
@@ -40,30 +41,33 @@ class DiskLimit:
         """
         if io_bytes <= self.bytes_max:
             return False
-        disk = shutil.disk_usage(self._directory)
-        return disk.free < min(FREE_SHARE_MIN * disk.total, self._first_free_bytes - self.bytes_max)
+        disk = os.statvfs(self._directory)
+        total_bytes = disk.f_blocks * disk.f_frsize
+        return self._free()[0] < min(FREE_SHARE_MIN * total_bytes, self._first_free_bytes - self.bytes_max)
 
     def is_exceeded(self, should_stop: Callable[[], bool]) -> bool:
-        """Measure if that is due, or if the disk has lost enough free space for the limit to be near. Blocks."""
-        free_bytes, start_s = self._free_bytes(), time.monotonic()
-        if start_s < self._due_s and free_bytes >= self._free_bytes_min:
+        """Measure if that is due, or if the disk has lost enough space or inodes for the limit to be near. Blocks."""
+        (free_bytes, free_files), start_s = self._free(), time.monotonic()
+        if start_s < self._due_s and free_bytes >= self._free_bytes_min and free_files >= self._free_files_min:
             return False
-        used_bytes, seen = 0, set()
-        for status in self._files():
+        used_bytes, files, seen = 0, 0, set()
+        for files, status in enumerate(self._files(), 1):
             if should_stop():
                 return False
-            is_new = (identity := (status.st_dev, status.st_ino)) not in seen
-            seen.add(identity)
-            used_bytes += max(status.st_size if is_new else 0, ENTRY_BYTES_MIN)
-            if used_bytes > self.bytes_max:
+            used_bytes += 0 if status.st_ino in seen else status.st_size
+            seen.add(status.st_ino)
+            if used_bytes > self.bytes_max or files > self.files_max:
                 return True
         end_s = time.monotonic()
         self._due_s = end_s + max(MEASURE_INTERVAL_S, (end_s - start_s) / MEASURE_TIME_SHARE)
         self._free_bytes_min = free_bytes - (self.bytes_max - used_bytes)
+        self._free_files_min = free_files - (self.files_max - files)
         return False
 
-    def _free_bytes(self) -> int:
-        return shutil.disk_usage(self._directory).free
+    def _free(self) -> tuple[int, int]:
+        """Return the free bytes and inodes."""
+        disk = os.statvfs(self._directory)
+        return disk.f_bavail * disk.f_frsize, disk.f_favail
 
     def _files(self) -> Iterator[os.stat_result]:
         """Raises OSError if a directory cannot be measured, as when its path is too long."""

@@ -72,10 +72,10 @@ class Sandbox:
         self._kills = 0
         self._disk_problem = ""
 
-    async def start(self, workspace: str, parent: str, disk_bytes_max: int) -> None:
+    async def start(self, workspace: str, parent: str, bytes_max: int, files_max: int) -> None:
         """Start it on a directory, which must be beneath `parent`. Raises StartError."""
         try:
-            await self._in_thread(lambda: self._start(workspace, parent, disk_bytes_max))
+            await self._in_thread(lambda: self._start(workspace, parent, bytes_max, files_max))
         except OSError as error:
             raise StartError(str(error)) from None
         if not self._stopping:
@@ -128,7 +128,7 @@ class Sandbox:
 
     # These run in the sandbox's thread.
 
-    def _start(self, workspace: str, parent: str, disk_bytes_max: int) -> None:
+    def _start(self, workspace: str, parent: str, bytes_max: int, files_max: int) -> None:
         with ExitStack() as stack:
             # A handler must not get the worker to mount its keys, so check what was opened, and what was mounted.
             stack.callback(os.close, directory := os.open(workspace, os.O_PATH | os.O_DIRECTORY))
@@ -146,7 +146,7 @@ class Sandbox:
             self._processes = Group(self._launcher_id, self._send_signal, self._cgroups, self._account.user)
         else:
             self._processes = Processes(self._launcher_id, self._send_signal)
-        self._disk = DiskLimit(workspace, disk_bytes_max, self._processes.directories)
+        self._disk = DiskLimit(workspace, bytes_max, files_max, self._processes.directories)
         assert process.stdin
         os.write(process.stdin.fileno(), b"\n")
 
@@ -175,7 +175,7 @@ class Sandbox:
         try:
             io_bytes = int(1e6 * self._totals["disk_mb"])
             if self._disk.is_exceeded(lambda: self._stopping is not None) or self._disk.is_filling_disk(io_bytes):
-                self._disk_problem = f"they wrote over {self._disk.bytes_max} bytes"
+                self._disk_problem = f"they wrote over {self._disk.bytes_max} bytes or {self._disk.files_max} files"
         except OSError as error:
             self._disk_problem = f"its size cannot be measured: {error.strerror}"
         return self._measure()

@@ -18,7 +18,6 @@ from worker_agent.sandbox.host import Account, Sandbox
 from worker_agent.sandbox.network import Network
 from worker_agent.sandbox.policy import Policy
 
-PROBE_BYTES_MAX = 1 << 20
 _PROBE = r"""
 import _socket, os, sys
 
@@ -122,7 +121,7 @@ class Sandboxes:
                 os.mkdir(workspace := os.path.join(parent, "workspace"))
 
                 async def start() -> dict[str, str]:
-                    await sandbox.start(workspace, parent, PROBE_BYTES_MAX)
+                    await sandbox.start(workspace, parent, bytes_max=1 << 20, files_max=100)
                     return environment
 
                 client = SandboxClient(Network("sandbox", Policy((), only=()), is_probe=True))

@@ -611,9 +611,16 @@ class BlockingLlm(BlockingView[Llm]):
     respond = blocking(Llm.respond)
     complete = blocking(Llm.complete)
 
-    def proxy(self, *, models: Sequence[str] = (), extra_fields: Sequence[str] = ()) -> BlockingProxy:
+    def proxy(
+        self,
+        workspace: BlockingWorkspace | None = None,
+        *,
+        models: Sequence[str] = (),
+        extra_fields: Sequence[str] = (),
+    ) -> BlockingProxy:
         """See `Llm.proxy`."""
-        return BlockingProxy(self._target.proxy(models=models, extra_fields=extra_fields), self._loop)
+        target = workspace._target if workspace else None
+        return BlockingProxy(self._target.proxy(target, models=models, extra_fields=extra_fields), self._loop)
 
 
 class BlockingContext(_TaskInfo, BlockingView[Context]):

@@ -29,7 +29,7 @@ def _hold(reservation: Reservation) -> Reservation:
     return reservation
 
 
-async def open_reservation(runtime: Runtime, replay: Replay, request: ReserveTokens) -> str:
+async def open_reservation(runtime: Runtime, replay: Replay, request: ReserveTokens, wait_s: float = 0) -> str:
     """Return the id of a new reservation. If the caller is cancelled first, it is closed without a charge.
 
     Raises:
@@ -52,6 +52,9 @@ async def open_reservation(runtime: Runtime, replay: Replay, request: ReserveTok
         else:
             reserving.add_done_callback(release)
         raise
+    if not reservation_id and wait_s >= (pause_s := max(delay_s, 0.5)):
+        await asyncio.sleep(pause_s)
+        return await open_reservation(runtime, replay, request, wait_s - pause_s)
     if not reservation_id:
         replay.note_throttle(error := Throttled(delay_s, reason))
         raise error

@@ -400,7 +400,8 @@ class StartSandbox(Request[dict[str, str]]):
     """Start the attempt's sandbox on a workspace, and return the environment of its programs. Raises ConfigError."""
 
     workspace: str
-    disk_bytes_max: int
+    bytes_max: int
+    files_max: int
 
 
 @dataclass(frozen=True)

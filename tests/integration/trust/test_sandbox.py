@@ -63,7 +63,7 @@ def cluster(
 
     def change(config: ClusterConfig) -> ClusterConfig:
         settings = SandboxSettings(True, 128 * MIB, allowed_hosts=(site,), read_only_paths=(str(software),))
-        return replace(config, sandbox=settings, workspace=replace(config.workspace, bytes_max=16 * MIB))
+        return replace(config, sandbox=settings, workspace=replace(config.workspace, bytes_max=16 * MIB, files_max=500))
 
     with app_cluster(software / "cluster", f"{sandbox.__name__}:app", change=change) as running:
         yield running
@@ -205,8 +205,9 @@ def test_no_program_outlives_its_task(client: ClusterClient, end: str) -> None:
         "head -c 160M /dev/zero > large; sleep 1000",
         "exec 3> large; rm large; head -c 160M /dev/zero >&3; sleep 1000",
         "fallocate -l 1G large || { mkdir a; head -c 40M /dev/zero > a/large; chmod 0 a; sleep 1000; }",
+        "seq 2000 | xargs touch; sleep 1000",
     ],
-    ids=["plain", "deleted", "hidden"],
+    ids=["plain", "deleted", "hidden", "inodes"],
 )
 def test_filling_the_disk_fails_the_task_and_keeps_the_last_version(client: ClusterClient, script: str) -> None:
     shell(client, "touch kept", user := unique_name("ann"))

@@ -28,9 +28,9 @@ def hold(ctx: BlockingContext, script: str) -> str:
 
 
 @app.task
-async def with_model(ctx: Context, script: str) -> RunResult:
-    async with ctx.workspace(hosts=[]) as workspace, ctx.llm.proxy(workspace) as proxy:
-        return await workspace.run(["bash", "-c", script], env=proxy.environment)
+def with_model(ctx: BlockingContext, script: str) -> RunResult:
+    with ctx.workspace(hosts=[]) as workspace, ctx.llm.proxy(workspace) as proxy:
+        return workspace.run(["bash", "-c", script], env=proxy.environment)
 
 
 async def add_attempt(workspace: Workspace) -> RunResult:
@@ -50,7 +50,7 @@ async def interrupted(ctx: Context) -> list[str]:
 
 @app.task
 async def mount(ctx: Context, path: str) -> None:
-    await ctx._runtime.call(StartSandbox(path, 1))
+    await ctx._runtime.call(StartSandbox(path, 1, 1))
 
 
 @app.task

@@ -32,7 +32,7 @@ from worker_agent.sdk.metrics import record
 from worker_agent.sdk.payloads import ResultType, encode
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.replay.identity import Identity, digest
-from worker_agent.sdk.workspace.api import BlockingWorkspace, Workspace
+from worker_agent.sdk.workspace.api import Workspace
 
 _UNSUPPORTED_OPTIONS = {
     "timeout": "set llm.timeout_s",
@@ -133,7 +133,7 @@ class Llm:
 
     def proxy(
         self,
-        workspace: Workspace | BlockingWorkspace | None = None,
+        workspace: Workspace | None = None,
         *,
         models: Sequence[str] = (),
         extra_fields: Sequence[str] = (),
@@ -156,8 +156,7 @@ class Llm:
             if isinstance(values, str) or not all(isinstance(each, str) for each in values):
                 raise InvalidRequest(f"{name} is {values!r:.100}; pass a list of strings")
         models = models or [self._endpoint.settings.model]
-        target = workspace._target if isinstance(workspace, BlockingWorkspace) else workspace
-        programs = target._programs if target else None
+        programs = workspace._programs if workspace else None
         return Proxy(self._meter, self._endpoint, self._replay.codec, models, extra_fields, programs)
 
     async def complete(self, /, prompt: str, *, cache_ttl_s: float = 0, **parameters: Any) -> Reply:

@@ -182,7 +182,9 @@ class Exchange:
                     try:
                         conclude = await self._outcome
                     except asyncio.CancelledError:  # The attempt has ended.
-                        reading.charges_most |= not self._is_done and not self._meter.is_cancelled
+                        reading.charges_most |= not self._is_done and not (
+                            self._meter.is_cancelled and self._is_trusted
+                        )
                         self._buffer.put(TaskCancelled("the attempt has ended"))
                         self._stop_reading()
                         raise
@@ -262,7 +264,7 @@ class Exchange:
         def conclude() -> Failure:
             if self._is_done or self._reading.is_counted:
                 return None
-            self._reading.charges_most |= not (is_cancelled and self._is_trusted) and not self._meter.is_cancelled
+            self._reading.charges_most |= not ((is_cancelled or self._meter.is_cancelled) and self._is_trusted)
             return asyncio.CancelledError()
 
         self._end(conclude)

@@ -9,10 +9,12 @@ import math
 import secrets
 import socket
 from collections.abc import Sequence
-from contextlib import aclosing, suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 from contextvars import copy_context
+from dataclasses import replace
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Self
+from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.threads import in_thread
@@ -42,8 +44,13 @@ SANDBOX_PORT = 3129
 CONNECTIONS_MAX = 256
 REQUESTS_MAX = 8
 """Further requests wait unread, because the handler process is shared and would hold their bodies."""
+LARGE_BYTES, LARGE_REQUESTS_MAX = 1 << 20, 2
+"""Larger requests take turns among all tasks of a user."""
+QUOTA_WAIT_S = 60.0
+"""How long a call waits for its quota once the program has made others, which a throttled task would pay for again."""
 WARNINGS_MAX = 20
 
+_large_places: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 _log = logging.getLogger(__name__)
 
 
@@ -71,6 +78,8 @@ class Proxy:
         self._endpoint = endpoint
         self._calls: set[asyncio.Task[Any]] = set()
         self._places = asyncio.Semaphore(REQUESTS_MAX)
+        self._large_places = _large_places.setdefault(meter.user, asyncio.Semaphore(LARGE_REQUESTS_MAX))
+        self._quota_wait_s = 0.0
         self._block: asyncio.Task[Any] | None = None
         """The task to interrupt when the user must wait."""
         self._failure: BaseException | None = None
@@ -167,9 +176,17 @@ class Proxy:
             paths = ", ".join(f"/v1/{each}" for each in proxy_rules.FIELDS)
             return self._refuse(404, f"{request.method} {request.path_qs!r:.100} is not allowed; POST to {paths}")
         try:
-            async with self._places:
+            async with self._places, AsyncExitStack() as stack:
+                # An exception keeps its frames until the next collection, which a few large objects do not trigger.
+                stack.callback((data := bytearray()).clear)
+                async for chunk in request.content.iter_any():
+                    if len(data) <= LARGE_BYTES < len(data) + len(chunk):
+                        await stack.enter_async_context(self._large_places)
+                    data += chunk
+                    if len(data) > REQUEST_BYTES_MAX:
+                        return self._refuse(413, f"the request is larger than {REQUEST_BYTES_MAX >> 20} MiB")
                 if not self._failure:
-                    return await self._forward(request, api)
+                    return await self._forward(request, api, data)
         except CallRefused as error:
             return self._refuse(400, str(error))
         except (Throttled, CoordinatorError) as error:
@@ -182,20 +199,15 @@ class Proxy:
             return _error(429, "the task must wait for its quota or the provider", math.ceil(self._failure.delay_s))
         return _error(403, "the task can make no more model calls")
 
-    async def _forward(self, request: web.BaseRequest, api: str) -> web.StreamResponse:
+    async def _forward(self, request: web.BaseRequest, api: str, data: bytearray) -> web.StreamResponse:
         from aiohttp import web
 
         endpoint, reply_tokens = self._endpoint, self._endpoint.settings.reply_tokens_max
-        data = bytearray()
-        async for chunk in request.content.iter_any():
-            data += chunk
-            if len(data) > REQUEST_BYTES_MAX:
-                return self._refuse(413, f"the request is larger than {REQUEST_BYTES_MAX >> 20} MiB")
         try:
             await in_thread(Pace(REQUEST_ITEMS_MAX).spend_on_text, text := data.decode())
             asked = proxy_rules.check(api, await self._codec.run(loads, text), self.models, self._extra_fields)
             body = proxy_rules.complete(api, asked, endpoint.chat_limit_name, reply_tokens)
-            described = describe(api, endpoint.url, body, reply_tokens)
+            described = replace(describe(api, endpoint.url, body, reply_tokens), quota_wait_s=self._quota_wait_s)
             content = json.dumps(body, allow_nan=False).encode()
         except OverBudget:
             return self._refuse(413, f"the request has more than {REQUEST_ITEMS_MAX} JSON values")
@@ -207,6 +219,7 @@ class Proxy:
         outgoing, send = endpoint.raw_request(api, content)
         with already_metered():
             upstream = await Exchange(self._meter, described, endpoint.account, is_trusted=False).send(send)
+        self._quota_wait_s = QUOTA_WAIT_S
         async with aclosing(upstream):
             headers = {
                 name: upstream.headers[name] for name in ("Content-Type", "Retry-After") if name in upstream.headers

@@ -31,6 +31,8 @@ class ModelRequest:
     output_tokens_max: int
     units: Mapping[str, float] = field(default_factory=dict)
     """Estimates of other priced amounts, by their names in genai-prices, such as "audio_seconds"."""
+    quota_wait_s: float = 0
+    """How long to wait in place for a reservation, before the task is throttled."""
 
 
 @dataclass(frozen=True)

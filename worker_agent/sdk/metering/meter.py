@@ -125,7 +125,7 @@ class Meter:
         least = self._prices.price(request, ModelResponse(Usage(request.input_tokens, is_estimate=True)))
         record, prefixes = self._transcript.describe(request)
         reserve = ReserveTokens(most.tokens, most.cost_usd, least, request.model, record, is_sent=is_sent)
-        reservation_id = await open_reservation(self._runtime, self._replay, reserve)
+        reservation_id = await open_reservation(self._runtime, self._replay, reserve, request.quota_wait_s)
         is_traced, failure = "opentelemetry.trace" in sys.modules, None
         reporting = asyncio.create_task(self._report(reservation_id, request, observe))
         stop, settled = asyncio.timeout(None), asyncio.Event()

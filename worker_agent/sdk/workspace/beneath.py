@@ -32,6 +32,7 @@ class FileInfo:
     """An entry of a directory."""
 
     name: str
+    """Bytes that are not UTF-8 become U+FFFD, so that a step can return it."""
     kind: Literal["file", "directory", "link", "other"]
     size_bytes: int
     """0 unless it is a file."""
@@ -134,13 +135,15 @@ def write_file(root: str, path: str, data: bytes, appends: bool) -> None:
 
 def list_directory(root: str, path: str) -> list[FileInfo]:
     """Return the entries of a directory, sorted by name."""
-    kinds: dict[int, Literal["file", "directory", "link"]]
-    kinds = {stat.S_IFREG: "file", stat.S_IFDIR: "directory", stat.S_IFLNK: "link"}
     with _resolve(root, f"{path or '.'}/.") as (directory, _):
-        return [
-            FileInfo(name, kinds.get(stat.S_IFMT(each.st_mode), "other"), each.st_size * stat.S_ISREG(each.st_mode))
-            for name, each in sorted(directory.statuses())
-        ]
+        return [_describe(*each) for each in sorted(directory.statuses())]
+
+
+def _describe(name: str, status: os.stat_result) -> FileInfo:
+    name = os.fsencode(name).decode(errors="replace")
+    if stat.S_ISREG(mode := status.st_mode):
+        return FileInfo(name, "file", status.st_size)
+    return FileInfo(name, "directory" if stat.S_ISDIR(mode) else "link" if stat.S_ISLNK(mode) else "other", 0)
 
 
 def delete_entry(root: str, path: str) -> None:

@@ -38,8 +38,6 @@ from worker_agent.sdk.workspace.tree import Limits, Listing
 T = TypeVar("T")
 
 WARNINGS_MAX = 10
-DISK_FACTOR = 2
-"""While it runs, a program may fill the workspace to this many times `workspace.bytes_max`."""
 
 _log = logging.getLogger("task")
 _enclosing: ContextVar[_Session | None] = ContextVar("workspace", default=None)
@@ -133,8 +131,7 @@ class Blocks:
                     continue
                 copy.manifest = base
                 copy.tree.trust_recent()
-                sandbox, disk_bytes_max = self._resources.settings.sandbox, DISK_FACTOR * limits.bytes_max
-                programs = Programs(self._runtime, sandbox, copy.tree.path, disk_bytes_max, hosts)
+                programs = Programs(self._runtime, self._resources.settings.sandbox, copy.tree.path, limits, hosts)
                 session = _Session(store, copy, base, self._origin, limits, programs)
                 yield session
                 return

@@ -18,7 +18,10 @@ from worker_agent.sandbox.network import Network
 from worker_agent.sandbox.policy import Policy
 from worker_agent.sdk.errors import WorkspaceTooLarge
 from worker_agent.sdk.runtime import FreezeSandbox, Runtime, StartSandbox, StopSandbox, UseNetwork
+from worker_agent.sdk.workspace.tree import Limits
 
+DISK_FACTOR = 2
+"""While they run, programs may fill the workspace to this many times its limits."""
 LOGGED_BYTES_MAX = 64 << 10
 """Of one program's standard error."""
 
@@ -29,13 +32,13 @@ class Programs:
     """Starts the programs of one block."""
 
     def __init__(
-        self, runtime: Runtime, settings: SandboxSettings, path: str, disk_bytes_max: int, hosts: list[HostRule] | None
+        self, runtime: Runtime, settings: SandboxSettings, path: str, limits: Limits, hosts: list[HostRule] | None
     ) -> None:
         self.path = path
         self.hosts = hosts
         self._runtime = runtime
         self._settings = settings
-        self._disk_bytes_max = disk_bytes_max
+        self._limits = limits
         self._client: SandboxClient | DirectClient | None = None
         self._connecting: asyncio.Task[None] | None = None
         self._has_started = False
@@ -120,11 +123,11 @@ class Programs:
         if problem:
             raise WorkspaceTooLarge(
                 f"the workspace's programs were killed, because {problem}; its last version is kept; "
-                "write less, or raise workspace.bytes_max"
+                "write less, or raise workspace.bytes_max or workspace.files_max"
             )
 
     async def _start_sandbox(self) -> dict[str, str]:
-        environment = await self._runtime.call(StartSandbox(self.path, self._disk_bytes_max))
+        environment = await self._runtime.call(StartSandbox(self.path, *(DISK_FACTOR * each for each in self._limits)))
         self._has_started = True
         return environment
 

@@ -26,8 +26,8 @@ class AttemptSandbox:
     async def serve(self, request: SandboxRequest) -> Response:
         """Perform a request. See ../runtime.py."""
         match request:
-            case StartSandbox(workspace, disk_bytes_max):
-                return request.respond(await self._start(workspace, disk_bytes_max))
+            case StartSandbox():
+                return request.respond(await self._start(request))
             case FreezeSandbox(is_frozen):
                 if self._sandbox:
                     await self._sandbox.freeze(is_frozen)
@@ -42,7 +42,7 @@ class AttemptSandbox:
         self._has_ended = True
         return self._sandbox.begin_stop() if self._sandbox else None
 
-    async def _start(self, workspace: str, disk_bytes_max: int) -> dict[str, str]:
+    async def _start(self, request: StartSandbox) -> dict[str, str]:
         sandbox, environment = await self._sandboxes.create(self._account)
         if self._has_ended:
             raise TaskCancelled("the attempt has ended")
@@ -50,7 +50,7 @@ class AttemptSandbox:
             self._sandbox.begin_stop()
         self._sandbox = sandbox
         try:
-            await sandbox.start(workspace, self._parent, disk_bytes_max)
+            await sandbox.start(request.workspace, self._parent, request.bytes_max, request.files_max)
         except StartError as error:
             await sandbox.stop()
             raise CoordinatorError(f"cannot start a sandbox: {error}") from None

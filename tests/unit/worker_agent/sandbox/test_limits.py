@@ -1,7 +1,8 @@
 """The decisions about a sandbox's hosts and disk."""
 
-import shutil
+import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -36,8 +37,8 @@ def test_files_that_no_listing_finds_cannot_fill_the_disk(
     io_bytes: int,
     is_stopped: bool,
 ) -> None:
-    usages = iter(
-        [shutil.disk_usage(tmp_path)._replace(total=10_000, free=each) for each in (first_free_bytes, free_bytes)]
-    )
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: next(usages))
-    assert DiskLimit(str(tmp_path), 100, list).is_filling_disk(io_bytes) is is_stopped
+    disk = SimpleNamespace(f_frsize=1, f_blocks=10_000, f_bavail=first_free_bytes, f_favail=0)
+    monkeypatch.setattr(os, "statvfs", lambda _: disk)
+    limit = DiskLimit(str(tmp_path), 100, 100, list)
+    disk.f_bavail = free_bytes
+    assert limit.is_filling_disk(io_bytes) is is_stopped

@@ -1,6 +1,8 @@
 """ctx.llm.proxy charges an untrusted program's calls, and keeps it from the operator's key and other users' data."""
 
 import asyncio
+import gc
+import tracemalloc
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -8,6 +10,7 @@ import aiohttp
 import openai
 import pytest
 
+from coordinator.common.model.errors import TaskCancelled
 from tests.integration.worker_agent.sdk.llm.conftest import KEY, Tasks
 from tests.support.servers.llm import HI, TOKENS, HeldStream, Provider, failure
 from worker_agent import Throttled, current_context
@@ -117,6 +120,54 @@ async def test_a_quota_refusal_interrupts_the_block(tasks: Tasks) -> None:
     tasks.token_budgets["ann"] = 10
     with pytest.raises(Throttled, match="budget"):
         await tasks.call(handler)
+
+
+async def test_a_program_that_has_made_calls_waits_for_its_quota(tasks: Tasks) -> None:
+    """Throttling the task would pay for those calls again, and a long program would never finish."""
+
+    async def handler() -> int:
+        async with current_context().llm.proxy() as proxy:
+            await post(proxy, CHAT)
+            tasks.token_budgets["ann"] = 0
+            asyncio.get_running_loop().call_later(0.2, tasks.token_budgets.clear)
+            return (await post(proxy, CHAT))[0]
+
+    assert await tasks.call(handler) == 200
+
+
+async def test_cancelling_the_task_does_not_make_a_call_cheaper(tasks: Tasks, provider: Provider) -> None:
+    async def handler() -> None:
+        async with current_context().llm.proxy() as proxy:
+            url, body = f"{proxy.base_url}/chat/completions", CHAT | {"stream": True, "max_tokens": 9_000}
+            async with aiohttp.request("POST", url, json=body, headers={"Authorization": f"Bearer {proxy.api_key}"}):
+                tasks.cancel("task")
+                await asyncio.Event().wait()
+
+    provider.script.append(HeldStream())
+    with pytest.raises(TaskCancelled):
+        await tasks.call(handler, task_id="task")
+    assert [call.usage.output_tokens for call in tasks.model_calls] == [9_000]
+
+
+async def test_unfinished_uploads_are_not_kept_in_memory(tasks: Tasks) -> None:
+    async def handler() -> int:
+        async with current_context().llm.proxy() as proxy:
+            head = f"POST /v1/responses HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {proxy.api_key}\r\n"
+            for _ in range(10):
+                _, writer = await asyncio.open_connection("127.0.0.1", urlsplit(proxy.base_url).port)
+                writer.write(f"{head}Content-Length: 9000000\r\n\r\n".encode() + bytes(8_000_000))
+                writer.close()
+                await writer.wait_closed()
+        return tracemalloc.get_traced_memory()[0]
+
+    await tasks.call(handler)  # This imports the libraries.
+    gc.disable()
+    tracemalloc.start()
+    try:
+        assert await tasks.call(handler) < 30_000_000
+    finally:
+        tracemalloc.stop()
+        gc.enable()
 
 
 @pytest.mark.parametrize("status", [400, 401, 500])
