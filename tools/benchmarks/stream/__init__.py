@@ -1,0 +1,1 @@
+"""`tools/bench stream`: the cost and the delay of streamed tokens."""
