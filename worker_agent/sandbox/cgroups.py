@@ -67,8 +67,8 @@ class Cgroups:
             swap, swap_limit = ("memory.swap.max", "0") if self.is_v2 else ("memory.memsw.limit_in_bytes", limit)
             with suppress(FileNotFoundError):  # The kernel does not count swap.
                 _write(memory / swap, swap_limit)
-            with suppress(OSError):  # Version 1 counts the buffers of sockets apart, if at all.
-                _write(memory / "memory.kmem.tcp.limit_in_bytes", str(self._memory_bytes_max // 4))
+            with suppress(OSError):  # Version 1 counts socket buffers apart, and only in a group with this limit.
+                _write(memory / name / "memory.kmem.tcp.limit_in_bytes", str(self._memory_bytes_max // 4))
         return {controller: directory / name for controller, directory in users.items()}
 
     def remove(self, group: dict[str, Path]) -> None:
