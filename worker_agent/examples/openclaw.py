@@ -1,15 +1,9 @@
-"""The unmodified OpenClaw program as a fleet: one process per turn, in the user's workspace.
+"""The unmodified OpenClaw program as a fleet: one process per turn, in the sandbox of the user's workspace.
 
 See tools/docs/frameworks/openclaw.md.
 """
 
-import asyncio
 import json
-import os
-import shutil
-import tempfile
-from pathlib import Path
-from subprocess import DEVNULL
 
 from worker_agent import App, Context, PermanentError
 
@@ -19,13 +13,13 @@ HEARTBEAT_S = 1800
 ALL_QUIET = "ALL_QUIET"
 """Not OpenClaw's own NO_REPLY, which `openclaw agent` reports as a failed turn."""
 HEARTBEAT_PROMPT = f"Heartbeat: does anything in your notes need attention now? If not, reply {ALL_QUIET}."
-PRIVATE_LOCKS = """
-const path = require("node:path"), { join } = path;
-path.join = (first, ...rest) =>
-  join(first === "/tmp" && /^openclaw-state-locks/.test(rest[0]) ? process.env.TMPDIR : first, ...rest);
-require("node:module").syncBuiltinESMExports();
+TURN_SCRIPT = """
+printf %s "$CONFIGURATION" > "$OPENCLAW_CONFIG_PATH"
+cat > /tmp/message
+exec openclaw agent --local --json --session-id main --message-file /tmp/message
 """
-"""OpenClaw has no setting for its lock directory in /tmp, where one user could block or replace another's locks."""
+"""Its inputs go to the sandbox's own /tmp, which is not stored."""
+NOT_FOUND_STATUS = 127
 
 app = App()
 
@@ -49,30 +43,24 @@ async def heartbeat(ctx: Context) -> str:
 
 async def run_turn(ctx: Context, message: str) -> str:
     """Run OpenClaw once with the user's workspace as its home directory, and return its reply."""
-    if (program := shutil.which("openclaw")) is None:
-        raise PermanentError("openclaw is not on the worker's PATH; run: npm install -g openclaw@2026.9.6")
-    async with ctx.workspace(), ctx.llm.proxy() as proxy:
-        files = Path(tempfile.mkdtemp())  # Not in the workspace, which is stored.
-        (files / "config.json").write_text(json.dumps(configuration(proxy.base_url, proxy.api_key, proxy.models[0])))
-        (files / "message").write_text(message, encoding="utf-8")
-        (files / "locks.cjs").write_text(PRIVATE_LOCKS)
+    async with ctx.workspace() as workspace, ctx.llm.proxy(workspace) as proxy:
         variables = {
-            "OPENCLAW_CONFIG_PATH": str(files / "config.json"),
+            "CONFIGURATION": json.dumps(configuration(proxy.base_url, proxy.api_key, proxy.models[0])),
+            "OPENCLAW_CONFIG_PATH": "/tmp/openclaw.json",
             "OPENCLAW_NO_RESPAWN": "1",
-            "NODE_OPTIONS": f'--require "{files / "locks.cjs"}"',
             "NODE_DISABLE_COMPILE_CACHE": "1",  # It would be filled in each turn, and never read.
         }
-        options = ["--local", "--json", "--session-id", "main", "--message-file", str(files / "message")]
-        with (files / "output").open("w+b") as stdout, (files / "errors").open("w+b") as stderr:
-            process = await asyncio.create_subprocess_exec(
-                program, "agent", *options, env=variables, stdin=DEVNULL, stdout=stdout, stderr=stderr
+        result = await workspace.run(
+            ["sh", "-ec", TURN_SCRIPT], stdin=message, env=variables, output_bytes_max=OUTPUT_BYTES_MAX
+        )
+        if result.exit_status == NOT_FOUND_STATUS:
+            raise PermanentError(
+                f"openclaw cannot start ({result.stderr[-200:].strip()}); run `npm install -g openclaw@2026.9.6`, "
+                "and list it and Node.js in sandbox.read_only_paths if they are outside /usr"
             )
-            await process.wait()
-            output, errors = (os.pread(each.fileno(), OUTPUT_BYTES_MAX, 0) for each in (stdout, stderr))
-        if process.returncode:  # Nothing is committed, so the retry starts from the previous turn.
-            reason = errors.decode(errors="replace")[-1000:]
-            raise RuntimeError(f"openclaw exited with status {process.returncode}: {reason}")
-    texts = [payload.get("text") for payload in json.loads(output)["payloads"]]
+        if result.exit_status:  # Nothing is committed, so the retry starts from the previous turn.
+            raise RuntimeError(f"openclaw exited with status {result.exit_status}: {result.stderr[-1000:]}")
+    texts = [payload.get("text") for payload in json.loads(result.stdout)["payloads"]]
     return "\n\n".join(text for text in texts if text and text.strip() != ALL_QUIET)
 
 

@@ -1,5 +1,6 @@
 """Run the samples that install something, twice, in an empty directory."""
 
+import json
 import os
 import shutil
 import sys
@@ -78,12 +79,13 @@ def test_pip_installs_the_package_and_the_brokers(home: Path, redis: RedisServer
 
 
 @pytest.mark.models
-@pytest.mark.usefixtures("small_cluster")
-def test_openclaw(home: Path) -> None:
+@pytest.mark.usefixtures("small_cluster", "bubblewrap")
+def test_openclaw(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The scripted model is asked about the dog with the earlier turns in its prompt."""
     start, chat = blocks("frameworks/openclaw.md", "OpenClaw as a fleet")
     assert f"openclaw@{openclaw.VERSION}" in start
-    path = search_path(home / "npm/bin/openclaw", require_program(openclaw.NODE))
+    path = search_path(home / "npm/bin/openclaw", node := require_program(openclaw.NODE))
+    monkeypatch.setenv("CLUSTER__SANDBOX__READ_ONLY_PATHS", json.dumps([str(home / "npm"), str(node.parents[1])]))
     (app := home / "app").mkdir()
     with scripted_model() as model:
         terminal = Terminal.local(

@@ -5,9 +5,9 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
-import psutil
 import pytest
 
+from coordinator.common.config.sdk import SandboxSettings
 from coordinator.common.config.settings import ClusterConfig
 from tests.support.app_cluster import app_cluster
 from tests.support.servers.scripted_model import TOKENS, scripted_model
@@ -20,10 +20,12 @@ pytestmark = [pytest.mark.models, pytest.mark.timeout(60 * WAIT_S)]  # The first
 TURN_S = 10 * WAIT_S
 
 
-def with_model(config: ClusterConfig) -> ClusterConfig:
-    return replace(config, llm=replace(config.llm, model="scripted"))
+def with_openclaw(config: ClusterConfig) -> ClusterConfig:
+    sandbox = SandboxSettings(read_only_paths=openclaw.directories())
+    return replace(config, llm=replace(config.llm, model="scripted"), sandbox=sandbox)
 
 
+@pytest.mark.usefixtures("bubblewrap")
 def test_a_user_is_remembered_after_the_worker_and_its_disk_are_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -32,17 +34,8 @@ def test_a_user_is_remembered_after_the_worker_and_its_disk_are_lost(
     with scripted_model() as model:
         for name, value in model.environment.items():
             monkeypatch.setenv(name, value)
-        with app_cluster(tmp_path, "worker_agent.examples.openclaw:app", workers=3, change=with_model) as cluster:
+        with app_cluster(tmp_path, "worker_agent.examples.openclaw:app", workers=3, change=with_openclaw) as cluster:
             client = cluster.client()
-
-            def holders() -> dict[str, Path]:
-                """Return the workspace of each worker that is running OpenClaw."""
-                return {
-                    worker: Path(process.environ()["HOME"])
-                    for worker in cluster.worker_ids
-                    for process in psutil.Process(cluster.process(worker).process_id).children(recursive=True)
-                    if process.name().startswith("openclaw")
-                }
 
             assert client.tasks.submit("chat", {"message": "My dog is called Biscuit."}, user="ann").result(TURN_S)
             assert [each.name for each in client.schedules.list(user="ann")] == ["heartbeat"]
@@ -50,10 +43,8 @@ def test_a_user_is_remembered_after_the_worker_and_its_disk_are_lost(
             model.hold("model")
             second = client.tasks.submit("chat", {"message": "I live in Tromsø."}, user="ann")
             wait_until(lambda: len(model.requests) == 2, "the second turn calls the model", timeout_s=TURN_S)
-            [(worker, copy)] = holders().items()
-            cluster.kill(worker)
+            cluster.kill(worker := second.get().attempts[-1].instance_id)
             shutil.rmtree(cluster.directory / "data" / worker)
-            shutil.rmtree(copy, ignore_errors=True)  # The worker's watchdog removes it too.
             second.result(TURN_S)
 
             heartbeat = client.tasks.submit("heartbeat", user="ann")
