@@ -22,8 +22,10 @@ _FRAMEWORK = ("<", str(_SDK), str(_SDK.parent / "tasks"), str(Path(coordinator._
 _CALLERS = (*_FRAMEWORK, *(os.path.join(sysconfig.get_path("stdlib"), name) for name in ("asyncio", "concurrent")))
 _EXTRAS = {
     "agents": "openai-agents",
+    "deepagents": "deepagents",
     "langchain_core": "langgraph",
     "langgraph": "langgraph",
+    "mcp": "mcp",
     "openai": "llm",
     "playwright": "browser",
     "pydantic_ai": "pydantic-ai",

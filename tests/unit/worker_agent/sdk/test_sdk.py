@@ -201,6 +201,8 @@ def test_a_broken_app_is_reported_with_its_location(module: Path, source: str, m
         ("agents", "agents", "openai-agents"),
         ("pydantic_ai", "pydantic_ai", "pydantic-ai"),
         ("twilio", "twilio", "webhooks"),
+        ("worker_agent.sdk.integrations.deepagents", "deepagents.backends", "deepagents"),
+        ("worker_agent.sdk.integrations.mcp", "mcp", "mcp"),
         ("worker_agent.sdk.integrations.langgraph", "langgraph.graph", "langgraph"),
         ("worker_agent.sdk.integrations.openai_agents", "agents", "openai-agents"),
         ("worker_agent.sdk.integrations.pydantic_ai", "pydantic_ai", "pydantic-ai"),

@@ -1,0 +1,131 @@
+"""The backend for deepagents, on real sandboxes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import re
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from langchain_tests.integration_tests import SandboxIntegrationTests
+
+from coordinator.common.config.sdk import SandboxSettings
+from coordinator.common.model.errors import InvalidRequest
+from tests.support.app_cluster import app_cluster
+from tests.support.apps import deep_agent
+from tests.support.servers.scripted_model import ScriptedModel, call, script
+from tests.support.waiting import WAIT_S
+from worker_agent import App, Context
+from worker_agent.sdk.integrations.deepagents import workspace_backend
+from worker_agent.sdk.testing import AppTester
+
+pytestmark = [pytest.mark.full, pytest.mark.usefixtures("bubblewrap")]
+
+OUTDATED = {
+    *("test_glob", "test_glob_basic_pattern", "test_glob_hidden_files_explicitly", "test_glob_with_character_class"),
+    *("test_glob_with_question_mark", "test_glob_with_directories", "test_write_existing_file_fails"),
+}
+"""langchain-tests 1.1.9 expects `glob` to return directories and relative paths, and `write` never to replace a file.
+deepagents 0.7 requires the opposite, and relative paths would get past its `permissions`."""
+
+
+@pytest.fixture(scope="class")
+def in_a_block() -> Iterator[None]:
+    """Keep a handler in `ctx.workspace()`, and give the tests its context, as its own threads would have."""
+    app, opened, finished = App(), Future[contextvars.Context](), Future[None]()
+
+    @app.task
+    async def block(ctx: Context) -> None:
+        if not opened.done():  # The tester replays it.
+            async with ctx.workspace():
+                opened.set_result(contextvars.copy_context())
+                await asyncio.wrap_future(finished)
+
+    async def serve() -> None:
+        async with AppTester(app) as tester:
+            await tester.run(block, user="ann")
+
+    with ThreadPoolExecutor() as pool, ExitStack() as stack:
+        stack.callback(pool.submit(asyncio.run, serve()).result)
+        stack.callback(finished.set_result, None)
+        for variable, value in opened.result(WAIT_S).items():
+            stack.callback(variable.reset, variable.set(value))
+        yield
+
+
+@pytest.mark.filterwarnings("ignore:Class-scoped fixture")  # One of the suite's own.
+class TestConformance(SandboxIntegrationTests):
+    @pytest.fixture(scope="class")
+    @classmethod
+    def sandbox(cls, in_a_block: None) -> Any:
+        return workspace_backend().default
+
+    @pytest.fixture(autouse=True)
+    def expect_outdated_tests_to_fail(self, request: pytest.FixtureRequest) -> None:
+        if request.node.name in OUTDATED:
+            request.applymarker(pytest.mark.xfail(reason="contradicts deepagents", raises=AssertionError, strict=True))
+
+
+@pytest.mark.usefixtures("in_a_block")
+def test_a_bad_command_is_the_models_problem() -> None:
+    backend = workspace_backend(env={"WORD": "two"})
+    assert backend.execute("echo one >&2; echo $WORD").output == "one\ntwo\n"
+    assert workspace_backend(timeout_s=0.1).execute("sleep 1000").output == "\n[killed after 0.1 s]"
+    assert [backend.execute(each).exit_code for each in ("\0", " " * 150_000, " " * 300_000, "(")] == [127, 127, 127, 2]
+    backend.execute("head -c 13M /dev/zero > /tmp/large", timeout=0)
+    assert "has over" in str(backend.download_files(["/tmp/large"])[0].error)
+    assert "Read-only" in str(backend.upload_files([("/usr/new", b"")])[0].error)
+
+
+async def test_a_long_result_is_kept_in_the_workspace_for_the_next_turn(job: str) -> None:
+    async with AppTester(deep_agent.app) as tester:
+        message = script(job, [call("execute", command="seq 100000")], "done")
+        [preview] = await tester.run(deep_agent.chat, {"message": message}, user=job)
+        path = re.findall(r"/workspace/\.deepagents/large_tool_results/\w+", preview)[0]
+        message = script(job, [call("read_file", file_path=path, offset=54320, limit=1)], "done")
+        assert "54321" in (await tester.run(deep_agent.chat, {"message": message}, user=job))[-1]
+
+
+async def test_a_handler_must_open_the_workspace(job: str) -> None:
+    async with AppTester(deep_agent.app) as tester:
+        with pytest.raises(InvalidRequest, match=r"opens ctx\.workspace"):
+            await tester.run(
+                deep_agent.forgetful, {"message": script(job, [call("execute", command="ls")], "")}, user=job
+            )
+
+
+def test_a_kill_between_tool_calls_repeats_no_command_and_restores_the_files(
+    tmp_path: Path, model: ScriptedModel, job: str
+) -> None:
+    """Each command visits the model server, which counts it even if the command's files are lost."""
+    url, tasks = model.environment["OPENAI_BASE_URL"], {}
+    sandbox = SandboxSettings(allowed_hosts=(url.split("/")[2],))
+
+    def execute(place: str, command: str) -> list[dict[str, Any]]:
+        return [
+            call("execute", command=f"""curl -fs --noproxy '' {url}/visit -d '{{"place": "{place}"}}'; {command}""")
+        ]
+
+    with app_cluster(
+        tmp_path, f"{deep_agent.__name__}:app", workers=1, change=lambda config: replace(config, sandbox=sandbox)
+    ) as cluster:
+        for handler in (deep_agent.chat, deep_agent.plain_chat):
+            name = f"{job}-{handler.__name__}"
+            write = [call("write_file", file_path="/workspace/log", content="zero\n")]
+            commands = execute(f"{name}/one", "echo one >> log"), execute(f"{name}/two", "echo two >> log; cat log")
+            model.hold(f"{name}/model/2")
+            message = script(name, write, *commands, "done")
+            tasks[name] = cluster.client().tasks.submit(handler, {"message": message}, user=name)
+        for name in tasks:
+            model.wait_held(f"{name}/model/2")
+        cluster.kill("w1")
+        cluster.start(["w1"])
+        for name, task in tasks.items():
+            assert task.result(2 * WAIT_S)[-1].startswith("zero\none\ntwo\n")
+            assert model.visits(name) == {"one": 1, "two": 1, "model/0": 1, "model/1": 1, "model/2": 2, "model/3": 1}
