@@ -15,6 +15,8 @@ if sys.platform == "win32":
 
 SYNC_BYTES = 1 << 20
 """Large files are synced in pieces of this size, so that a log's fsync never queues behind many dirty pages."""
+TEMPORARY_VARIABLES = ("TEMP", "TMP") if sys.platform == "win32" else ("TMPDIR",)
+"""Where a child process keeps temporary files. Under Wine, a changed TMPDIR would keep it from starting."""
 _DEEP_PATH_CHARS = 64
 PRIVATE_FILE_MODE = 0o600
 PRIVATE_DIRECTORY_MODE = 0o700

@@ -23,7 +23,7 @@ import psutil
 from coordinator.api.v1 import catalog_pb2
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, InvalidRequest, TaskCancelled
-from coordinator.common.runtime.files import remove_tree
+from coordinator.common.runtime.files import TEMPORARY_VARIABLES, remove_tree
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import Activity
 from worker_agent.process.child import RunProcess, describe_exit
@@ -326,7 +326,7 @@ class HandlerProcess:
                 command = [sys.executable, "-P", "-u", "-m", f"{__package__}.handler_main", self._settings.app]
                 command += [SPARE_ARGUMENT] * self._is_spare
                 environment = {**without_secrets(), **dict(self._confinement.variables), ENDPOINT_VARIABLE: endpoint}
-                environment |= {"TMPDIR": temporary}
+                environment |= dict.fromkeys(TEMPORARY_VARIABLES, temporary)
                 self._child = await RunProcess.start(self._confinement.wrap(command), environment, run_id, self)
                 _prefer_to_kill(self._child.process_id)
                 exited = asyncio.create_task(self._child.wait())

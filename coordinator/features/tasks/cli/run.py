@@ -16,6 +16,7 @@ import click
 
 from coordinator.common.console.session import Session, pass_session
 from coordinator.common.rpc.locator import ClusterLocator
+from coordinator.common.runtime.files import TEMPORARY_VARIABLES
 from coordinator.features.tasks.cli.options import arguments_option
 
 
@@ -69,7 +70,7 @@ def run(session: Session, app: str, name: str, user: str, arguments: dict[str, A
     with tempfile.TemporaryDirectory(prefix="run-") as scratch:
         (path := Path(scratch, "job.json")).write_text(json.dumps(asdict(job), default=str))
         command = [sys.executable, "-P", "-u", "-m", "worker_agent.sdk.foreground", str(path)]
-        with subprocess.Popen(command, env=os.environ | {"TMPDIR": scratch}) as process:
+        with subprocess.Popen(command, env=os.environ | dict.fromkeys(TEMPORARY_VARIABLES, scratch)) as process:
             signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C belongs to the debugger.
             signal.signal(signal.SIGTERM, lambda *_: process.terminate())
     return process.returncode if process.returncode >= 0 else 128 - process.returncode
