@@ -84,6 +84,7 @@ class Bubblewrap:
             **{"HOME": WORKSPACE, "USER": "sandbox", "LANG": "C.UTF-8", "NODE_USE_ENV_PROXY": "1"},
             # Downloads would otherwise be stored with the workspace.
             **{"XDG_CACHE_HOME": "/tmp/.cache", "npm_config_cache": "/tmp/.cache/npm", "UV_LINK_MODE": "copy"},
+            "npm_config_update_notifier": "false",  # With a new cache, npm would advertise an upgrade in every block.
             **proxies,
             **{name.upper(): value for name, value in proxies.items()},
             **given,

@@ -76,14 +76,22 @@ class Programs:
         return await (await self.client()).start(list(map(str.__str__, command)), plain, directory)
 
     def log_errors(self, child: Child, name: str) -> None:
-        """Copy the beginning of a program's standard error to the task's log."""
+        """Copy the beginning of a program's standard error to the task's log, in whole lines."""
+
+        def log(lines: bytes) -> None:
+            if text := lines.decode(errors="replace").rstrip():
+                _log.info("%s: %s", name, text)
 
         async def copy() -> None:
-            left_bytes = LOGGED_BYTES_MAX
-            while data := await child.stderr.read(LOGGED_BYTES_MAX):
-                if left_bytes > 0:
-                    _log.info("%s: %s", name, data[:left_bytes].decode(errors="replace").rstrip())
-                left_bytes -= len(data)
+            left_bytes, rest = LOGGED_BYTES_MAX, b""
+            try:
+                while data := await child.stderr.read(LOGGED_BYTES_MAX):
+                    if left_bytes > 0:
+                        lines, _, rest = (rest + data[:left_bytes]).rpartition(b"\n")
+                        log(lines)
+                    left_bytes -= len(data)
+            finally:
+                log(rest)
 
         self._tasks.spawn(copy())
 

@@ -96,6 +96,17 @@ async def test_a_plain_handler_talks_to_a_running_program(either: Blocks) -> Non
     assert await either.run("plain", user="ann") == ["ONE\n", "TWO", "0", "upper.py"]
 
 
+async def test_errors_of_a_running_program_are_logged_in_whole_lines(
+    either: Blocks, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def body(workspace: Workspace) -> None:
+        await (await workspace.spawn(["sh", "-c", "exec >&2; printf a; sleep 0.1; echo b; printf c"])).wait()
+
+    with caplog.at_level("INFO", "task"):
+        await either.inside(body)
+    assert {each for each in caplog.messages if each.startswith("sh:")} == {"sh: ab", "sh: c"}
+
+
 async def test_a_program_may_be_left_running_but_not_used_after_the_block(either: Blocks) -> None:
     async def body(workspace: Workspace) -> Workspace:
         await (await workspace.spawn(["yes"])).readline()
