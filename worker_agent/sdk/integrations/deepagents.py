@@ -44,7 +44,7 @@ def workspace_backend(*, timeout_s: float = 120, env: Mapping[str, str] | None =
     return CompositeBackend(_Sandbox(timeout_s, env or {}), routes={}, artifacts_root=f"{WORKSPACE}/.deepagents")
 
 
-class _Sandbox(BaseSandbox):
+class _Sandbox(BaseSandbox):  # type: ignore[misc]
     """Also transfers files with programs, so that each path means what it means to the shell, as in /tmp."""
 
     def __init__(self, timeout_s: float, env: Mapping[str, str]) -> None:

@@ -60,7 +60,7 @@ def in_a_block() -> Iterator[None]:
 
 
 @pytest.mark.filterwarnings("ignore:Class-scoped fixture")  # One of the suite's own.
-class TestConformance(SandboxIntegrationTests):
+class TestConformance(SandboxIntegrationTests):  # type: ignore[misc]
     @pytest.fixture(scope="class")
     @classmethod
     def sandbox(cls, in_a_block: None) -> Any:
