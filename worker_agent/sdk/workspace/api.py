@@ -112,7 +112,12 @@ class Workspace:
     ) -> Process:
         """Start a program in the sandbox, such as an MCP server. It runs until it exits or the block ends.
 
-        The first 64 KiB of its standard error go to the task's log. The arguments and errors are those of `run`.
+        The first 64 KiB of its standard error go to the task's log. The errors are those of `run`.
+
+        Args:
+            command: The program and its arguments.
+            env: Variables to add. It inherits none from the handler.
+            cwd: Its working directory.
         """
         child = await self._programs.start(command, env or {}, os.fspath(cwd))
         self._programs.log_errors(child, command[0])

@@ -19,6 +19,7 @@ from coordinator.common.config.sdk import SandboxSettings
 from coordinator.common.model.errors import InvalidRequest
 from tests.support.app_cluster import app_cluster
 from tests.support.apps import deep_agent
+from tests.support.samples import block
 from tests.support.servers.scripted_model import ScriptedModel, call, script
 from tests.support.waiting import WAIT_S
 from worker_agent import App, Context
@@ -41,7 +42,7 @@ def in_a_block() -> Iterator[None]:
     app, opened, finished = App(), Future[contextvars.Context](), Future[None]()
 
     @app.task
-    async def block(ctx: Context) -> None:
+    async def stay(ctx: Context) -> None:
         if not opened.done():  # The tester replays it.
             async with ctx.workspace():
                 opened.set_result(contextvars.copy_context())
@@ -49,7 +50,7 @@ def in_a_block() -> Iterator[None]:
 
     async def serve() -> None:
         async with AppTester(app) as tester:
-            await tester.run(block, user="ann")
+            await tester.run(stay, user="ann")
 
     with ThreadPoolExecutor() as pool, ExitStack() as stack:
         stack.callback(pool.submit(asyncio.run, serve()).result)
@@ -92,6 +93,14 @@ async def test_a_long_result_is_kept_in_the_workspace_for_the_next_turn(job: str
         assert "54321" in (await tester.run(deep_agent.chat, {"message": message}, user=job))[-1]
 
 
+async def test_the_guide(job: str, model: ScriptedModel) -> None:
+    exec(block("frameworks/langgraph.md", "Deep Agents"), names := dict[str, Any]())
+    async with AppTester(names["app"]) as tester:
+        message = script(job, [call("execute", command="echo $USER in $PWD")], "done")
+        assert await tester.run("chat", {"message": message}, user=job) == "done"
+    assert "sandbox in /workspace" in str(model.requests[-1])
+
+
 async def test_a_handler_must_open_the_workspace(job: str) -> None:
     async with AppTester(deep_agent.app) as tester:
         with pytest.raises(InvalidRequest, match=r"opens ctx\.workspace"):
@@ -115,12 +124,15 @@ def test_a_kill_between_tool_calls_repeats_no_command_and_restores_the_files(
     with app_cluster(
         tmp_path, f"{deep_agent.__name__}:app", workers=1, change=lambda config: replace(config, sandbox=sandbox)
     ) as cluster:
-        for handler in (deep_agent.chat, deep_agent.plain_chat):
-            name = f"{job}-{handler.__name__}"
+        for case, handler in {"async": "chat", "plain": "plain_chat", "subagent": "chat"}.items():
+            name = f"{job}-{case}"
             write = [call("write_file", file_path="/workspace/log", content="zero\n")]
             commands = execute(f"{name}/one", "echo one >> log"), execute(f"{name}/two", "echo two >> log; cat log")
             model.hold(f"{name}/model/2")
             message = script(name, write, *commands, "done")
+            if case == "subagent":
+                delegate = [call("task", description=message, subagent_type="general-purpose")]
+                message = script(job, delegate, [call("execute", command="cat log")], "done")
             tasks[name] = cluster.client().tasks.submit(handler, {"message": message}, user=name)
         for name in tasks:
             model.wait_held(f"{name}/model/2")
