@@ -77,6 +77,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.timeout(5 * WAIT_S))
     if hasattr(config, "workerinput"):  # Each process takes the next file in this order.
         sizes = Counter(item.path for item in items)
+        full = Counter(item.path for item in items if item.get_closest_marker("full"))
         sharing = {item.path for item in items if "shared_cluster" in getattr(item, "fixturenames", ())}
-        # Once started, a shared cluster costs CPU time until the end. Small files have the slow tests.
-        items.sort(key=lambda item: (item.path in sharing, sizes[item.path], item.path))
+        # Once started, a shared cluster costs CPU time until the end. Otherwise the slowest files go first, so that
+        # all processes end together: those with many `full` tests, and then the small ones, which have the slow tests.
+        items.sort(key=lambda item: (item.path in sharing, -full[item.path], sizes[item.path], item.path))

@@ -24,6 +24,9 @@ from functools import partial
 from typing import Any, NamedTuple, assert_never
 from weakref import WeakSet
 
+if __name__ == "__main__":
+    gc.disable()  # Until `main`. The imports leave little garbage, and looking for it takes a quarter of the start.
+
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
@@ -317,6 +320,8 @@ def _new_loop() -> asyncio.AbstractEventLoop:
 
 def main(target: str) -> None:
     """Serve the app until the executor closes the connection."""
+    gc.freeze()
+    gc.enable()
     endpoint = os.environ.pop(ENDPOINT_VARIABLE)
     faulthandler.enable(all_threads=False)
     logs = LogWriter(os.dup(sys.stdout.fileno()))  # The app may close or redirect the original.
