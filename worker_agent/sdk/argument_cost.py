@@ -22,6 +22,8 @@ CHARS_MAX = 1 << 20
 BUDGET_US = 20_000
 SEPARATORS_MAX = 20_000
 """Commas, colons and opening brackets, which bound the time to parse the text."""
+SHARED_ITEMS_MAX = 500_000
+"""For an attempt in a shared process. Decoding this many small values takes a few tenths of a second and 100 MB."""
 SCHEMA_CHARS_MAX = 1 << 17
 """Bounds the time to compile a schema."""
 

@@ -26,11 +26,11 @@ from coordinator.common.model.errors import InvalidArguments
 from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.common.runtime.open_files import OPEN_FILES_MAX
 from coordinator.features.blobs.reference import split_reference
-from worker_agent.sdk.argument_cost import CPU_S_MAX, TOO_COSTLY, cpu_s_max
+from coordinator.features.tasks.pacing import count_items
+from worker_agent.sdk.argument_cost import CPU_S_MAX, SHARED_ITEMS_MAX, TOO_COSTLY, cpu_s_max
 from worker_agent.sdk.errors import NeedsOwnProcess, Throttled
 from worker_agent.sdk.handler import Handler
 from worker_agent.sdk.invoke import invoke
-from worker_agent.sdk.replay.codec import SHARED_ITEMS_MAX
 from worker_agent.sdk.runtime import Invocation
 
 PENALTY_S = 2.0
@@ -94,8 +94,7 @@ async def _has_many_items(text: str) -> bool:
         return False
     items = 0
     for start in range(0, len(text), COUNTED_CHARS):
-        piece = text[start : start + COUNTED_CHARS]
-        items += sum(piece.count(mark) for mark in ",[{" if mark in piece)  # Searching is 20 times as fast.
+        items += count_items(text[start : start + COUNTED_CHARS])
         await asyncio.sleep(0)
     return items > SHARED_ITEMS_MAX
 

@@ -8,7 +8,7 @@ from contextvars import copy_context
 from dataclasses import dataclass, field
 from typing import Any
 
-from worker_agent.sdk.errors import PermanentError, Throttled, current_throttles
+from worker_agent.sdk.errors import NeedsOwnProcess, PermanentError, Throttled, current_throttles
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.logs import AttemptLog, current_logs
 from worker_agent.sdk.metering.attribution import Owner, current_owner, owned_by
@@ -91,6 +91,8 @@ class Batcher:
             return {}
         try:
             return await self._invoke(items)
+        except NeedsOwnProcess:
+            pass  # The task whose `ctx` raised it remembers that. The others stay in this process.
         except Throttled as error:
             return dict.fromkeys(items, error)
         except Exception as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import math
 import sys
@@ -28,7 +29,6 @@ from coordinator.features.tasks.functions import (
     task_name,
 )
 from coordinator.features.tasks.model import parse_priority
-from coordinator.features.tasks.pacing import loads
 from coordinator.features.tasks.payloads import to_json
 from coordinator.features.tasks.waits import WAIT_S_MAX, check_duration, check_signal_name, new_signal
 from worker_agent.sdk.blobs import Blobs, BlockingBlobs
@@ -119,7 +119,6 @@ class Context(_TaskInfo):
         self._resources = resources
         self._user_key = invocation.user_key
         self._replay = replay
-        self._codec = replay.codec
         self._outbox = Outbox(invocation.user, runtime, replay)
         self._children: dict[str, Submission] = {}
         self._inbox = inbox
@@ -214,11 +213,11 @@ class Context(_TaskInfo):
         _check_name(name)
         if not callable(function):
             raise InvalidRequest(f"step {name!r} got a {type(function).__name__}; pass a function, then its arguments")
-        identity = await self._codec.run(identify, name, function, list(args), kwargs)
+        identity = identify(name, function, args, kwargs)
 
         async def call() -> Any:
             value = await run(partial(function, *args, **kwargs))
-            if (await self._codec.run(identify, name, function, args, kwargs)).digest != identity.digest:
+            if identify(name, function, args, kwargs).digest != identity.digest:
                 raise InvalidRequest(
                     f"the arguments of step {name!r} changed while it ran, which a replay would not repeat; "
                     "return the new value instead, or pass a copy"
@@ -318,7 +317,7 @@ class Context(_TaskInfo):
         """
         check_signal_name(name)
         end = await self._wait(f"ctx.wait_for {name}", name, check_duration(timeout_s, "timeout_s"))
-        return await self._codec.run(loads, end.value) if is_signalled(end) else default
+        return json.loads(end.value) if is_signalled(end) else default
 
     async def _wait(self, name: str, signal: str, seconds: float) -> JournalEntry:
         identity = Identity(name, digest([name, seconds]))
@@ -338,14 +337,14 @@ class Context(_TaskInfo):
             TooManySignals: It has too many signals that it has not taken.
         """
         check_key(task_id, "task id")
-        text = (await self._codec.run(new_signal, name, value)).value
+        text = new_signal(name, value).value
 
         async def send() -> None:
             signal_id = new_signal(name, None, digest([self.idempotency_key, self._replay.step_path])).id
             await self._runtime.call(SendSignal(task_id, Signal(signal_id, name, text, 0)))
 
         self._inbox.note_effect()
-        inputs = await self._codec.run(lambda: digest([task_id, name, loads(text)]))
+        inputs = digest([task_id, name, json.loads(text)])
         identity = Identity(f"ctx.signal {name}", inputs, is_checked=True)
         await self._replay.step(identity, send, ResultType())
 
@@ -359,7 +358,7 @@ class Context(_TaskInfo):
             InvalidRequest: The value has no JSON form, or is too large.
         """
         bytes_max = min(self._payload_bytes_max, PAYLOAD_INLINE_BYTES_MAX)
-        await self._replay.emit(await self._codec.run(encode, value, "the emitted value", bytes_max))
+        await self._replay.emit(encode(value, "the emitted value", bytes_max))
 
     async def submit(
         self,
@@ -405,7 +404,7 @@ class Context(_TaskInfo):
         if delay_s and not _is_awaited.get():
             self._outbox.refuse_in_step("submits a delayed task")
         user = self.user if user is None else user
-        text = await self._codec.run(encode_arguments, function, dict(arguments or {}), self._payload_bytes_max)
+        text = encode_arguments(function, dict(arguments or {}), self._payload_bytes_max)
         check_key(name, "task name")
         if user:
             check_key(user, "user")
@@ -414,7 +413,7 @@ class Context(_TaskInfo):
             from opentelemetry import propagate
 
             propagate.inject(trace_context)
-        inputs = await self._codec.run(lambda: digest(["ctx.submit", name, user, loads(text)]))
+        inputs = digest(["ctx.submit", name, user, json.loads(text)])
         identity = Identity(ENTRY_PREFIX + str(name), inputs, is_checked=True)
         self._inbox.note_effect()
         asked_ms = None
@@ -470,7 +469,7 @@ class Context(_TaskInfo):
             await ctx.schedule("briefing", "brief", {"topic": "news"}, cron="0 9 * * *", timezone="Europe/Oslo")
             ```
         """
-        await self._outbox.schedule(name, await self._codec.run(define, task, arguments, **options))
+        await self._outbox.schedule(name, define(task, arguments, **options))
 
     async def unschedule(self, name: str) -> None:
         """Delete one of this user's schedules when this task commits. A missing one is not an error.
@@ -478,7 +477,6 @@ class Context(_TaskInfo):
         Args:
             name: The schedule's name.
         """
-        await self._codec.catch_up()
         self._outbox.unschedule(name)
 
     async def result(self, task_id: str, task: TaskFunction[Returned] | str = "") -> Returned:
@@ -502,7 +500,7 @@ class Context(_TaskInfo):
 
         async def outcome() -> Any:
             stored, user = await self._replay.wait_for_child(task_id, self._runtime.call(Result(task_id)))
-            return await self._codec.read(loads, await load_value(TaskBlobs(self._runtime, user), stored))
+            return json.loads(self._replay.admit(await load_value(TaskBlobs(self._runtime, user), stored)))
 
         async def wait() -> Any:
             if submission:
@@ -513,8 +511,8 @@ class Context(_TaskInfo):
             return await outcome()
 
         # The journal holds plain JSON, so a deployment may change a name into a function while the task waits.
-        value = await self._replay.step(identity, wait, ResultType(), has_effect=False)
-        return cast(Returned, await self._codec.run(lambda: decode(to_json(value))) if decode else value)
+        value = await self._replay.step(identity, wait, ResultType())
+        return cast(Returned, decode(to_json(value)) if decode else value)
 
     async def call(
         self, /, name: TaskFunction[Returned] | str, arguments: Mapping[str, Any] | None = None, **options: Any
@@ -555,12 +553,11 @@ class Context(_TaskInfo):
         self._replay.note_unrecorded_input()
         tiers = self._resources.get(TieredCache)
         versions, settings = _CacheVersions(self._runtime), self._resources.settings
-        return Cache(tiers, versions, settings, self.user, self._user_key, self._run_loader, self._codec)
+        return Cache(tiers, versions, settings, self.user, self._user_key, self._run_loader, self._replay.admit)
 
     @property
     def browser(self) -> Browser:
         """The browser pool."""
-        self._replay.note_effect()
         pool, charge = self._resources.get(BrowserPool), partial(charge_network, self._runtime)
         return Browser(pool, self.user, self.task_id, self._replay.waits.hold, charge)
 

@@ -19,6 +19,7 @@ from pydantic.json_schema import GenerateJsonSchema
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 from coordinator.features.tasks.functions import Declaration, declare
+from coordinator.features.tasks.pacing import OverBudget, current_pace
 from coordinator.features.tasks.payloads import to_json
 from worker_agent.sdk.ambiguity import (
     check_round_trip,
@@ -110,10 +111,16 @@ def _names_of(parameter: str, hint: Any) -> str | pydantic.AliasChoices:
     return pydantic.AliasChoices(parameter, *getattr(alias, "choices", [alias])) if alias else parameter
 
 
-def _check_arguments(name: str, decode: Callable[[str], Any], arguments: Mapping[str, Any]) -> None:
+def _check_arguments(name: str, schema: str, decode: Callable[[str], Any], arguments: Mapping[str, Any]) -> None:
+    def restore() -> Any:
+        text = to_json(arguments)
+        if current_pace.get() and not is_cheap(schema, text):  # A validator cannot be stopped once it runs.
+            raise OverBudget
+        return decode(text)
+
     sent = {f"argument_{key}": value for key, value in arguments.items()}
     try:
-        check_round_trip(sent, lambda: decode(to_json(arguments)))
+        check_round_trip(sent, restore)
     except ValueError as error:
         raise InvalidArguments(f"invalid arguments for {name}: {error}") from None
 
@@ -183,7 +190,7 @@ class Handler:
         definition.description = inspect.getdoc(function) or ""
         self._result_decoder = partial(task_result_decoder, definition.name, returned)
         # Not a method, which would keep the function alive in the weak dictionary of declarations.
-        check = partial(_check_arguments, definition.name, self._decode)
+        check = partial(_check_arguments, definition.name, definition.arguments_schema, self._decode)
         # A costly pattern must not run in the caller's process, which other users may share.
         is_checked = self._is_predictable and "$defs" in json.loads(definition.arguments_schema)
         declare(function, definition.name, Declaration(self._result_decoder, check if is_checked else lambda _: None))

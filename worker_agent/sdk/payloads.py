@@ -4,23 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-from collections.abc import Awaitable, Callable, Collection, Coroutine
-from functools import cache, lru_cache, partial
+import json
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
 import pydantic
-from pydantic_core import CoreConfig, SchemaValidator, core_schema
+from pydantic_core import CoreConfig, SchemaValidator
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import check_value_size
 from coordinator.features.tasks.functions import TaskFunction, check_arguments, task_name
-from coordinator.features.tasks.pacing import current_pace, loads
 from coordinator.features.tasks.payloads import to_json, to_plain
 from worker_agent.sdk.ambiguity import CLASS_KINDS, check_renames, field_paths, find_ambiguity, nodes
 
-COMPARISONS_PER_ITEM = 150
-"""Numbers in a set or as keys can be made to collide, and are then compared in pairs."""
 LISTED_ERRORS_MAX = 10_000
 Change = Callable[[dict[str, Any]], Any]
 
@@ -69,19 +67,7 @@ def decoder(hint: Any, unknown_fields: Change = _keep_unknown_keys) -> Callable[
     """Return a function that validates JSON as a type, and reads bytes as base64 at any depth."""
     # Without `_use_prebuilt=False`, a model's own validator would take the base64 text for the bytes.
     schema = _rewrite(_schema(hint), lambda node: unknown_fields(_read_as_written(node)))
-    config = CoreConfig(val_json_bytes="base64")
-    validator = SchemaValidator(schema, config, _use_prebuilt=False)
-    paced_validator = cache(lambda: SchemaValidator(_rewrite(schema, _add_pauses), config, _use_prebuilt=False))
-
-    def decode(text: str) -> Any:
-        if (pace := current_pace.get()) is None:
-            return validator.validate_json(text)
-        items = pace.spend_on_text(text)
-        if not pace.is_background:
-            pace.spend(items**2 // COMPARISONS_PER_ITEM)
-        return paced_validator().validate_json(text)
-
-    return decode
+    return SchemaValidator(schema, CoreConfig(val_json_bytes="base64"), _use_prebuilt=False).validate_json
 
 
 @lru_cache(1024)
@@ -91,7 +77,7 @@ def _result_decoder(hint: Any) -> Callable[[str], Any]:
 
     def decode_checked(text: str) -> Any:
         value = decode(text)
-        check_renames(loads(text), to_plain(value, converts_keys=True, unknown=lambda _: None))
+        check_renames(json.loads(text), to_plain(value, converts_keys=True, unknown=lambda _: None))
         return value
 
     return decode_checked if any(each["type"] == "default" for each in nodes(_schema(hint))) else decode
@@ -106,23 +92,6 @@ def _rewrite(schema: Any, change: Change) -> Any:
     kind = schema.get("type")
     copy = {key: each if kind == key == "default" else _rewrite(each, change) for key, each in schema.items()}
     return change(copy) if isinstance(kind, str) else copy
-
-
-def _add_pauses(node: dict[str, Any]) -> Any:
-    """Call Python after each item and each recursion. There, the validator can release the GIL or be stopped."""
-    kind, pause = node["type"], partial(core_schema.no_info_after_validator_function, _pause)
-    if kind in ("list", "set", "frozenset", "dict"):
-        key = "values_schema" if kind == "dict" else "items_schema"
-        node[key] = pause(node.get(key, core_schema.any_schema()))
-    elif kind == "tuple" and (index := node.get("variadic_item_index")) is not None:
-        node["items_schema"][index] = pause(node["items_schema"][index])
-    return pause(node) if kind == "definition-ref" else node
-
-
-def _pause(value: Any) -> Any:
-    if pace := current_pace.get():
-        pace.spend(0 if pace.is_background else 1)
-    return value
 
 
 def _read_as_written(node: dict[str, Any]) -> Any:
@@ -141,7 +110,7 @@ def _read_as_written(node: dict[str, Any]) -> Any:
 class ResultType(NamedTuple):
     """How a step's result is stored and restored."""
 
-    decode: Callable[[str], Any] = loads
+    decode: Callable[[str], Any] = json.loads
     is_annotated: bool = False
 
     @classmethod
@@ -170,7 +139,7 @@ def task_result_decoder(name: str, hint: Any) -> Callable[[str], Any]:
     """Return a function that restores a task's result as its return type. Both raise InvalidRequest."""
     advice = "fix the annotation, or pass the task's name to get plain JSON"
     try:
-        decode = loads if hint is Any else _result_decoder(hint)
+        decode = json.loads if hint is Any else _result_decoder(hint)
     except (NameError, TypeError, pydantic.PydanticUserError) as error:
         reason = str(error).splitlines()[0].partition(". ")[0]
         raise InvalidRequest(f"cannot restore the return type of task {name!r} ({reason}); {advice}") from None
@@ -199,23 +168,13 @@ def first_problem(error: ValueError) -> str:
 
 def _is_same(restored: Any, value: Any) -> bool:
     """Compare like `==`, but ignore a model's private attributes and the difference between lists and tuples."""
-    # A native comparison of a large value would hold the GIL.
-    is_paced = (pace := current_pace.get()) is not None and pace.is_background
-    if restored is value or (not is_paced and restored == value):
+    if restored is value or restored == value:
         return True
     if isinstance(value, list | tuple) and isinstance(restored, list | tuple):
         return len(restored) == len(value) and all(map(_is_same, restored, value))
     if isinstance(value, dict) and isinstance(restored, dict):
-        return _has_same_members(restored, value) and all(_is_same(restored[key], value[key]) for key in value)
-    if isinstance(value, set | frozenset) and isinstance(restored, set | frozenset):
-        return _has_same_members(restored, value)
-    if type(restored) is type(value) and hasattr(value, "__dict__") and _is_same(vars(restored), vars(value)):
-        return True
-    return is_paced and bool(restored == value)
-
-
-def _has_same_members(first: Collection[Any], second: Collection[Any]) -> bool:
-    return len(first) == len(second) and all(_pause(each) in first for each in second)
+        return restored.keys() == value.keys() and all(_is_same(restored[key], value[key]) for key in value)
+    return type(restored) is type(value) and hasattr(value, "__dict__") and _is_same(vars(restored), vars(value))
 
 
 def _return_hint(function: Any) -> Any:

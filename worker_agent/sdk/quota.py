@@ -41,7 +41,6 @@ async def open_reservation(runtime: Runtime, replay: Replay, request: ReserveTok
             settling = asyncio.ensure_future(runtime.call(SettleTokens(unused_id, Usage(), None)))
             settling.add_done_callback(lambda done: done.cancelled() or done.exception())
 
-    replay.note_effect()
     request = replace(request, frees_space=replay.changes.frees_space)
     reserving = asyncio.ensure_future(runtime.call(request))
     try:

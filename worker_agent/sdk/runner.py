@@ -29,7 +29,6 @@ from worker_agent.sdk.metering.attribution import Owner, owned_by
 from worker_agent.sdk.metering.call import CallRefused
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.replay.calls import Replay
-from worker_agent.sdk.replay.codec import Codec
 from worker_agent.sdk.replay.inbox import Inbox
 from worker_agent.sdk.resources import Resources, SdkSettings
 from worker_agent.sdk.runtime import Changes, Invocation, Runtime
@@ -105,8 +104,7 @@ class Runner:
         """
         is_serial, task = self._app.handlers[invocation.name].definition.serial, asyncio.current_task()
         replay = self._replay_type(runtime, invocation.may_resume, self._resources.settings.blob_bytes_max, is_serial)
-        if invocation.is_shared:
-            replay.codec = Codec(invocation.user, partial(replay.move, invocation.attempt), replay.waits.has_branches)
+        replay.is_shared = invocation.is_shared
         meter = Meter(runtime, replay, self._resources, invocation.user)
         if invocation.name in self._plain_handlers:
             self._meters[task] = meter
@@ -143,7 +141,6 @@ class Runner:
             arguments = handler.bind(context, await decode(text, invocation.user))
             try:
                 if handler.batch_size:
-                    replay.note_effect()  # Moving would end the other tasks of the batch too.
                     result = await self._batchers[invocation.name].run(arguments, invocation.attempt > 1, on_start)
                 else:
                     on_start()
@@ -167,7 +164,7 @@ class Runner:
             replay.waits.raise_if_unwound()
             replay.waits.close()
             replay.check()
-            text = await replay.codec.run(handler.encode_result, result, self._resources.settings.payload_bytes_max)
+            text = handler.encode_result(result, self._resources.settings.payload_bytes_max)
             text = await store_value(blobs, text, PAYLOAD_INLINE_BYTES_MAX)
             await store_changes(runtime, replay.changes)
             unused = await replay.finish(is_retry=invocation.attempt > 1)

@@ -23,8 +23,6 @@ from coordinator.common.model.logs import (
 )
 from coordinator.features.blobs.reference import REFERENCE_CHARS_MAX, ROW_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value
-from coordinator.features.tasks.pacing import dumps, loads, spend
-from coordinator.features.tasks.payloads import to_plain
 from worker_agent.sdk.blocking import BlockingView, blocking
 from worker_agent.sdk.errors import RetryAfter, StaleRead
 from worker_agent.sdk.payloads import encode
@@ -36,7 +34,6 @@ from worker_agent.sdk.values import TaskBlobs
 WRITE_KEYS_MAX = 900
 WRITE_BYTES_MAX = 6 << 20
 """A task's state changes must fit one atomic write."""
-_ENCODER = json.JSONEncoder()
 
 
 class State:
@@ -49,7 +46,6 @@ class State:
 
     def __init__(self, user: str, runtime: Runtime, replay: Replay, value_bytes_max: int) -> None:
         self._replay = replay
-        self._codec = replay.codec
         self._user = user
         self._runtime = runtime
         self._value_bytes_max = value_bytes_max
@@ -67,16 +63,15 @@ class State:
             InvalidRequest: The task has no user, or the key holds a log or something other than JSON.
         """
         self._check(key)
-        await self._codec.catch_up()
         if key in self._replay.changes.logs:
             raise holds_log(key)
         if key in (writes := self._replay.changes.writes):
-            text, run = writes[key], self._codec.run
+            text = writes[key]
         else:
-            text, run = await self._replay.read(key, partial(self._runtime.call, ReadState(key))), self._codec.read
+            text = await self._replay.read(key, partial(self._runtime.call, ReadState(key)))
         text = text and await load_value(TaskBlobs(self._runtime), text)
         try:
-            return default if text is None else await run(loads, text)
+            return default if text is None else json.loads(self._replay.admit(text))
         except ValueError as error:
             raise InvalidRequest(f"state key {key!r} does not hold JSON ({error}); overwrite or delete it") from None
 
@@ -95,7 +90,7 @@ class State:
             await ctx.state.put("visits", await ctx.state.get("visits", 0) + 1)
             ```
         """
-        text = await self._codec.run(encode, value, f"the value of state key {key!r}", self._value_bytes_max)
+        text = encode(value, f"the value of state key {key!r}", self._value_bytes_max)
         await self._write_in_order(key, text)
 
     async def delete(self, key: str) -> None:
@@ -107,7 +102,6 @@ class State:
         Raises:
             InvalidRequest: The task has no user, or the call is inside a step.
         """
-        await self._codec.catch_up()
         await self._write_in_order(key, None)
 
     async def keys(self, prefix: str = "") -> list[str]:
@@ -117,7 +111,7 @@ class State:
             prefix: Only keys that begin with this.
         """
         self._check("-" if prefix == "" else prefix)
-        keys = set(await self._codec.run(loads, await self._ask(ReadKeys(prefix))))
+        keys = set(json.loads(await self._ask(ReadKeys(prefix))))
         changes = self._replay.changes
         keys -= changes.writes.keys()
         keys.update(key for key, text in changes.writes.items() if text is not None)
@@ -141,7 +135,7 @@ class State:
             ```
         """
         self._check_change(key)
-        if texts := await self._codec.run(self._encode_entries, key, list(values)):
+        if texts := self._encode_entries(key, values):
             async with self._locks[key]:
                 await self._convert_list(key)
                 self._add(key, texts)
@@ -197,7 +191,6 @@ class State:
             StaleRead: Another task trimmed or deleted these entries during a later wait, so a replay lacks them.
         """
         self._check(key)
-        await self._codec.catch_up()
         async with self._locks[key]:
             change = self._replay.changes.logs.get(key, LogChange())
             if key in self._replay.changes.writes or not (answer := await self._ask(ReadLog(key, 0, 0, 0))):
@@ -205,7 +198,7 @@ class State:
             first, end, _, _ = json.loads(answer)
             start = change.first_after(first, end)
             texts = [*await self._read_again(key, start, end), *change.values[max(0, start - end) :]]
-        return await self._decode_entries(key, texts)
+        return self._decode_entries(key, texts)
 
     async def _read_again(self, key: str, start: int, end: int) -> list[str]:
         """Fetch committed entries in every attempt, and record only their digest."""
@@ -216,7 +209,7 @@ class State:
             if found_at != position or not more:
                 break
             texts += more
-        found = await self._codec.run(digest, texts)
+        found = digest(texts)
 
         async def fetch() -> str:
             if start + len(texts) < end:
@@ -257,7 +250,6 @@ class State:
         """
         self._check_change(key)
         keep, before = check_trim(keep, before)
-        await self._codec.catch_up()
         async with self._locks[key]:
             await self._convert_list(key)
             if before:
@@ -279,7 +271,6 @@ class State:
     async def _read_log(self, key: str, start: int | None, count: int) -> tuple[LogPage[Any], int]:
         """Return `count` entries from `start` on, or else the last ones, and the length of the log."""
         self._check(key)
-        await self._codec.catch_up()
         async with self._locks[key]:
             return await self._read_with(self._replay.changes.logs.get(key, LogChange()), key, start, count)
 
@@ -301,11 +292,11 @@ class State:
                 raise CorruptData(f"log {key!r} lacks the entry at position {following}")
             texts += more
         texts += change.values[max(0, position - end) :][: count - len(texts)]
-        return LogPage(await self._decode_entries(key, texts), position), own_end - first
+        return LogPage(self._decode_entries(key, texts), position), own_end - first
 
-    async def _decode_entries(self, key: str, texts: list[str]) -> list[Any]:
+    def _decode_entries(self, key: str, texts: list[str]) -> list[Any]:
         try:
-            return await self._codec.read(lambda: list(map(loads, texts)))
+            return list(map(json.loads, [self._replay.admit(text) for text in texts]))
         except ValueError as error:
             raise InvalidRequest(f"log {key!r} has an entry that is not JSON ({error}); trim or delete it") from None
 
@@ -317,14 +308,7 @@ class State:
         items = [] if request.key in self._replay.changes.logs else await self._get_list(request.key)
         start = min(len(items), request.start if request.last is None else max(0, len(items) - request.last))
         page = items[start : start + request.limit]
-        return (
-            0,
-            len(items),
-            start,
-            await self._codec.run(
-                lambda: [dumps(_ENCODER, each) for each in to_plain(page, unknown=lambda each: each)]
-            ),
-        )
+        return 0, len(items), start, list(map(json.dumps, page))
 
     async def _ask(self, request: ReadLog | ReadKeys) -> str:
         question = SYSTEM_PREFIX + json.dumps([type(request).__name__, *vars(request).values()])
@@ -355,7 +339,7 @@ class State:
             return
         if key not in changes.writes and await self._ask(ReadLog(key, 0, 0, 0)):
             return
-        texts = await self._codec.run(self._encode_entries, key, await self._get_list(key))
+        texts = self._encode_entries(key, await self._get_list(key))
         frees_space = self._replay.changes.frees_space
         self._check_room(key, texts)
         self._write(key, None)
@@ -363,7 +347,6 @@ class State:
         self._replay.changes.frees_space = frees_space
 
     def _encode_entries(self, key: str, values: Sequence[Any]) -> list[str]:
-        spend(4 * len(values))
         bytes_max = min(self._value_bytes_max, ROW_INLINE_BYTES_MAX)
         return [encode(value, f"an entry of log {key!r}", bytes_max) for value in values]
 

@@ -10,10 +10,9 @@ from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from typing import Any, NoReturn
 
-from coordinator.features.tasks.pacing import Pace, current_pace, dumps, sort
+from coordinator.features.tasks.pacing import Pace, current_pace
 
-_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-_encode = _ENCODER.encode
+_encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 _LONG_BITS = 256
 """Writing a longer integer costs as much as several items."""
 
@@ -21,7 +20,7 @@ _LONG_BITS = 256
 def to_json(value: object, *, converts_keys: bool = False) -> str:
     """Return a value as JSON text. Raises ValueError; see `to_plain`."""
     try:
-        text = dumps(_ENCODER, to_plain(value, converts_keys=converts_keys))
+        text = _encode(to_plain(value, converts_keys=converts_keys))
     except (TypeError, RecursionError) as error:
         raise ValueError(str(error)) from None
     text.encode()  # Refuses lone surrogates.
@@ -76,7 +75,7 @@ class _Converter:
             return base64.b64encode(value).decode()
         if isinstance(value, set | frozenset):  # Sorted, because its order differs between processes.
             self.own_forms += 1
-            return sort(self.convert(list(value), converts_keys), _encode)
+            return sorted(self.convert(list(value), converts_keys), key=_encode)
         # Pydantic would use up an iterator, and replace a secret with asterisks.
         if not isinstance(value, float | Iterator | type) and not hasattr(value, "get_secret_value"):
             from pydantic_core import to_jsonable_python

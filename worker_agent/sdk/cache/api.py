@@ -7,31 +7,21 @@ import json
 from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from typing import Any, Protocol, TypeVar
+from typing import Any
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import check_key
 from coordinator.common.model.options import DAY_S
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX
-from coordinator.features.tasks.pacing import loads
 from worker_agent.sdk.cache.private import key_prefix
 from worker_agent.sdk.cache.tiered import TieredCache, Versions
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.resources import SdkSettings
 
-T = TypeVar("T")
-
 TTL_S_MAX = 366 * DAY_S
 
 _enclosing_loads: ContextVar[Iterable[str]] = ContextVar("cache loads", default=())
 """The hashed keys whose loaders led to the current call."""
-
-
-class Codec(Protocol):
-    """The part of an attempt's `Codec` that the cache uses."""
-
-    async def run(self, function: Callable[..., T], /, *args: Any) -> T: ...
-    async def catch_up(self) -> None: ...
 
 
 @dataclass(frozen=True, repr=False)
@@ -44,7 +34,8 @@ class Cache:
     _user: str
     _user_key: str
     _run_loader: Callable[[str, Callable[[], Any]], Awaitable[Any]]
-    _codec: Codec
+    _admit: Callable[[str], str]
+    """See `Replay.admit`."""
     _scope: str = ""
 
     @property
@@ -61,9 +52,8 @@ class Cache:
             key: The key.
             default: What to return on a miss.
         """
-        await self._codec.catch_up()
         text = await self._tiers.get(self._versions, self._digest(key))
-        return default if text is None else await self._codec.run(loads, text)
+        return default if text is None else json.loads(self._admit(text))
 
     async def get_or_load(self, key: str, loader: Callable[[], Any], ttl_s: float | None = None) -> Any:
         """Return a value. On a miss, call an async or plain `loader` and cache its result.
@@ -90,14 +80,13 @@ class Cache:
         async def load() -> str:
             token = _enclosing_loads.set(enclosing := {*_enclosing_loads.get(), digest})
             try:
-                return await self._encode(key, await self._run_loader(f"cache loader {digest}", loader))
+                return self._encode(key, await self._run_loader(f"cache loader {digest}", loader))
             finally:
                 enclosing.clear()  # An asyncio task that the loader started keeps this context.
                 _enclosing_loads.reset(token)
 
-        await self._codec.catch_up()
         text = await self._tiers.get_or_load(self._versions, digest, load, self._ttl_s(ttl_s))
-        return await self._codec.run(loads, text)
+        return json.loads(self._admit(text))
 
     async def set(self, key: str, value: Any, ttl_s: float | None = None) -> None:
         """Replace a value. Other processes stop serving the old one within a second.
@@ -110,7 +99,7 @@ class Cache:
         Raises:
             CoordinatorError: The cluster did not confirm the invalidation, so the old value may still be served.
         """
-        await self._tiers.set(self._versions, self._digest(key), await self._encode(key, value), self._ttl_s(ttl_s))
+        await self._tiers.set(self._versions, self._digest(key), self._encode(key, value), self._ttl_s(ttl_s))
 
     async def delete(self, key: str) -> None:
         """Invalidate a value, including one that is being loaded. See `set` for the delay and errors.
@@ -118,7 +107,6 @@ class Cache:
         Args:
             key: The key.
         """
-        await self._codec.catch_up()
         await self._tiers.delete(self._versions, self._digest(key))
 
     def _digest(self, key: str) -> str:
@@ -127,9 +115,9 @@ class Cache:
         prefix = key_prefix(self._settings, self._scope) if self._scope else ""
         return prefix + hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
 
-    async def _encode(self, key: str, value: Any) -> str:
+    def _encode(self, key: str, value: Any) -> str:
         bytes_max = min(self._settings.value_bytes_max, ROW_INLINE_BYTES_MAX)
-        return await self._codec.run(encode, value, f"the value of cache key {key!r}", bytes_max)
+        return encode(value, f"the value of cache key {key!r}", bytes_max)
 
     def _ttl_s(self, ttl_s: float | None) -> float:
         if ttl_s is None:

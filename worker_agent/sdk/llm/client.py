@@ -7,6 +7,7 @@ cache, the quota, the endpoint. So only a request that reaches the provider is c
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -16,8 +17,6 @@ from pydantic import BaseModel, ValidationError
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.model_calls import REPLY_STEP
-from coordinator.features.tasks.pacing import loads
-from coordinator.features.tasks.payloads import to_plain
 from worker_agent.sdk.cache.api import TTL_S_MAX, Cache
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.llm.endpoint import Call, Endpoint
@@ -104,7 +103,7 @@ class Llm:
         form = await self._form(parameters)
         if form:
             parameters["response_format"] = {"type": "json_schema", "json_schema": _schema(form)}
-        body = await self._body(parameters | {"messages": messages}, self._endpoint.chat_limit_name)
+        body = self._body(parameters | {"messages": messages}, self._endpoint.chat_limit_name)
         return await self._run("chat/completions", body, stream, cache_ttl_s, form)
 
     async def respond(
@@ -126,7 +125,7 @@ class Llm:
         if form := await self._form(parameters):
             del parameters["response_format"]
             parameters["text"] = {**(parameters.get("text") or {}), "format": {"type": "json_schema", **_schema(form)}}
-        body = await self._body(parameters | {"input": input}, "max_output_tokens")
+        body = self._body(parameters | {"input": input}, "max_output_tokens")
         if body.get("background"):
             raise InvalidRequest("ctx.llm.respond does not take background; use ctx.submit to work in the background")
         return await self._run("responses", body, stream, cache_ttl_s, form)
@@ -157,7 +156,7 @@ class Llm:
                 raise InvalidRequest(f"{name} is {values!r:.100}; pass a list of strings")
         models = models or [self._endpoint.settings.model]
         programs = workspace._programs if workspace else None
-        return Proxy(self._meter, self._endpoint, self._replay.codec, models, extra_fields, programs)
+        return Proxy(self._meter, self._endpoint, models, extra_fields, programs)
 
     async def complete(self, /, prompt: str, *, cache_ttl_s: float = 0, **parameters: Any) -> Reply:
         """Continue a text through the Completions API. Concurrent calls share requests; otherwise like `chat`.
@@ -173,7 +172,7 @@ class Llm:
             )
         if parameters.get("stream"):
             raise InvalidRequest("ctx.llm.complete cannot stream; use ctx.llm.chat")
-        body = await self._body(parameters | {"prompt": prompt}, "max_tokens")
+        body = self._body(parameters | {"prompt": prompt}, "max_tokens")
         return await self._run("completions", body, False, cache_ttl_s, None)
 
     async def _form(self, parameters: Mapping[str, Any]) -> type[BaseModel] | None:
@@ -185,7 +184,7 @@ class Llm:
         await self._endpoint.prepare()  # Imports the library that makes the schema.
         return form
 
-    async def _body(self, fields: dict[str, Any], limit_name: str) -> dict[str, Any]:
+    def _body(self, fields: dict[str, Any], limit_name: str) -> dict[str, Any]:
         """Validate and copy a request, giving it a model and exactly one token limit."""
         settings = self._endpoint.settings
         for name, advice in _UNSUPPORTED_OPTIONS.items():
@@ -201,9 +200,8 @@ class Llm:
         if "max_completion_tokens" in fields:
             limit_name = "max_completion_tokens"
         _check_count(limit_name, fields.setdefault(limit_name, limit))
-        codec, fields = self._replay.codec, {"model": settings.model} | fields
-        text = await codec.run(encode, fields, "the model request", sys.maxsize, converts_keys=True)
-        return dict(await codec.read(loads, text))
+        text = encode({"model": settings.model} | fields, "the model request", sys.maxsize, converts_keys=True)
+        return dict(json.loads(text))
 
     async def _run(
         self, api: str, body: dict[str, Any], stream: bool, cache_ttl_s: float, form: type[BaseModel] | None
@@ -229,7 +227,7 @@ class Llm:
             return vars(reply)
 
         async def request_unless_cached() -> dict[str, Any]:
-            key = "llm-" + await self._digest([body, endpoint.url, float(cache_ttl_s)])
+            key = "llm-" + digest([body, endpoint.url, float(cache_ttl_s)])
             fields = await self._context.cache.private.get_or_load(key, request, ttl_s=cache_ttl_s)
             record("gpt_cache_hit_percent", 0 if was_sent else 100)
             if not was_sent:
@@ -239,13 +237,10 @@ class Llm:
                     await self._context.emit(fields["text"])
             return {**fields, "is_cached": not was_sent}
 
-        identity = Identity(REPLY_STEP, await self._digest([REPLY_STEP, body]))
+        identity = Identity(REPLY_STEP, digest([REPLY_STEP, body]))
         reply = Reply(**await self._step(identity, request_unless_cached if cache_ttl_s else request))
         reply.parsed = _parse(form, reply)
         return reply
-
-    async def _digest(self, value: object) -> str:
-        return await self._replay.codec.run(lambda: digest(to_plain(value)))
 
     async def _step(self, identity: Identity, function: Callable[[], Awaitable[dict[str, Any]]]) -> Any:
         """Run a step. If it is throttled, let the concurrent calls store their replies before the attempt ends.

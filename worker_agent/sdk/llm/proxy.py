@@ -18,7 +18,7 @@ from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.threads import in_thread
-from coordinator.features.tasks.pacing import OverBudget, Pace, loads
+from coordinator.features.tasks.pacing import OverBudget, Pace
 from worker_agent.sandbox.client import SandboxClient
 from worker_agent.sdk.blocking import BlockingView
 from worker_agent.sdk.errors import Throttled
@@ -31,7 +31,6 @@ from worker_agent.sdk.llm.reading import MALFORMED
 from worker_agent.sdk.metering.attribution import already_metered
 from worker_agent.sdk.metering.call import CallRefused
 from worker_agent.sdk.metering.meter import Meter
-from worker_agent.sdk.replay.codec import Codec
 from worker_agent.sdk.workspace.programs import Programs
 
 if TYPE_CHECKING:
@@ -61,7 +60,6 @@ class Proxy:
         self,
         meter: Meter,
         endpoint: Endpoint,
-        codec: Codec,
         models: Sequence[str],
         extra_fields: Sequence[str],
         programs: Programs | None,
@@ -74,7 +72,6 @@ class Proxy:
         self.models = tuple(models)
         self._extra_fields = tuple(extra_fields)
         self._meter = meter
-        self._codec = codec
         self._endpoint = endpoint
         self._calls: set[asyncio.Task[Any]] = set()
         self._places = asyncio.Semaphore(REQUESTS_MAX)
@@ -205,7 +202,7 @@ class Proxy:
         endpoint, reply_tokens = self._endpoint, self._endpoint.settings.reply_tokens_max
         try:
             await in_thread(Pace(REQUEST_ITEMS_MAX).spend_on_text, text := data.decode())
-            asked = proxy_rules.check(api, await self._codec.run(loads, text), self.models, self._extra_fields)
+            asked = proxy_rules.check(api, json.loads(text), self.models, self._extra_fields)
             body = proxy_rules.complete(api, asked, endpoint.chat_limit_name, reply_tokens)
             described = replace(describe(api, endpoint.url, body, reply_tokens), quota_wait_s=self._quota_wait_s)
             content = json.dumps(body, allow_nan=False).encode()

@@ -23,6 +23,8 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, VALUE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import is_large, load_value, store_value
 from coordinator.features.tasks.children import ENTRY_PREFIX, Child
+from coordinator.features.tasks.pacing import count_items
+from worker_agent.sdk.argument_cost import SHARED_ITEMS_MAX
 from worker_agent.sdk.errors import (
     NeedsOwnProcess,
     NonDeterministic,
@@ -35,7 +37,6 @@ from worker_agent.sdk.errors import (
 from worker_agent.sdk.invoke import current_caller
 from worker_agent.sdk.logs import current_logs, unmuted
 from worker_agent.sdk.payloads import ResultType, first_problem
-from worker_agent.sdk.replay.codec import Codec
 from worker_agent.sdk.replay.committed import Committed, outline
 from worker_agent.sdk.replay.failures import restore_failure, store_failure
 from worker_agent.sdk.replay.files import FileChanges, StepFiles
@@ -71,6 +72,8 @@ NOTES = "/notes/"
 """Begins the path of a note. No handler enters this scope, so a note is never reported as unused."""
 UNUSED_NAMES_MAX = 20
 CANCELLATION_MARGIN_S = 1.0
+CHARS_PER_ITEM = 64
+"""Size counts too, because long numbers are slow to decode. SHARED_ITEMS_MAX is then 32 MB."""
 CONFLICTS_MAX = 10
 """After so many, a task that is not serial may no longer replace a child either."""
 
@@ -129,9 +132,9 @@ class Replay:
         self, runtime: Runtime, may_resume: bool = False, blob_bytes_max: float = math.inf, is_serial: bool = False
     ) -> None:
         self._is_serial = is_serial
-        self.codec = Codec()
-        self._effects = 0
-        """How many effects another attempt would repeat: running and failed steps, and those outside steps."""
+        self.is_shared = False
+        """Whether the tasks of other users run in this process too."""
+        self._admitted_items = 0
         self.reads = Reads()
         self.waits = Waits(self, runtime)
         self.files = StepFiles(self._fail)
@@ -262,16 +265,19 @@ class Replay:
         """Allow this attempt to differ from earlier ones, because it used something that the journal does not hold."""
         self._may_differ = True
 
-    def note_effect(self) -> None:
-        """Keep the attempt in its process if it pays for or changes something outside a step."""
-        self._effects += self._scope is self._root
+    def admit(self, text: str) -> str:
+        """Count stored JSON that is about to be decoded, and return it.
 
-    async def move(self, attempt: int) -> None:
-        """Raise NeedsOwnProcess, unless the next attempt would repeat an effect."""
-        if not self._effects:
-            await self.pin_finished(attempt)
-        if not self._effects:  # Another branch may have begun a step meanwhile.
-            self._fail(NeedsOwnProcess("it reads a value with very many items"))
+        A caller can make an app store any number of large values, and decoding them would block a shared process.
+
+        Raises:
+            NeedsOwnProcess: The attempt's total is too much for a shared process.
+        """
+        if self.is_shared:
+            self._admitted_items += len(text) // CHARS_PER_ITEM + count_items(text)
+            if self._admitted_items > SHARED_ITEMS_MAX:
+                self._fail(NeedsOwnProcess("it reads stored values with very many items"))
+        return text
 
     def note_throttle(self, error: Throttled) -> None:
         """Remember a throttle, also one from a thread that does not have the handler's context variables."""
@@ -303,7 +309,6 @@ class Replay:
         identity: Identity,
         function: Callable[[], Awaitable[Any]],
         result_type: ResultType,
-        has_effect: bool = True,
         *,
         may_change_files: bool = False,
     ) -> Any:
@@ -314,7 +319,7 @@ class Replay:
         self.waits.touch()
         self.waits.open_steps += 1
         try:
-            return await self._step(identity, function, result_type, has_effect, may_change_files)
+            return await self._step(identity, function, result_type, may_change_files)
         finally:
             self.waits.open_steps -= 1
 
@@ -323,7 +328,6 @@ class Replay:
         identity: Identity,
         function: Callable[[], Awaitable[Any]],
         result_type: ResultType,
-        has_effect: bool,
         may_change_files: bool,
     ) -> Any:
         scope, caller = self._scope, current_caller()
@@ -374,16 +378,12 @@ class Replay:
             if identity.is_checked and caller is self._root.owner:
                 self._check_determinism(identity.name)
         step = _Scope(caller, scope, identity.name, path, step=path)
-        self._effects += has_effect
-        value = await self._execute(step, survived, function, result_type, may_change_files)
-        self._effects -= has_effect
-        return value
+        return await self._execute(step, survived, function, result_type, may_change_files)
 
     async def run_loader(self, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
         """Run code that a retry may skip, in a scope of its own so that this does not renumber the calls after it."""
         scope = self._scope
         with self._enter(_Scope(current_caller(), scope, name, scope.next_path(digest(name)), scope.step)):
-            self._effects += 1
             value = await function()
             self.check()
             return value
@@ -634,7 +634,7 @@ class Replay:
             entry = await self.loaded(recorded.entry)
             if self.files.paths:
                 entry = replace(entry, value=self.files.with_path(entry.value))
-            value = await self._decode(entry, result_type) if entry.kind == "step" else entry.value
+            value = self._decode(entry, result_type) if entry.kind == "step" else entry.value
 
         await self._orders[scope.path].wait(recorded.number, load)
         return value
@@ -671,7 +671,7 @@ class Replay:
                     raise
                 self.check()
             what = f"the result of step {step.name!r}"
-            text, value = await self.codec.run(result_type.store, value, what, VALUE_BYTES_MAX)
+            text, value = result_type.store(value, what, VALUE_BYTES_MAX)
             if is_large(text := without_paths(text), ROW_INLINE_BYTES_MAX):
                 text = await self._required(store_value(TaskBlobs(self._runtime), text))
                 self._kept.add_step(text)
@@ -730,9 +730,9 @@ class Replay:
                 )
             )
 
-    async def _decode(self, entry: JournalEntry, result_type: ResultType) -> Any:
+    def _decode(self, entry: JournalEntry, result_type: ResultType) -> Any:
         try:
-            return await self.codec.read(result_type.decode, entry.value)
+            return result_type.decode(self.admit(entry.value))
         except ValueError as error:
             self._fail(
                 NonDeterministic(

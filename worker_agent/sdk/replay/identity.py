@@ -11,7 +11,6 @@ from functools import partial
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from coordinator.features.tasks.pacing import dumps
 from coordinator.features.tasks.payloads import to_plain
 
 _ENCODER = json.JSONEncoder(sort_keys=True)
@@ -35,7 +34,7 @@ class Identity(NamedTuple):
 
 def digest(value: object) -> str:
     """Return a hash of a JSON value that ignores the order of keys."""
-    return hashlib.blake2b(without_paths(dumps(_ENCODER, value)).encode(), digest_size=16).hexdigest()
+    return hashlib.blake2b(without_paths(_ENCODER.encode(value)).encode(), digest_size=16).hexdigest()
 
 
 def without_paths(text: str) -> str:

@@ -127,7 +127,7 @@ class Inbox:
         messages = (await replay.step(identity, fetch, ResultType()))["messages"]
         taken = []
         for message_id, stored in messages.items():
-            arguments = await load_value(TaskBlobs(self._runtime), stored)
+            arguments = replay.admit(await load_value(TaskBlobs(self._runtime), stored))
             with suppress(InvalidArguments):  # It returns to the queue and fails there, without harm to this turn.
                 taken.append(PendingMessage(message_id, await self._decode(arguments, self._invocation.user)))
         self._known_ids += messages

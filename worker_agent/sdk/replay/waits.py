@@ -287,11 +287,6 @@ class Waits:
             self._monitor = None
             _discard(reply)
 
-    def has_branches(self) -> bool:
-        """Return whether the handler has a task or thread that could run while the current one awaits something."""
-        branches = take_snapshot(list(self._callers), own_tasks(), self.ctx, ()).awaited
-        return any(each not in (asyncio.current_task(), current_caller()) for each in branches)
-
     def _snapshot(self) -> Snapshot:
         waiting = {caller for each in self._pending if not each.future.done() for caller in each.callers}
         assert self._context is not None

@@ -15,12 +15,13 @@ from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.pacing import OverBudget, limited
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import encode
-from worker_agent.sdk.replay.codec import LOOP_ITEMS_MAX
 from worker_agent.sdk.webhooks.model import Outcome, Reply, Submit, Verifier, WebhookRequest
 
 NO_CONTENT = Reply(status=204)
 ARGUMENTS_BYTES_MAX = 4 * PAYLOAD_INLINE_BYTES_MAX
 """Fits the largest body, also if every byte has to be escaped."""
+CHECKED_ITEMS_MAX = 20_000
+"""Encoding this many takes about 10 ms."""
 
 
 @dataclass(frozen=True)
@@ -74,7 +75,7 @@ class Webhook:
             raise InvalidRequest(f"webhook {self.path} gives an empty or invalid user; pass a string, or None")
         parse_priority(submit.priority)
         arguments = encode(submit.arguments, "the arguments", ARGUMENTS_BYTES_MAX)
-        with suppress(OverBudget), limited(LOOP_ITEMS_MAX):  # Other users' tasks share this event loop.
+        with suppress(OverBudget), limited(CHECKED_ITEMS_MAX):  # Other users' tasks share this event loop.
             check_arguments(tasks[name], submit.arguments)
         key = hashlib.sha256(f"{self.path} {request.id}".encode(errors="backslashreplace")).hexdigest()
         return Routed(

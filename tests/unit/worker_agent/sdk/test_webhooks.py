@@ -7,11 +7,12 @@ import sys
 import urllib.request
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Any, ClassVar, Self
 from urllib.parse import urlencode
 from xml.etree import ElementTree
 
 import pytest
+from pydantic import BaseModel, model_validator
 
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest, Unreachable
 from tests.support.webhooks import (
@@ -216,6 +217,31 @@ async def test_a_wrong_return_value_is_explained(returned: object, message: str)
     async with AppTester(make_app("/in", StandardWebhooks(SECRET), lambda _: returned)) as tester:
         with pytest.raises(InvalidRequest, match=message):
             await tester.webhook(*standard_request("/in", {}))
+
+
+class Order(BaseModel):
+    items: set[int]
+    validations: ClassVar[list[int]] = []
+
+    @model_validator(mode="after")
+    def count(self) -> Self:
+        self.validations.append(len(self.items))
+        return self
+
+
+@pytest.mark.parametrize(("size", "validations"), [(3, [3]), (5_000, []), (30_000, [])])
+async def test_routing_validates_only_arguments_that_are_cheap(size: int, validations: list[int]) -> None:
+    """The others are left to the task, because the sender's values could block a process that users share."""
+    order = Order.model_construct(items=set(range(size)))
+    app = make_app("/in", StandardWebhooks(SECRET), lambda _: Submit("place", {"order": order}, user="ann"))
+
+    @app.task
+    async def place(order: Order) -> None:
+        pass
+
+    Order.validations.clear()
+    await app.webhooks["/in"].route(WebhookRequest("/in", "", {}, b""), app.submittable())
+    assert Order.validations == validations
 
 
 def test_a_wrong_declaration_fails_at_import(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -33,7 +33,7 @@ class MessageLog:
                 case {"add": list(added)}:
                     messages += added
                 case {"blob": str(name)}:
-                    messages += json.loads(await self._ctx.blobs.get(name))
+                    messages += json.loads(self._ctx._replay.admit((await self._ctx.blobs.get(name)).decode()))
                 case {"pop": 1}:
                     del messages[-1:]
                 case _:
